@@ -7,6 +7,7 @@ and the burst must still finish. All step sizes are divided by ten, so that the 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
 from functools import partial
@@ -28,6 +29,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import LocalCall
 from z4sql.services import change_tasks
 from z4sql.tasks import reader, weights
+from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.keys import TASK
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.model import NewTask
@@ -467,6 +469,30 @@ def test_deposed_leader_closes_its_streams_in_steps(tmp_path: Path) -> None:
         world.depose()
         assert sum(consumer.closed for consumer in consumers) == dispatcher._CLOSES_PER_ITERATION
         await until(lambda: all(consumer.closed for consumer in consumers))
+        await close(world)
+
+    run(play())
+
+
+@pytest.mark.parametrize("run_length", [1, 8, 128])
+def test_interleaved_heavy_tasks_do_not_evade_the_sample_of_a_round(tmp_path: Path, run_length: int) -> None:
+    """A sample of every 16th task, or of the first tasks, would miss one of these arrangements."""
+    heavy = NewTask("n", dict.fromkeys(map(str, range(64)), "v" * 240))
+
+    async def play() -> None:
+        world = World(tmp_path, 1)
+        await world.create([heavy if at // run_length % 2 else NewTask("n") for at in range(512)])
+        lease, rounds = LifecycleCommands.lease, list[int]()
+
+        def weigh(commands: LifecycleCommands, *args: Any, **options: Any) -> bytes:
+            rounds.append(sum(world.reader.fill_step([due.task_key for due in args[2]], 10_000)))
+            return lease(commands, *args, **options)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(LifecycleCommands, "lease", weigh)
+            patch.setattr(due_queue, "random", random.Random(run_length))
+            await Client(world, ["n"], 512).receive(512)
+        assert sum(rounds) > 1_500 and max(rounds) < due_queue.MAX_TASKS_PER_ROUND + 8
         await close(world)
 
     run(play())

@@ -26,7 +26,8 @@ from z4sql.tasks.commands import CREATED, CommandBuilder, CreateOutcome
 from z4sql.tasks.events import EventKind
 from z4sql.tasks.keys import format_id
 from z4sql.tasks.model import MAX_DELIVER_AT_US
-from z4sql.tasks.record import NONE, Record, apply_ack, apply_lease, decode_task_id
+from z4sql.tasks.record import NONE, Record, apply_ack, apply_lease
+from z4sql.tasks.table import decode_task_id
 from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")

@@ -23,12 +23,12 @@ from z4sql.tasks.record import (
     Header,
     Record,
     State,
-    decode_task_id,
     inline_payload,
     metadata_json,
     new_record,
     read_header,
 )
+from z4sql.tasks.table import decode_task_id
 
 TASK_KEY = b"\1n" + encode_suffix(7, 9)
 

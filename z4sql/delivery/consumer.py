@@ -29,8 +29,9 @@ from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
 from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, decode_task_id, inline_payload, read_header
-from z4sql.tasks.weights import read_records, weigh_plain_record, weigh_record
+from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header
+from z4sql.tasks.table import decode_task_id
+from z4sql.tasks.weights import SMALL_METADATA_BYTES, read_records, weigh_record
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -489,10 +490,8 @@ class Consumer:
                 self._process.isolate(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
         lease.sent_s, lease.started_us, lease.process = self._loop.time(), now_us, self._process
-        if header.flags & FLAG_EXTRAS:
-            lease.weight_bytes = weigh_record(record, with_failures=False)
-        else:
-            lease.weight_bytes = weigh_plain_record(record, header)
+        is_light = header.metadata_length < SMALL_METADATA_BYTES and not header.flags & FLAG_EXTRAS
+        lease.weight_bytes = len(record) if is_light else weigh_record(record, with_failures=False)
         if self.claim.report_start:
             lease.started, self._unstarted[lease.token] = False, lease
             self._schedule_renewal(now_us + int(_UNREAD_S * 1e6))

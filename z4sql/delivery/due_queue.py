@@ -622,8 +622,8 @@ class DueQueue:
     def _count_items(self, selected: list[Due]) -> list[int]:
         """Return the number of items that each task counts as, for the tasks that fit into a round.
 
-        While the tasks have been light, only a sample of a large round is read. The sample is random, so that
-        no arrangement of heavy tasks can evade it.
+        While the tasks have been light, only a sample of a large round is read. The sample is random, so the
+        chance that it misses the heavy tasks depends only on their number, not on their positions.
         """
         reader = self._context.reader
         if self._items_per_task == 1 and len(selected) > _SAMPLED_TASKS:

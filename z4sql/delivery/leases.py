@@ -43,10 +43,10 @@ from z4sql.tasks.record import (
     Interruptions,
     Record,
     State,
-    decode_task_id,
     decode_token,
     read_header,
 )
+from z4sql.tasks.table import decode_task_id
 from z4sql.tasks.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"

@@ -61,11 +61,11 @@ from z4sql.tasks.record import (
     STATE_NAMES,
     Record,
     State,
-    decode_task_id,
     encode_lane,
     has_in_extras,
 )
 from z4sql.tasks.samples import Sample, SampledTask
+from z4sql.tasks.table import decode_task_id
 
 _SMALL_NAMESPACE_TASKS: Final = 5_000
 """The size up to which all tasks of a namespace are examined."""

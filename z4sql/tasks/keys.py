@@ -59,7 +59,8 @@ as those bytes.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
@@ -183,6 +184,14 @@ def get_buckets(task_keys: Iterable[bytes]) -> set[bytes]:
     """Return the distinct key prefixes that identify the tasks' namespaces and 71-minute time intervals."""
     end = BUCKET_BYTES - SUFFIX_BYTES
     return {task_key[:end] for task_key in task_keys}
+
+
+def count_by_namespace(task_keys: Collection[bytes], suffix_bytes: int) -> Mapping[bytes, int]:
+    """Count keys by their namespace prefix, which is followed by ``suffix_bytes`` bytes in each key."""
+    # A command usually has one namespace, which is the case if its first and last keys have the same one.
+    if task_keys and (ns_prefix := min(task_keys)[:-suffix_bytes]) == max(task_keys)[:-suffix_bytes]:
+        return {ns_prefix: len(task_keys)}
+    return Counter([task_key[:-suffix_bytes] for task_key in task_keys])
 
 
 def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:

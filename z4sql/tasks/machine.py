@@ -71,7 +71,9 @@ from z4sql.tasks.keys import (
     SEQUENCE_BITS,
     SUFFIX_BYTES,
     TASK,
+    TIME_BYTES,
     UNIQUE,
+    count_by_namespace,
     decode_suffix,
     format_id,
     make_sequence,
@@ -946,16 +948,13 @@ class _ApplyBatch:
         first += self._take_sequences(count)
         if create.requests or create.unique_tasks or create.HasField("batches"):
             return self._create_each_once(command, first)
-        names = [task_key[:-8] for task_key in task_keys]
-        # Hashing each of them costs more than comparing them with the first.
-        is_single_namespace = count > 0 and names.count(names[0]) == count
-        counts = {names[0]: count} if is_single_namespace else Counter(names)
+        counts = count_by_namespace(task_keys, TIME_BYTES)
         if self._quotas.by_name and any(map(self._quotas.covering, counts)):
-            size_bytes = sum(map(task_size, records))
+            size_bytes, name = sum(map(task_size, records)), task_keys[0][:-TIME_BYTES]
             # Checking each task is several times slower, so avoid it if the whole batch fits.
-            if not is_single_namespace or find_violation(self._quotas.covering(names[0]), count, size_bytes):
+            if len(counts) > 1 or find_violation(self._quotas.covering(name), count, size_bytes):
                 return self._create_each_once(command, first)
-            if (create.orders or names[0] not in self._namespaces) and self._quotas.limits_records(names[0]):
+            if (create.orders or name not in self._namespaces) and self._quotas.limits_records(name):
                 return self._create_each_once(command, first)
             self._quotas.count(task_keys[0] + _SEQUENCE.pack(first), count, size_bytes)
         pack = _SEQUENCE.pack

@@ -32,7 +32,6 @@ from typing import Annotated, Final, NamedTuple, Self, get_type_hints
 from raftcore import require
 from z4sql.proto.fields import Extra
 from z4sql.tasks.events import EVENT, MIN_FULL_HISTORY_BYTES, EventKind, append_event
-from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id
 
 RECORD_VERSION: Final = 2
 NONE: Final = -(1 << 63)
@@ -660,11 +659,3 @@ def inline_payload(record: bytes, header: Header) -> bytes | None:
 def etag(record: bytes) -> bytes:
     """Return a digest of an encoded record, which changes whenever the task changes."""
     return blake2b(record, digest_size=ETAG_BYTES).digest()
-
-
-def decode_task_id(task_key: bytes, record: bytes) -> str:
-    """Return the ID of the task with this key and record, even if the task was rescheduled."""
-    deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
-    if record[FLAGS_AT] & FLAG_MOVED:
-        deliver_at_us = Record(record).origin_us
-    return format_id(deliver_at_us, sequence)

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import struct
 import weakref
-from collections import Counter
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import closing
 from heapq import merge
 from itertools import islice
@@ -18,6 +17,7 @@ from typing import Final
 
 from raftcore import Batch, Store, require
 from z4sql.proto.fields import Extra
+from z4sql.tasks import accelerator
 from z4sql.tasks.archives import ArchiveTable
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.history import HistoryTable
@@ -32,7 +32,9 @@ from z4sql.tasks.keys import (
     SUFFIX_BYTES,
     TASK,
     TIME_BYTES,
+    count_by_namespace,
     decode_suffix,
+    format_id,
     index_key,
     time_bytes,
 )
@@ -46,6 +48,7 @@ from z4sql.tasks.record import (
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
     FLAG_IN_BATCH,
+    FLAG_MOVED,
     FLAGS_AT,
     NONE,
     Order,
@@ -382,14 +385,9 @@ class TaskTable:
             if index is DUE:
                 self._index_keys.append(key)
 
-    def count(self, task_keys: Iterable[bytes], before: State, after: State) -> None:
+    def count(self, task_keys: Collection[bytes], before: State, after: State) -> None:
         """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
-        prefixes = [task_key[:-SUFFIX_BYTES] for task_key in task_keys]
-        # A command usually has one namespace, and comparing costs less than hashing.
-        if prefixes and prefixes.count(prefixes[0]) == len(prefixes):
-            self._counters.moved(prefixes[0], before, after, len(prefixes))
-            return
-        for ns_prefix, count in Counter(prefixes).items():
+        for ns_prefix, count in count_by_namespace(task_keys, SUFFIX_BYTES).items():
             self._counters.moved(ns_prefix, before, after, count)
 
     def move(self, task_key: bytes, record: Record, deliver_at_us: int) -> bytes:
@@ -519,6 +517,14 @@ def get_id_key(task_key: bytes, record: Record) -> bytes:
     if record.origin_us == NONE:
         return task_key
     return task_key[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + task_key[-TIME_BYTES:]
+
+
+def decode_task_id(task_key: bytes, record: bytes) -> str:
+    """Return the ID of the task with this key and record, even if the task was rescheduled."""
+    deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
+    if record[FLAGS_AT] & FLAG_MOVED:
+        deliver_at_us = Record(record).origin_us
+    return (accelerator.loops.format_id if accelerator.loops else format_id)(deliver_at_us, sequence)
 
 
 def _is_indexed_directly(record: Record, state: int) -> bool:

@@ -14,7 +14,7 @@ from z4sql.proto.fields import Extra
 from z4sql.tasks.attempts.failures import MAX_FAILURES
 from z4sql.tasks.attempts.steps import measure_steps
 from z4sql.tasks.keys import TASK
-from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, Header, Record, read_header
+from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, Record, read_header
 
 ELEMENT_BYTES: Final = 128
 """The surcharge for a metadata pair or an event, in bytes."""
@@ -24,23 +24,24 @@ ITEM_BYTES: Final = 4_096
 """The weight for which a task counts as one more item, in bytes."""
 _SMALL_RECORD_BYTES: Final = 1_024
 """The size below which a record is one item, which saves weighing most tasks."""
+SMALL_METADATA_BYTES: Final = 256
+"""The size below which a delivery's metadata needs no surcharge.
+
+Such metadata has at most 28 pairs, so the number of deliveries in a message is a sufficient limit.
+"""
 _RECORDS_PER_READ: Final = 32
-
-
-def weigh_plain_record(data: bytes, header: Header) -> int:
-    """Return the weight of an encoded record without the surcharge for its steps and failures."""
-    # A value can add matches, so this is an upper bound.
-    return len(data) + ELEMENT_BYTES * data.count(b'":', HEADER_BYTES, HEADER_BYTES + header.metadata_length)
 
 
 def weigh_record(data: bytes, *, with_failures: bool) -> int:
     """Return the weight of an encoded record with its metadata and steps, without decoding them."""
     header = read_header(data)
+    # A value can add matches, so this is an upper bound.
+    pairs = data.count(b'":', HEADER_BYTES, HEADER_BYTES + header.metadata_length)
     extras = Record(data).extras if header.flags & FLAG_EXTRAS else {}
     messages = len(measure_steps(extras[Extra.STEPS])) if Extra.STEPS in extras else 0
     if with_failures and (header.last_error_length or Extra.FAILURES in extras):
         messages += MAX_FAILURES
-    return weigh_plain_record(data, header) + MESSAGE_BYTES * messages
+    return len(data) + ELEMENT_BYTES * pairs + MESSAGE_BYTES * messages
 
 
 def read_records(store: Store, task_keys: Sequence[bytes]) -> Iterator[bytes | None]:

@@ -11,7 +11,7 @@ Two rules prevent a request from overtaking another:
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable
 
 
@@ -23,13 +23,13 @@ class StreamOrder:
         """The number of unfinished requests that are being forwarded or are waiting for that."""
         self.batch_lock = asyncio.Lock()
         """Held while a batch is forwarded, because concurrent calls can reach the leader in any order."""
-        self._positions: deque[Position] = deque()
-        """The requests from the first one that has neither finished nor been forwarded, in order."""
+        self.positions: OrderedDict[Position, None] = OrderedDict()
+        """The requests that have neither finished nor been forwarded, in order."""
         self._is_advancing = False
 
     def append(self) -> Position:
         """Register the next request. The caller must call `Position.finish` once."""
-        self._positions.append(position := Position(self))
+        self.positions[position := Position(self)] = None
         return position
 
     def advance(self) -> None:
@@ -37,11 +37,10 @@ class StreamOrder:
         if self._is_advancing:  # Forwarding a request can finish it immediately.
             return
         self._is_advancing = True
-        positions = self._positions
         try:
-            while positions and (positions[0].is_finished or positions[0].forward is not None):
-                if (forward := positions.popleft().forward) is not None:
-                    forward()
+            while self.positions and (forward := next(iter(self.positions)).forward) is not None:
+                self.positions.popitem(last=False)
+                forward()
         finally:
             self._is_advancing = False
 
@@ -49,25 +48,26 @@ class StreamOrder:
 class Position:
     """One request of a stream."""
 
-    __slots__ = ("forward", "is_finished", "order")
+    __slots__ = ("forward", "order")
 
     def __init__(self, order: StreamOrder) -> None:
         self.order = order
         self.forward: Callable[[], None] | None = None
         """The function that forwards the request. It is set from `divert` until `finish`."""
-        self.is_finished = False
 
     def divert(self, forward: Callable[[], None]) -> None:
         """Call `forward` as soon as the order allows, unless the request finishes first by timing out."""
-        if not self.is_finished:
+        if self in self.order.positions:
             self.forward = forward
             self.order.diverted_count += 1
             self.order.advance()
 
     def finish(self) -> None:
         """Record that the request has its response."""
-        self.is_finished = True
+        order = self.order
+        order.positions.pop(self, None)
         if self.forward is not None:
             self.forward = None
-            self.order.diverted_count -= 1
-        self.order.advance()
+            order.diverted_count -= 1
+        if order.diverted_count:
+            order.advance()

@@ -26,7 +26,7 @@ from raftcore.host.loop import HostLoop
 from raftcore.host.machine import StateMachine
 from raftcore.host.members import Members, resolver
 from raftcore.host.metrics import HostReport, HostUtilization, build_report
-from raftcore.host.repair import Damage, Repairer
+from raftcore.host.repair import Repairer
 from raftcore.host.replicas import MachineFactory, Replicas
 from raftcore.host.shard_creation import CreatedShard, get_created_shards
 from raftcore.host.snapshots import Snapshots
@@ -327,13 +327,10 @@ class Host:
             raise ReadFailed(f"the state is damaged: {runner.damage}")
         return runner.machine
 
-    def damage(self) -> dict[ShardId, Damage]:
-        """Return the shards whose local data is corrupt and has not been repaired yet."""
-        return {
-            shard: Damage(str(runner.damage), runner.is_halted)
-            for shard, runner in self._context.runners.items()
-            if runner.damage is not None
-        }
+    def damage(self) -> dict[ShardId, str]:
+        """Return the error of each shard whose local data is corrupt and has not been repaired yet."""
+        runners = self._context.runners.items()
+        return {shard: str(runner.damage) for shard, runner in runners if runner.damage is not None}
 
     def is_halted(self, shard: ShardId = FIRST_SHARD) -> bool:
         """Return True if corruption has stopped the local replica of ``shard``."""

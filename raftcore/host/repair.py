@@ -17,7 +17,6 @@ import json
 import shutil
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Any, Final
 
 import structlog
@@ -43,15 +42,6 @@ _SCRUB_RETRY_S: Final = 60.0
 _CALL_TIMEOUT_S: Final = 5.0
 _APPLY_TIMEOUT_S: Final = 2.0
 _TRANSFER_TIMEOUT_S: Final = 2.0
-
-
-@dataclass(slots=True, frozen=True)
-class Damage:
-    """A description of the corruption that was found in one replica's state."""
-
-    error: str
-    is_halted: bool
-    """Whether the replica has stopped applying entries and serving reads."""
 
 
 class Scrubber:

@@ -11,7 +11,6 @@ import grpc
 import pytest
 from grpc import StatusCode
 
-from raftcore.core.types import Member, NodeId
 from tests.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
@@ -44,7 +43,7 @@ class FakeLeadership:
                     await asyncio.sleep(0.01)
         except TimeoutError:
             return None
-        return LeaderAddress(Member(NodeId(1), "one", "x:1"), self.address, self.local)
+        return LeaderAddress(self.address, self.local)
 
     def channel(self, address: str, _user_name: str = "") -> grpc.aio.Channel:
         if not self.channels:

@@ -52,7 +52,7 @@ from raftcore.storage.verification import verify_checkpoint
 from raftcore.storage.watermark_file import WatermarkFile, open_log_store
 from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup.format import BackupInfo, InvalidBackup, read_backup
-from z4sql.cluster.shards import REGISTRY, TASKS, create_kv_machine, parse_backup_name
+from z4sql.cluster.shards import REGISTRY, TASKS, parse_backup_name
 from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
 from z4sql.tasks.due import DueReader
@@ -325,7 +325,7 @@ def _install_backup(
             if shard == TASKS:
                 copy.rename(installed_paths[-1])
                 continue
-            keys = create_kv_machine(state_dir, shard, FIRST_NODE)
+            keys = KvShard.machine(state_dir, shard, FIRST_NODE)
             keys.open()
             keys.install(copy)
             if shard == REGISTRY:
@@ -549,7 +549,7 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
     def applied(shard: ShardId, node: NodeId) -> Index:
         if shard == TASKS:
             return machine.applied_index
-        other = create_kv_machine(state_dir, shard, node)
+        other = KvShard.machine(state_dir, shard, node)
         try:
             return other.open() or init_applied_index(other, identity, shard)
         finally:

@@ -314,7 +314,7 @@ class MemberReports:
         if not (damage := self._host.damage()):
             return ""
         names = ", ".join(NAMES.get(shard, f"shard {shard}") for shard in damage)
-        text = f"{names}: {next(iter(damage.values())).error}"
+        text = f"{names}: {next(iter(damage.values()))}"
         return text.encode()[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
 
     def _store_report(self, report: pb.MemberReport) -> None:

@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
-from z4sql.cluster.shards import TASKS, create_kv_machine
+from raftcore.kv.shard import KvShard
+from z4sql.cluster.shards import TASKS
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.effects import Effects
 from z4sql.tasks.leases.grants import GrantTable
@@ -43,7 +44,7 @@ class PeerState:
         """
         self.on_replica(shard)
         if shard != TASKS:
-            return create_kv_machine(self._directory, shard, node)
+            return KvShard.machine(self._directory, shard, node)
         self.replica = node
         self.machine = TaskMachine(state_directory(self._directory, shard, node))
         return self.machine

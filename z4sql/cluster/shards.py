@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
-from raftcore import FIRST_SHARD, Host, NodeId, ReplicaStatus, ShardId
+from raftcore import FIRST_SHARD, Host, ReplicaStatus, ShardId
 from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.registry import Registry
-from raftcore.kv.machine import KvMachine
-from raftcore.kv.shard import KvShard
 
 TASKS: Final = FIRST_SHARD
 REGISTRY: Final = ShardId(2)
@@ -98,8 +95,3 @@ def parse_backup_name(file: str) -> tuple[ShardId, str]:
         return TASKS, file
     shard, _, name = file.removeprefix(_OTHERS).partition(".")
     return ShardId(int(shard)), name
-
-
-def create_kv_machine(directory: Path, shard: ShardId, node: NodeId) -> KvMachine:
-    """Create the key-value state machine under `directory` for replica `node` of a non-task shard."""
-    return KvShard.machine(directory, shard, node)

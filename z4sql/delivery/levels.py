@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import closing
 from itertools import islice
 from typing import Final
 from zlib import crc32
@@ -279,14 +280,11 @@ class Levels:
                 break
             until_us = now.clock_us if head.by_clock else now.monotonic_us
             lo = lane.waiting_key(queue, head.at_us, head.suffix)
-            keys = self._store.keys(lo, lane.queue_key(queue) + time_bytes(until_us + 1))
-            try:
+            with closing(self._store.keys(lo, lane.queue_key(queue) + time_bytes(until_us + 1))) as keys:
                 additional = (
                     key[-SUFFIX_BYTES:] for key in keys if self._ns_prefix + key[-SUFFIX_BYTES:] not in known
                 )
                 found += islice(additional, count - len(found))
-            finally:
-                keys.close()
         return found
 
 

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
-from raftcore import Host, Member, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
+from raftcore import Host, NotAccepted, PeerAuthenticator, RaftError, ReplicaStatus, Role
 from z4sql.access.tls import TlsFiles, channel_credentials
 from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import DECLARATIONS, Rpc
@@ -62,13 +62,12 @@ _CHANNEL: Final = (
 
 @dataclass(slots=True, frozen=True)
 class LeaderAddress:
-    """The current leader and the address of its service port.
+    """The address of the current leader's service port.
 
     `service_address` is empty until the leader's registration has been replicated to this peer. `local` is
     True if this peer is the leader and is ready to execute calls.
     """
 
-    member: Member
     service_address: str
     local: bool
 
@@ -142,7 +141,7 @@ class Leadership:
         member = self._host.leader()
         if member is None:
             return None
-        return LeaderAddress(member, self._state.get_service_address(member.name), self.is_ready_leader)
+        return LeaderAddress(self._state.get_service_address(member.name), self.is_ready_leader)
 
     async def wait(self, timeout_s: float) -> LeaderAddress | None:
         """Wait until a leader is known and can be called, and return its address.

@@ -148,7 +148,7 @@ class Backups:
         """
         for shard, damage in self._host.damage().items():
             if only in (0, shard):
-                raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage.error}")
+                raise StateDamaged(f"this peer's replica of shard {shard} is damaged: {damage}")
 
     async def _catch_up(self, shard: ShardId) -> bool:
         """Try to bring the local replica of a key-value shard up to date, and return whether it is.

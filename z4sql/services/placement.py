@@ -42,7 +42,6 @@ class PlacementCalls:
 
     def __init__(self, context: ServiceContext, reconciler: Reconciler) -> None:
         self._host = context.host
-        self._forwarding = context.forwarding
         self._registry = context.registry
         self._reconciler = reconciler
 

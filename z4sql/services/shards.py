@@ -41,7 +41,6 @@ class ShardCalls:
 
     def __init__(self, context: ServiceContext, reconciler: Reconciler, stores: KvStores, bus: Bus) -> None:
         self._host = context.host
-        self._forwarding = context.forwarding
         self._registry = context.registry
         self._reports = context.reports
         self._reconciler = reconciler

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from contextlib import closing
 from heapq import merge
 from itertools import islice, tee
 from typing import Final, NamedTuple
@@ -171,12 +172,9 @@ class DueReader:
         """
         found: list[bytes] = []
         for kind, offset_us in ((DUE, 0), (AT_TIME, self._offset_us)):
-            keys = self._store.keys(*_between(kind, ns_prefix, after, until_us, offset_us))
-            try:
+            with closing(self._store.keys(*_between(kind, ns_prefix, after, until_us, offset_us))) as keys:
                 split = map(split_index_key, islice(keys, limit))
                 found += [index_key(b"", task_key, time_us - offset_us) for task_key, time_us in split]
-            finally:
-                keys.close()
         found.sort()
         return found[:limit]
 
@@ -188,12 +186,9 @@ class DueReader:
         """
         lo, hi = level_prefix(ns_prefix, 1), level_prefix(ns_prefix, count)
         for kind in (DUE, AT_TIME):
-            keys = self._store.keys(kind + lo, kind + hi)
-            try:
+            with closing(self._store.keys(kind + lo, kind + hi)) as keys:
                 if next(keys, None) is not None:
                     return True
-            finally:
-                keys.close()
         return False
 
     def next_level_due_us(self, ns_prefix: bytes, after: bytes | None) -> int | None:
@@ -345,11 +340,8 @@ class DueReader:
         lo = self._finished_from.get(namespace, FINISH + namespace_prefix(namespace))
         if lo >= hi:
             return []
-        keys = self._store.keys(lo, hi)
-        try:
+        with closing(self._store.keys(lo, hi)) as keys:
             found = list(islice(keys, limit))
-        finally:
-            keys.close()
         if found:
             self._finished_from[namespace] = found[0][:-SUFFIX_BYTES]
         return found
@@ -381,18 +373,13 @@ class DueReader:
         return monotonic
 
     def _items(self, bounds: tuple[bytes, bytes], limit: int, offset_us: int | None) -> list[_Item]:
-        scan = self._store.scan(*bounds)
-        try:
+        with closing(self._store.scan(*bounds)) as scan:
             return [(key, value, offset_us) for key, value in islice(scan, limit)]
-        finally:
-            scan.close()
 
     def _first_us(self, kind: bytes, ns_prefix: bytes, after: bytes | None, offset_us: int) -> int | None:
-        keys = self._store.keys(*_between(kind, ns_prefix, after, _MAX_TIMESTAMP_US, offset_us))
-        try:
+        lo, hi = _between(kind, ns_prefix, after, _MAX_TIMESTAMP_US, offset_us)
+        with closing(self._store.keys(lo, hi)) as keys:
             first = next(keys, None)
-        finally:
-            keys.close()
         return None if first is None else split_index_key(first)[1] - offset_us
 
 

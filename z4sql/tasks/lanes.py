@@ -37,6 +37,7 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import islice
@@ -158,10 +159,6 @@ class Limits(NamedTuple):
     def of_namespace(cls, settings: NamespaceSettings) -> Limits:
         """Return the limits that apply to all tasks of a namespace together."""
         return cls.of(settings.max_concurrency, settings.rate_limit, settings.burst)
-
-    @property
-    def rate_limit(self) -> float:
-        return _SECOND_US / self.interval_us if self.interval_us else 0.0
 
     @property
     def slack_us(self) -> int:
@@ -400,11 +397,8 @@ class _Queue:
         Tasks are numbered as they are added. Return 0 if the queue is empty. The queue must have no unwritten
         changes.
         """
-        scan = store.scan(self.prefix, self.upper_bound, backwards=True)
-        try:
+        with closing(store.scan(self.prefix, self.upper_bound, backwards=True)) as scan:
             self.last, value = next(scan, (b"", b""))
-        finally:
-            scan.close()
         return _WAITING_VALUE.unpack(value)[3] if value else 0
 
     def find_last(self, store: Store) -> bytes:
@@ -413,11 +407,8 @@ class _Queue:
         if self._end < self.upper_bound:
             unwritten = self.unwritten
             known += [key for key, value in unwritten.items() if value is not None and key >= self._end]
-            keys = store.keys(self._end, self.upper_bound, backwards=True)
-            try:
+            with closing(store.keys(self._end, self.upper_bound, backwards=True)) as keys:
                 known += islice((key for key in keys if key not in unwritten), 1)
-            finally:
-                keys.close()
         self.last = max(known)
         return self.last
 
@@ -429,11 +420,8 @@ class _Queue:
 
     def _read(self, store: Store) -> None:
         unwritten, begin = self.unwritten, self._end
-        scan = store.scan(begin, self.upper_bound)
-        try:
+        with closing(store.scan(begin, self.upper_bound)) as scan:
             stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
-        finally:
-            scan.close()
         self._end = self.upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
         fresh = ((key, value) for key, value in unwritten.items() if value is not None)
         self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
@@ -814,11 +802,8 @@ def lanes_in(store: Store, ns_prefix: bytes, after: bytes = b"") -> Iterator[Lan
 
 def find_next_lane_owner(store: Store, after: bytes) -> bytes:
     """Return the key prefix of the next namespace or scope that has lanes, or empty bytes."""
-    keys = store.keys(LANE + after + b"\xff" if after else LANE, bytes([LANE[0] + 1]))
-    try:
+    with closing(store.keys(LANE + after + b"\xff" if after else LANE, bytes([LANE[0] + 1]))) as keys:
         key = next(keys, None)
-    finally:
-        keys.close()
     return b"" if key is None else _read_prefix(key, 1)
 
 

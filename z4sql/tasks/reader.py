@@ -253,8 +253,7 @@ class TaskReader:
         clock = self.clock()
         last: bytes | None = None
         size, max_decoded = 0, _MAX_FILTERED if any(wanted) else limit
-        scan = self._store.scan(lo, hi)
-        try:
+        with closing(self._store.scan(lo, hi)) as scan:
             for examined, (key, record) in enumerate(scan):
                 if len(tasks) >= limit or not max_decoded or examined >= MAX_EXAMINED or size >= PAGE_BYTES:
                     return Page(tasks, format_id(*decode_suffix(last)) if last is not None else None)
@@ -266,8 +265,6 @@ class TaskReader:
                         tasks.append(task)
                 else:
                     size += len(record) // _SKIP_SPEEDUP
-        finally:
-            scan.close()
         return Page(tasks, None)
 
     def archive(self, namespace: str) -> pb.Archive | None:
@@ -472,8 +469,8 @@ class TaskReader:
         """
         start = TASK + namespace_prefix(validate_namespace(namespace))
         tasks, size, clock = list[Task](), 0, self.clock()
-        scan = self._store.scan(start, before or start + b"\xff" * (SUFFIX_BYTES + 1), backwards=True)
-        try:
+        end = before or start + b"\xff" * (SUFFIX_BYTES + 1)
+        with closing(self._store.scan(start, end, backwards=True)) as scan:
             for examined, (key, data) in enumerate(scan, 1):
                 if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED:
                     tasks.append(Task.from_record(key[1:], data, b"", clock))
@@ -482,8 +479,6 @@ class TaskReader:
                     size += len(data)
                 if examined == limit or size >= PAGE_BYTES:
                     return tasks, key
-        finally:
-            scan.close()
         return tasks, b""
 
     def check_holds(self, from_key: bytes, to_key: bytes, limit: int) -> bytes:

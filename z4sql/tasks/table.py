@@ -263,12 +263,9 @@ class TaskTable:
             if record is not None and lo <= task_key < hi
         ]
         changed.sort()
-        scan = self._store.scan(TASK + lo, TASK + hi)
-        try:
+        with closing(self._store.scan(TASK + lo, TASK + hi)) as scan:
             stored = ((key[1:], record) for key, record in scan if key[1:] not in records)
             yield from islice(merge(stored, changed), count)
-        finally:
-            scan.close()
 
     def measure(self, quota: Quota, *, counts_bytes: bool) -> None:
         """Continue the initial scan that adds the sizes of existing tasks to a new quota's usage.

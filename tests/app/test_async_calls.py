@@ -243,7 +243,7 @@ async def test_hundreds_of_calls_end_at_their_own_deadlines_in_an_outage(
         else:
             address = stack.enter_context(failing_address(failure))
         app, client = build_app(address, **settings), AsyncClient(address, **settings)
-        await app._cluster._clients.get(is_blocking=False)
+        await app._cluster.connect()
         monkeypatch.setattr(TokenFile, "_read_fingerprint", lambda _: released.wait())
         calls = [*list_app_calls(app).values()] * 50 + [*list_client_calls(client).values()] * 3
         threads = threading.active_count()

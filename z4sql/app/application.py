@@ -269,11 +269,11 @@ class App:
         Raises:
             Z4Error: The cluster did not cancel the batch. See `AsyncClient.cancel_batch`.
         """
-        return run_blocking(self._store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=True))
+        return run_blocking(self._store.blocking.cancel_batch(self.scope, batch, cancel_callbacks))
 
     async def cancel_batch_async(self, batch: str, *, cancel_callbacks: bool = False) -> int:
         """Return the number of tasks that were canceled. This is the async form of `cancel_batch`."""
-        return await self._store.cancel_batch(self.scope, batch, cancel_callbacks, is_blocking=False)
+        return await self._store.cancel_batch(self.scope, batch, cancel_callbacks)
 
     @contextmanager
     def capture(self) -> Iterator[CapturedTasks]:

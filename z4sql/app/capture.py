@@ -7,13 +7,15 @@ import inspect
 import threading
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context, copy_context
+from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from z4sql.app.functions import TaskFunction
 from z4sql.app.policies import get_setting
@@ -359,8 +361,16 @@ class MemoryStore:
         self._by_request_id: dict[tuple[str, str], tuple[NewTask, str]] = {}
         self._middleware = middleware
         self._lock = threading.Lock()
+        self._run: Callable[[Iterator[CapturedTask]], Awaitable[object]] = self.tasks._run_async
 
-    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
+    @cached_property
+    def blocking(self) -> Self:
+        """A view of this store that shares its state, and whose coroutines block instead of suspending."""
+        view = copy(self)
+        view._run = _run_inline
+        return view
+
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
         """Record a task unless it is a duplicate, and return its ID. Raise the errors of a cluster."""
         task.validate()
         request = (task.namespace, task.request_id)
@@ -406,18 +416,18 @@ class MemoryStore:
             with self._lock:
                 self._add(hook, hook.build_task(dead._to_task()))
 
-    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
+    async def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""
         return self._find(namespace, task_id)._to_task()
 
-    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
+    async def cancel(self, namespace: str, task_id: str) -> None:
         """Cancel a task that has not run yet."""
         task = self._find(namespace, task_id)
         if task.state != "scheduled":
             raise PreconditionFailed(f"cannot cancel task {task_id}, because it is {task.state}")
         task.state = "canceled"
 
-    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
         """Cancel the members of a batch that have not run yet, and return the number of canceled tasks."""
         if not batch:
             raise invalid("batch", "is required")
@@ -432,16 +442,10 @@ class MemoryStore:
             task.state = "canceled"
         return len(canceled)
 
-    async def wait(
-        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
-    ) -> bytes:
+    async def wait(self, namespace: str, task_id: str, timeout_s: float) -> bytes:
         """Run a scheduled task after the tasks that it waits for, and return its encoded result."""
         goal = self._find(namespace, task_id)
-        if is_blocking:
-            for task in self.tasks._iterate_runnable(goal):
-                task._execute()
-        else:
-            await self.tasks._run_async(self.tasks._iterate_runnable(goal))
+        await self._run(self.tasks._iterate_runnable(goal))
         return _get_result(goal)
 
     def _find(self, namespace: str, task_id: str) -> CapturedTask:
@@ -449,6 +453,11 @@ class MemoryStore:
         if task is None or task.options.namespace != namespace:
             raise NotFound(f"task {task_id} of {namespace} was not captured")
         return task
+
+
+async def _run_inline(tasks: Iterator[CapturedTask]) -> None:
+    for task in tasks:
+        task._execute()
 
 
 def _get_result(task: CapturedTask) -> bytes:

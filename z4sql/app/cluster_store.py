@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-import math
 import time
 from contextlib import suppress
+from copy import copy
 from dataclasses import replace
-from typing import Any, Final
+from functools import cached_property
+from typing import Any, Final, Self
 
 from z4sql.app.functions import TaskFunction
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, WaitTimeout, Z4Error
@@ -31,6 +32,8 @@ class ClusterStore:
         """Store the arguments of `Client` in `connection`."""
         self.connection = connection
         self._clients = LazyClient(**connection)
+        self.connect = self._clients.get_async
+        """The coroutine function that returns the client with which this store makes its calls."""
         self._warned_namespaces: set[str] = set()
 
     @property
@@ -38,11 +41,14 @@ class ClusterStore:
         """The client of the application."""
         return self._clients.blocking
 
-    async def connect(self) -> AsyncClient:
-        """Return the application's client for the running event loop."""
-        return await self._clients.get(is_blocking=False)
+    @cached_property
+    def blocking(self) -> Self:
+        """A view of this store that shares its state, and whose coroutines block instead of suspending."""
+        view = copy(self)
+        view.connect = self._clients.get_inline
+        return view
 
-    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
         """Create a task.
 
         If the caller has no access to the default scope of a group, the group is local to the function. A
@@ -51,7 +57,7 @@ class ClusterStore:
         Returns:
             The ID of the task.
         """
-        client = await self._clients.get(is_blocking=is_blocking)
+        client = await self.connect()
         try:
             return await client.create(**to_arguments(task))
         except AccessDenied as error:
@@ -75,37 +81,35 @@ class ClusterStore:
             )
         return task_id
 
-    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
+    async def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""
-        client = await self._clients.get(is_blocking=is_blocking)
+        client = await self.connect()
         return await client.get(namespace, task_id)
 
-    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
+    async def cancel(self, namespace: str, task_id: str) -> None:
         """Cancel a task."""
-        client = await self._clients.get(is_blocking=is_blocking)
+        client = await self.connect()
         await client.cancel(namespace, task_id)
 
-    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
         """Cancel the unfinished members of a batch, and return the number of canceled tasks."""
-        client = await self._clients.get(is_blocking=is_blocking)
+        client = await self.connect()
         return await client.cancel_batch(scope, batch, cancel_callbacks=cancel_callbacks)
 
-    async def wait(
-        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
-    ) -> bytes:
+    async def wait(self, namespace: str, task_id: str, timeout_s: float) -> bytes:
         """Wait until a task is done, and return its encoded result."""
-        client = await self._clients.get(is_blocking=is_blocking)
+        client = await self.connect()
         return await _Wait(client, namespace, task_id, timeout_s).run()
 
 
 class _Wait:
     """The deadline of one wait for a task, and the periodic check that a worker can run the task."""
 
-    def __init__(self, client: AsyncClient, namespace: str, task_id: str, timeout_s: float | None) -> None:
+    def __init__(self, client: AsyncClient, namespace: str, task_id: str, timeout_s: float) -> None:
         self._client = client
         self._namespace = namespace
         self._task_id = task_id
-        self._timeout_s = math.inf if timeout_s is None else timeout_s
+        self._timeout_s = timeout_s
         self._started_s = time.monotonic()
         self._limit_s = self._started_s + max(self._timeout_s, 0.0) + WAIT_GRACE_S
 

@@ -18,7 +18,7 @@ from z4sql.app.policies import HOOK_HOLD, TaskPolicy
 from z4sql.client import Conflict, InvalidArgument, NewTask, NotFound, Snooze, Task
 from z4sql.client.hook_checks import is_async, is_generator
 from z4sql.client.http_connection import run_blocking
-from z4sql.client.model import encode_result, to_timedelta
+from z4sql.client.model import encode_result, to_timedelta, to_timeout_s
 from z4sql.client.origins import find_origin
 from z4sql.client.serialization.results import report_unstorable
 from z4sql.client.serialization.serializer import Serializer
@@ -56,25 +56,26 @@ class EnqueueOptions(TypedDict, total=False):
 class TaskStore(Protocol):
     """The interface through which an application creates and reads tasks.
 
-    It is backed by a cluster, or by memory during a test. If `is_blocking` is True, a coroutine blocks
-    instead of suspending, so that `run_blocking` can run it.
+    It is backed by a cluster, or by memory during a test.
     """
 
-    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask, *, is_blocking: bool) -> str:
+    @property
+    def blocking(self) -> TaskStore:
+        """A view of this store whose coroutines never suspend, so that `run_blocking` can run them."""
+
+    async def create(self, function: TaskFunction[..., Any, Any], task: NewTask) -> str:
         """Create a task that calls `function`, and return the task's ID."""
 
-    async def get(self, namespace: str, task_id: str, *, is_blocking: bool) -> Task:
+    async def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""
 
-    async def cancel(self, namespace: str, task_id: str, *, is_blocking: bool) -> None:
+    async def cancel(self, namespace: str, task_id: str) -> None:
         """Cancel a task."""
 
-    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool, *, is_blocking: bool) -> int:
+    async def cancel_batch(self, scope: str, batch: str, cancel_callbacks: bool) -> int:
         """Cancel the unfinished members of a batch, and return the number of canceled tasks."""
 
-    async def wait(
-        self, namespace: str, task_id: str, timeout_s: float | None, *, is_blocking: bool
-    ) -> bytes:
+    async def wait(self, namespace: str, task_id: str, timeout_s: float) -> bytes:
         """Wait until a task is done, and return its encoded result."""
 
 
@@ -123,16 +124,16 @@ class TaskHandle(Generic[ResultT]):
             ValueError: The task is done, but its result could not be stored, does not match this version of
                 the function's return annotation, cannot be decrypted, or was not encrypted for this call.
         """
-        return run_blocking(self._wait(_to_seconds(timeout), is_blocking=True))
+        return run_blocking(self._wait(self._store.blocking, timeout))
 
     async def wait_async(self, timeout: timedelta | float | None = None) -> ResultT:
         """Return the function's return value once the task is done. This is the async form of `wait`."""
-        return await self._wait(_to_seconds(timeout), is_blocking=False)
+        return await self._wait(self._store, timeout)
 
-    async def _wait(self, timeout_s: float | None, *, is_blocking: bool) -> ResultT:
-        data = await self._store.wait(self.namespace, self.id, timeout_s, is_blocking=is_blocking)
+    async def _wait(self, store: TaskStore, timeout: timedelta | float | None) -> ResultT:
+        data = await store.wait(self.namespace, self.id, to_timeout_s(timeout))
         if data.startswith(LEGACY_PREFIX):
-            task = await self._store.get(self.namespace, self.id, is_blocking=is_blocking)
+            task = await store.get(self.namespace, self.id)
             plain = self._function._app.keyring.decrypt_legacy_result(task, data, self._call)
             return cast("ResultT", self._function._serializer.decode_result(plain))
         return self._function._decode_result(self.namespace, self.id, data, self._call)
@@ -144,11 +145,11 @@ class TaskHandle(Generic[ResultT]):
             PreconditionFailed: The task has already finished.
             NotFound: The task does not exist.
         """
-        run_blocking(self._store.cancel(self.namespace, self.id, is_blocking=True))
+        run_blocking(self._store.blocking.cancel(self.namespace, self.id))
 
     async def cancel_async(self) -> None:
         """Cancel the task. This is the async form of `cancel`."""
-        await self._store.cancel(self.namespace, self.id, is_blocking=False)
+        await self._store.cancel(self.namespace, self.id)
 
     def get(self) -> Task:
         """Return the task, with its state, attempts, progress and last error.
@@ -156,11 +157,11 @@ class TaskHandle(Generic[ResultT]):
         Raises:
             NotFound: The task does not exist.
         """
-        return run_blocking(self._store.get(self.namespace, self.id, is_blocking=True))
+        return run_blocking(self._store.blocking.get(self.namespace, self.id))
 
     async def get_async(self) -> Task:
         """Return the current state of the task. This is the async form of `get`."""
-        return await self._store.get(self.namespace, self.id, is_blocking=False)
+        return await self._store.get(self.namespace, self.id)
 
 
 @dataclass(frozen=True)
@@ -185,28 +186,28 @@ class PreparedTask(Generic[ResultT]):
         Raises:
             Z4Error: The cluster did not create the task. See `AsyncClient.create`.
         """
-        return run_blocking(self._enqueue(is_blocking=True))
+        return run_blocking(self._enqueue(self._store.blocking))
 
     async def enqueue_async(self) -> TaskHandle[ResultT]:
         """Create the task, and return its handle. This is the async form of `enqueue`."""
-        return await self._enqueue(is_blocking=False)
+        return await self._enqueue(self._store)
 
-    async def _enqueue(self, *, is_blocking: bool) -> TaskHandle[ResultT]:
+    async def _enqueue(self, store: TaskStore) -> TaskHandle[ResultT]:
         try:
-            return await self._create(self.task, is_blocking)
+            return await self._create(store, self.task)
         except Conflict as error:
-            return await self._repeat_with_other_keys(error, is_blocking)
+            return await self._repeat_with_other_keys(store, error)
 
-    async def _create(self, task: NewTask, is_blocking: bool) -> TaskHandle[ResultT]:
-        task_id = await self._store.create(self.function, task, is_blocking=is_blocking)
+    async def _create(self, store: TaskStore, task: NewTask) -> TaskHandle[ResultT]:
+        task_id = await store.create(self.function, task)
         call = identify_call(task) if "return" in self.function.encrypted else b""
         return TaskHandle(task.namespace, task_id, self._store, self.function, call)
 
-    async def _repeat_with_other_keys(self, error: Conflict, is_blocking: bool) -> TaskHandle[ResultT]:
+    async def _repeat_with_other_keys(self, store: TaskStore, error: Conflict) -> TaskHandle[ResultT]:
         """Return the task that a process with another first key has created with the same request ID."""
         for task in self.function._reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
             with suppress(Conflict):
-                return await self._create(task, is_blocking)
+                return await self._create(store, task)
         raise error
 
 
@@ -372,19 +373,18 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
         If the function has aliases, this call looks for the task in their namespaces first, which blocks.
         """
-        return run_blocking(self._find_handle(task_id, is_blocking=True))
+        return run_blocking(self._find_handle(self._app._store.blocking, task_id))
 
     async def get_handle_async(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`. This is the async form of `get_handle`."""
-        return await self._find_handle(task_id, is_blocking=False)
+        return await self._find_handle(self._app._store, task_id)
 
-    async def _find_handle(self, task_id: str, *, is_blocking: bool) -> TaskHandle[ResultT]:
-        store = self._app._store
+    async def _find_handle(self, store: TaskStore, task_id: str) -> TaskHandle[ResultT]:
         for alias in self.aliases:
             with suppress(NotFound):
-                task = await store.get(alias, task_id, is_blocking=is_blocking)
-                return TaskHandle(task.namespace, task_id, store, self)
-        return TaskHandle(self.namespace, task_id, store, self)
+                task = await store.get(alias, task_id)
+                return TaskHandle(task.namespace, task_id, self._app._store, self)
+        return TaskHandle(self.namespace, task_id, self._app._store, self)
 
     def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
         """Run one attempt of a synchronous function.
@@ -467,7 +467,3 @@ def _postpone(task: Task, error: Exception) -> Snooze:
     from z4sql.client.workers.deploys import postpone_incompatible
 
     return postpone_incompatible(task, error if isinstance(error, TypeError | ValueError) else repr(error))
-
-
-def _to_seconds(timeout: timedelta | float | None) -> float | None:
-    return None if timeout is None else to_timedelta(timeout, "timeout").total_seconds()

@@ -25,15 +25,12 @@ class LazyClient:
         """The blocking client. Closing it also ends the async calls."""
         return Client(**self._settings)
 
-    async def get(self, *, is_blocking: bool) -> AsyncClient:
-        """Return a client for unary calls.
+    async def get_inline(self) -> AsyncClient:
+        """Return a client whose coroutines block instead of suspending, for `run_blocking`."""
+        return self.blocking._inline
 
-        Args:
-            is_blocking: If True, the client's coroutines block instead of suspending, for `run_blocking`.
-                Otherwise, any number of event loops can await them.
-        """
-        if is_blocking:
-            return self.blocking._inline
+    async def get_async(self) -> AsyncClient:
+        """Return a client for unary calls, which any number of event loops can await."""
         if self._for_loops is not None:
             return self._for_loops
         return await read_in_thread(_OPEN_TIMEOUT_S, self._open)

@@ -24,7 +24,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from z4sql.client import Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
+from z4sql.client import AsyncClient, Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.errors import format_error
 from z4sql.client.hook_checks import is_generator
@@ -162,7 +162,7 @@ class Z4Backend(BaseTaskBackend):
         result, new_task = self._prepare(task, args, kwargs)
         # Only Django's thread for synchronous code can use the caller's transactions and run receivers.
         if not (self._waits_for_commit and await sync_to_async(self._defer)(result, new_task)):
-            client = await _get_client(**self.connection).get(is_blocking=False)
+            client = await _get_client(**self.connection).get_async()
             await client.create(**to_arguments(new_task))
             await sync_to_async(self._on_created)(result)
         return result
@@ -216,18 +216,18 @@ class Z4Backend(BaseTaskBackend):
             ImportError: This version of the code does not have the task's function.
             ValueError: The task has an unknown format, or a value that only z4 0.5.0 can read.
         """
-        return self._load_result(run_blocking(self._fetch(result_id, is_blocking=True)))
+        client = run_blocking(_get_client(**self.connection).get_inline())
+        return self._load_result(run_blocking(self._fetch(client, result_id)))
 
     async def aget_result(self, result_id: str) -> TaskResult:
         """Return the state of a task like `get_result`, but occupy no thread while waiting."""
-        stored = await self._fetch(result_id, is_blocking=False)
+        stored = await self._fetch(await _get_client(**self.connection).get_async(), result_id)
         path = stored.metadata.get("task", "")
         if self._aliases.get(path, path).rpartition(".")[0] in sys.modules:
             return self._load_result(stored)
         return await sync_to_async(self._load_result)(stored)  # This imports the task's module.
 
-    async def _fetch(self, result_id: str, *, is_blocking: bool) -> StoredTask:
-        client = await _get_client(**self.connection).get(is_blocking=is_blocking)
+    async def _fetch(self, client: AsyncClient, result_id: str) -> StoredTask:
         key, _, queue = str(result_id).partition(":")
         # A task that a schedule or another program created has no unique key, so its ID is used instead.
         selector: dict[str, Any] = {"unique_key": result_id} if len(key) == 32 else {"task_id": key}

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from z4sql.client import Closed, Dead, Retry, Snooze, TaskFailed, UniqueKeyHeld, UnknownToken
+from z4sql.client import Closed, Dead, Retry, Snooze, TaskFailed, UniqueKeyHeld, UnknownToken, WaitTimeout
 
 pytestmark = pytest.mark.fast
 
@@ -16,6 +16,7 @@ pytestmark = pytest.mark.fast
     [
         *(UniqueKeyHeld("taken", "1F"), TaskFailed("dead", "no route"), Closed(), UnknownToken("who?")),
         *(Retry("not yet", delay=3), Snooze(delay=60, reason="busy"), Snooze(), Dead("hopeless")),
+        WaitTimeout("still leased"),
     ],
     ids=lambda error: type(error).__name__,
 )

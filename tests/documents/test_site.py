@@ -39,7 +39,7 @@ def test_generated_page_is_current(uri: str) -> None:
 
 
 def test_python_reference_omits_conversions_of_protobuf_messages() -> None:
-    assert re.findall(r"\bpb\.(\w+)", render_page("reference/python.md")) == ["ClusterInfo"]
+    assert re.findall(r"\bpb\.(\w+)", render_page("reference/python.md")) == []
 
 
 def test_every_page_is_in_the_navigation() -> None:

@@ -18,6 +18,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 
+import grpc
 import pytest
 
 from h2rpc.asgi import Request
@@ -41,13 +42,14 @@ from tests.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.delivery import due_queue, leases
+from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import LocalCall
+from z4sql.rpc.methods import Context, LocalCall
 from z4sql.services import settler
 from z4sql.services.bulk_turns import BulkTurns
 from z4sql.services.change_tasks import TaskChanges
-from z4sql.services.consume import StreamEnd
+from z4sql.services.consume import ConsumeStream, StreamEnd
 from z4sql.services.leasing import apply_settlements
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks import reader
@@ -419,6 +421,38 @@ def test_queues_that_wake_each_other_share_one_time_slice(
     monkeypatch.setattr(due_queue, "_SLICE_S", 0)
     monkeypatch.setattr(due_queue, "_MAX_COMPARED_QUEUES", 10)
     run(play())
+
+
+@pytest.mark.parametrize(("stream_count", "credit"), [(60, 1), (1, 60)])
+async def test_streams_send_a_bounded_number_of_messages_per_iteration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, stream_count: int, credit: int
+) -> None:
+    """Each message has one task, and needs a quarter of the `ReadScheduler`'s budget."""
+    world, counter, take = World(tmp_path / "state", 1), IterationCounter(), Consumer.take
+
+    def take_slowly(consumer: Consumer, _max_count: int, max_bytes: int) -> list[Delivery]:
+        counter.add()
+        until_s = time.thread_time() + 0.002
+        while time.thread_time() < until_s:
+            pass
+        return take(consumer, 1, max_bytes)
+
+    async def serve(_requests: object, context: Context) -> None:
+        await ConsumeStream(world.dispatcher, "", context, lambda *_: None).run()
+
+    monkeypatch.setattr(Consumer, "take", take_slowly)
+    handlers = {"Consume": grpc.stream_stream_rpc_method_handler(serve)}
+    monkeypatch.setattr(http2, "HANDLERS", grpc.method_handlers_generic_handler("z4.Queue", handlers))
+    names = [f"a{number}" for number in range(stream_count)]
+    async with http2.served_by("own") as address, grpc.aio.insecure_channel(address) as channel:
+        streams = [channel.stream_stream("/z4.Queue/Consume")() for _ in names]
+        for name, stream in zip(names, streams, strict=True):
+            request = pb.ConsumeRequest(start=pb.ConsumeStart(namespaces=[name]), credit=credit)
+            await stream.write(request.SerializeToString())
+            await stream.read()
+        await world.create([NewTask(name) for name in names * credit])
+        await counter.wait_for(60)
+    counter.check(60, 5)
 
 
 def test_pattern_consumer_gets_tasks_of_a_recreated_namespace(tmp_path: Path) -> None:

@@ -11,8 +11,7 @@ stream breaks, and `z4sql.delivery.retention` expires leases and tasks and delet
 from __future__ import annotations
 
 import asyncio
-import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -58,8 +57,6 @@ _MAX_CLAIMED_TOKENS_PER_APPLICATION: Final = 100_000
 _SMALL_CLAIM_TOKENS: Final = 256
 _CLAIM_PAUSE_S: Final = 0.1
 _CLOSES_PER_ITERATION: Final = 200
-
-SLICE_S: Final = 0.004
 
 _log = structlog.get_logger()
 
@@ -108,8 +105,6 @@ class Dispatcher:
         self._leadership: _Leadership | None = None
         self._restart: asyncio.TimerHandle | None = None
         self._closed = False
-        self.time_slice = TimeSlice()
-        """The limit on the total time that all streams spend sending tasks in one event loop iteration."""
 
     @property
     def consumers(self) -> list[Consumer]:
@@ -457,56 +452,4 @@ class _Leadership:
             consumer.close(reason)
             if position == _CLOSES_PER_ITERATION:
                 asyncio.get_running_loop().call_soon(self._close_consumers, consumers, reason)
-                return
-
-
-class TimeSlice:
-    """Limits the time that concurrent coroutines spend on their work in one event loop iteration.
-
-    Use ``async with time_slice:`` around a block that contains no await. Once the time is used up, further
-    blocks wait for a later iteration. Without this limit, 500 consumers that wake up together would delay
-    Raft heartbeats until all of them had finished.
-    """
-
-    def __init__(self, slice_s: float = SLICE_S) -> None:
-        self._slice_s = slice_s
-        self._left_s = slice_s
-        self._started_s = 0.0
-        self._renewing = False
-        self._waiting: deque[asyncio.Future[None]] = deque()
-
-    async def __aenter__(self) -> None:
-        if self._left_s <= 0 or self._waiting:
-            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(waiter)
-            self._renew()
-            try:
-                await waiter
-            except asyncio.CancelledError:
-                self._wake_next()
-                raise
-        self._started_s = time.perf_counter()
-
-    async def __aexit__(self, *_: object) -> None:
-        self._left_s -= time.perf_counter() - self._started_s
-        self._renew()
-        if self._left_s > 0:
-            self._wake_next()
-
-    def _renew(self) -> None:
-        if not self._renewing:
-            self._renewing = True
-            asyncio.get_running_loop().call_soon(self._renewed)
-
-    def _renewed(self) -> None:
-        """Reset the time budget for a new loop iteration, and wake the next waiter."""
-        self._renewing = False
-        self._left_s = self._slice_s
-        self._wake_next()
-
-    def _wake_next(self) -> None:
-        while self._waiting:
-            waiter = self._waiting.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
                 return

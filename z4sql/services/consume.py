@@ -28,6 +28,7 @@ from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.settler import Settler
 from z4sql.tasks.errors import InvalidTask
@@ -150,19 +151,19 @@ class ConsumeStream:
 
         Return once the client has stopped sending and every outcome has been sent.
         """
+
+        def has_output() -> bool:
+            return consumer.has_ready or bool(settler.outcomes) or consumer.has_new_revocation
+
         while True:
             self._end.wake.clear()
-            while consumer.has_ready or settler.outcomes or consumer.has_new_revocation:
-                async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
-                    parts = encode_deliveries(deliveries)
-                    if consumer.has_new_revocation:
-                        parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
-                    parts.append(
-                        settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE)
-                    )
-                    data = b"".join(parts)
-                if data:
+            async for _ in TimeSliced(iter(has_output, False)):
+                deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
+                parts = encode_deliveries(deliveries)
+                if consumer.has_new_revocation:
+                    parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
+                parts.append(settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE))
+                if data := b"".join(parts):
                     await self._context.write(data)
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)

@@ -21,6 +21,7 @@ from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.consume import (
     MAX_DELIVERIES_PER_MESSAGE,
     MESSAGE_BYTES,
@@ -152,13 +153,14 @@ class Leasing:
     async def _take_ready(self, consumer: Consumer) -> list[bytes]:
         """Encode the tasks that are ready in steps, until they fill a response."""
         parts, left_bytes = list[bytes](), MESSAGE_BYTES
-        while consumer.has_ready and left_bytes > 0:
-            async with self._dispatcher.time_slice:
-                deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
-                parts += (encoded := encode_deliveries(deliveries))
+        async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
+            deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
+            parts += (encoded := encode_deliveries(deliveries))
             left_bytes -= sum(map(len, encoded))
             for namespace, count in Counter([item.namespace for item in deliveries]).items():
                 self._metrics.record_streamed("Lease", namespace, count)
+            if left_bytes <= 0:
+                break
         return parts
 
     async def settle(self, data: bytes, context: Context) -> bytes:

@@ -33,6 +33,7 @@ from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import is_printable_ascii, leadership_moved
 from z4sql.rpc.messages import encode_task, parse, parse_subscription
 from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback
+from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.consume import MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES, StreamEnd
 from z4sql.services.context import ServiceContext
@@ -289,9 +290,8 @@ class TaskStream:
     async def _write(self, consumer: Consumer) -> None:
         while True:
             self._end.wake.clear()
-            while consumer.has_ready:
-                async with self._dispatcher.time_slice:
-                    deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
+            async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
+                deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
                 for delivery in deliveries:
                     await self._send(consumer, delivery)
                 self._on_sent(len(deliveries))

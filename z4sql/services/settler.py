@@ -15,7 +15,6 @@ from z4sql.delivery.consumer import (
     MIN_LEASE_MS,
     Consumer,
 )
-from z4sql.delivery.dispatcher import SLICE_S
 from z4sql.delivery.leases import SettleRequest, SettleResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import NO_REPORT, FailureReport
@@ -48,6 +47,8 @@ MAX_PENDING_RESULT_BYTES: Final = 8 << 20
 
 At this limit, the server stops reading from the consumer's stream.
 """
+SLICE_S: Final = 0.004
+"""How long the items of one request are submitted before other work may run, in seconds."""
 _TRACEBACK_END_CHARACTERS: Final = 8_192
 """How much of each end of a traceback is searched for frames, which bounds the time on the event loop."""
 _TOKENS_PER_STEP: Final = 500

@@ -44,7 +44,10 @@ def find_reasons() -> dict[str, set[type[Exception]]]:
         if path.suffix != ".py" or not re.search(r'reason="?[A-Z]', code):
             continue
         for call in ast.walk(ast.parse(path.read_text())):
-            for keyword in call.keywords if isinstance(call, ast.Call) else ():
+            # The reason of a snooze is free text, and not the reason of an error.
+            if not isinstance(call, ast.Call) or ast.unparse(call.func) == "Snooze":
+                continue
+            for keyword in call.keywords:
                 # A constant for a reason is named after its value.
                 reason = ast.unparse(keyword.value).strip("'") if keyword.arg == "reason" else ""
                 if re.fullmatch("[A-Z][A-Z_]+", reason):

@@ -9,6 +9,7 @@ settings, and their files are in the page cache. Each query is measured in these
   per second in the ten largest namespaces.
 - idle restart: The first query after z4 was restarted while its SQL replica was idle. To reach that state
   sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_SECONDS``.
+- next three: The median of the three runs that follow that query.
 """
 
 from __future__ import annotations
@@ -59,6 +60,11 @@ RUN_TIMES: Final = (
     f" FROM tasks {LAST_DAY} GROUP BY 1"
 )
 QUERIES: Final = {
+    "README's statement": (
+        "SELECT task_name, state, arguments, explanation FROM recent_tasks"
+        " WHERE LOWER('Customer77@Example.com') MEMBER OF (keywords)",
+        SEARCH + """payload @> '{"email": "customer77@example.com"}'""",
+    ),
     "Find a customer": (
         SEARCH + "'customer77@example.com' MEMBER OF (argument_values)",
         SEARCH + """payload @> '{"email": "customer77@example.com"}'""",
@@ -66,7 +72,10 @@ QUERIES: Final = {
     "Group failures": (FAILURES, FAILURES),
     "Run times by name": (RUN_TIMES.format("task_name"), RUN_TIMES.format("namespace")),
 }
-"""The statement for z4 and for PostgreSQL. The first two columns of their results must be equal."""
+"""The statement for z4 and for PostgreSQL. The first two columns of their results must be equal.
+
+PostgreSQL has no counterpart of the README's statement, so it finds the same tasks without explaining them.
+"""
 TABLES: Final = """
     CREATE UNLOGGED TABLE tasks (
         namespace text, deliver_at timestamptz, state text, metadata jsonb, payload jsonb, duration_ms int);
@@ -252,6 +261,7 @@ def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_u
     del peer.environment["Z4_SQL_IDLE_SECONDS"]
     cluster.form()
     compare(cluster, postgresql, next(iter(QUERIES)), "idle restart")
+    compare(cluster, postgresql, next(iter(QUERIES)), "next three", runs=3)
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Task, Worker
-from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.proto.failures import ErrorKind, classify
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -70,5 +70,5 @@ def test_error_that_resembles_a_message_of_z4_is_an_ordinary_failure(cluster: Te
     with client.consume("tenancy", limit=1) as tasks:
         next(iter(tasks)).dead(text)
     task = client.get("tenancy", task_id)
-    assert (classify_error(text, task.error_kind), task.failures[0].error_type) == (ErrorKind.FAILED, "")
-    assert classify_error(text) is ErrorKind.WORKER_LOST
+    assert (classify(ErrorKind, text, task.error_kind), task.failures[0].error_type) == (ErrorKind.FAILED, "")
+    assert classify(ErrorKind, text) is ErrorKind.WORKER_LOST

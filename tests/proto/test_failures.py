@@ -14,8 +14,17 @@ import pytest
 from z4sql.client import Dead
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import report_failure
-from z4sql.proto.failures import FINGERPRINT, FailureReport, complete_report
+from z4sql.proto.failures import (
+    ERROR_KINDS,
+    FINGERPRINT,
+    ErrorKind,
+    FailureReport,
+    ReasonKind,
+    classify,
+    complete_report,
+)
 from z4sql.proto.fields import MAX_TRACEBACK_BYTES
+from z4sql.tasks.events import KIND_MODULUS, EventKind
 
 pytestmark = pytest.mark.fast
 
@@ -203,3 +212,31 @@ def test_stored_traceback_includes_the_frames_of_the_application(
             type(error).__name__,
         ):
             assert part in report.traceback
+
+
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("the task succeeded (the key-value store had no space for the result)", "celery_success_dropped"),
+        ("WorkerLostError: Job 3 (the key-value store had no space for the result)", "celery_lost_dropped"),
+        ("ValueError: x (the key-value store had no space for the result)", "celery_dropped"),
+        ("TaskRevokedError: expired at 2030-01-01", "celery_expired"),
+        ("TaskRevokedError: terminated", "celery_revoked"),
+        ("the lease expired", "worker_lost"),
+        ("automatic: Celery retry", "celery_retry"),
+        ("automatic: Celery", "automatic"),
+        ("revoked through Celery by web:1", "celery_revoke"),
+        ("waiting for a compatible worker: unknown argument", "incompatible"),
+        ("replaced 3 times", "replaced"),
+        ("the task was deleted", "deleted"),
+    ],
+)
+def test_text_of_release_0_5_0_is_classified_only_if_it_has_no_kind(text: str, kind: str) -> None:
+    if kind in ERROR_KINDS:
+        assert (classify(ErrorKind, text), classify(ErrorKind, text, "failed")) == (kind, "failed")
+    else:
+        assert (classify(ReasonKind, text), classify(ReasonKind, text, "other")) == (kind, "other")
+
+
+def test_every_kind_fits_into_the_first_byte_of_an_event() -> None:
+    assert max(len(ErrorKind), len(ReasonKind), max(EventKind)) < KIND_MODULUS

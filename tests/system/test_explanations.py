@@ -28,10 +28,10 @@ pytestmark = pytest.mark.system
 
 TICKETS = {
     "errors": "The task has been dead…Error 1 of 2…once…release v7…503…2 other tasks…2 dead…2 times…400",
-    "step twice": "The task sleeps in step 'cool off'…Step 'pay' ran 2 times…503",
+    "step twice": "The task sleeps in step 'cool off'…503…(in step 'pay')",
     "step crash": "The task sleeps…Step 'pay' probably ran twice…the handler's process",
-    "step dead": "The task has been dead…in step 'pay'…'reserve'…Step 'pay' ran and failed 3 times",
-    "encrypted": "The task has been dead…in step 'pay'…ValueError…encrypted values…To retry it",
+    "step dead": "The task has been dead…(in step 'pay')…3 times…'reserve'",
+    "encrypted": "The task has been dead…ValueError…(in step 'pay')…encrypted values…To retry it",
     "group": "The task has been due…it waits for typed.sync(ticket='blocker'…a retry…409",
     "batch": "The task has been due…1 done, 1 scheduled…unfinished member is typed.sync…409",
     "member": "The task completed…member of batch 'import'…typed.sync…409",

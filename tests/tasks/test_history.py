@@ -29,9 +29,11 @@ class Bench:
         self.reader, self.build = TaskReader(self.machine.store), self.log.builder
         self.commands = LifecycleCommands(self.build)
 
-    def run(self, command: bytes, user: str = "ada", reason: str = "", call: bytes = b"") -> bytes:
+    def run(
+        self, command: bytes, user: str = "ada", reason: str = "", call: bytes = b"", kind: str = ""
+    ) -> bytes:
         self.log.now_us += 1
-        author = pb.Command(author=pb.Author(user=user, reason=reason, call=call))
+        author = pb.Command(author=pb.Author(user=user, reason=reason, call=call, kind=kind))
         return self.log.execute_command(self.machine, command + author.SerializeToString())
 
     def create(self, *tasks: NewTask) -> list[str]:
@@ -116,7 +118,7 @@ def test_event_keeps_its_user_when_the_reason_is_too_long(bench: Bench) -> None:
     assert bench.read()[0]["reason"] == "é" * 250
 
 
-def test_automatic_changes_share_one_row(bench: Bench) -> None:
+def test_automatic_changes_without_a_kind_share_one_row(bench: Bench) -> None:
     (task_id,) = bench.create(NewTask("a"))
     for reason in ("by hand", *["automatic: retry"] * 5):
         bench.change(task_id, ChangeKind.RESCHEDULE, reason=reason)
@@ -124,6 +126,18 @@ def test_automatic_changes_share_one_row(bench: Bench) -> None:
         ("by hand", 1),
         ("automatic: retry", 5),
     ]
+
+
+@pytest.mark.parametrize(("version", "rows", "cause"), [(6, 1, ""), (7, 2, "other")])
+def test_kind_of_a_reason_is_ignored_while_a_replica_may_not_know_it(
+    bench: Bench, version: int, rows: int, cause: str
+) -> None:
+    bench.log.cluster_version = version
+    (task_id,) = bench.create(NewTask("a"))
+    command = bench.commands.change_task(TaskChange(id_key("a", task_id), ChangeKind.RUN_NOW))
+    for _ in range(2):
+        bench.run(command, reason="automatic: by hand", kind="other")
+    assert (len(bench.read()), bench.get(task_id).events[-1].cause) == (rows, cause)
 
 
 def test_steps_of_interleaved_bulk_calls_merge_into_one_row_each(bench: Bench) -> None:

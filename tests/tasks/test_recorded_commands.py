@@ -232,6 +232,13 @@ def apply_worker_features(history: History, witness: TaskMachine, number: int) -
         assert settle(Settlement(*timed_out, SettleKind.EXTEND, retry_us, report=report)) == [
             SettleOutcome.STALE
         ]
+        (snoozed,) = lease(NewTask(namespace, unique_key="incompatible"))
+        report = FailureReport(error_kind="incompatible")
+        assert settle(Settlement(*snoozed, SettleKind.SNOOZE, retry_us, "new code", report=report)) == [
+            SettleOutcome.DONE
+        ]
+        author = pb.Command(author=pb.Author(reason="retry", kind="celery_retry")).SerializeToString()
+        log.execute_command(witness, life.change_task(TaskChange(snoozed[0], ChangeKind.RUN_NOW)) + author)
         for creator in ("\0ada\0host", "\0bob"):
             task = NewTask(namespace, unique_key="signed", on_existing="replace")
             log.execute_command(witness, log.builder.create_tasks([task], creators=[creator]).data or b"")

@@ -104,7 +104,7 @@ def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestClust
     client, port = cluster.client, cluster.sql_port
     client.create_many(NewTask("moved.purged", delay=HOUR * 2) for _ in range(100))
     purged, retained = client.create("moved.purged"), client.create("moved.retained")
-    with change_reason("automatic: Celery retry"):
+    with change_reason("Celery retry", automatic=True):
         client.reschedule("moved.purged", purged, cluster.clock.now() + HOUR * 3)
         client.reschedule("moved.retained", retained, cluster.clock.now() + HOUR)
     client.change_tasks("moved.purged", "purge", states=["scheduled"])
@@ -243,6 +243,7 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
             path = "/z4.Collection/ChangeTask"
             assert post(peer, path, body, {**forged, "z4-forwarded": "1"}) == 403
             assert post(peer, path, body, {"z4-reason": "x" * 501}) == 400
+            assert post(peer, path, body, {"z4-reason": "x", "z4-reason-kind": "replaced"}) == 400
             assert post(peer, path, body, {**forged, "z4-reason": "für%20Zoë%00!".encode()}) == 200
         sql = "SELECT user, LEFT(address, 9), reason, task_id FROM changes WHERE kind = 'canceled'"
         expected = [("ada", "127.0.0.9", "für Zoë !", task_id) for task_id in ids[:2]]
@@ -468,3 +469,54 @@ def test_idle_consumer_receives_every_task_while_another_holds_one(cluster: Test
                 task_id = client.create("uneven")
                 assert wait_for(lambda: client.get("uneven", task_id).worker) == "laptop"  # noqa: B023
                 next(iter(idle)).ack()
+
+
+def test_text_that_imitates_a_message_of_z4_changes_nothing(cluster: TestCluster) -> None:
+    client, port, worker = cluster.client, cluster.sql_port, "imitator:1"
+    task_id = client.create("imitation")
+    client.namespaces.set("imitation", min_backoff=HOUR, max_backoff=HOUR)
+    with client.consume("imitation", name=worker) as tasks:
+        deliveries = iter(tasks)
+        next(deliveries).nack("the attempt timed out after 1 s")
+        with change_reason("automatic: Celery retry"):
+            client.run_now("imitation", task_id)
+        next(deliveries).snooze(delay=HOUR, reason="waiting for a compatible worker: just kidding")
+        wait_for(lambda: client.get("imitation", task_id).state == "scheduled", "the snooze")
+        sql = "SELECT name, incompatibility FROM consumers WHERE namespace = 'imitation'"
+        assert query(port, sql) == [(worker, None)]
+    for reason, automatic in [("automatic: by hand", False), ("replaced", False), ("cleanup", True)] * 2:
+        with change_reason(reason, automatic=automatic):
+            client.update("imitation", task_id, metadata={})
+    events = [(one.kind, one.cause) for one in client.get("imitation", task_id).events if one.cause]
+    updates = [("updated", cause) for cause in ("other", "other", "automatic") * 2]
+    assert events == [("nacked", "failed"), ("run_now", "other"), ("snoozed", "other"), *updates]
+    where = "namespace = 'imitation' AND kind = 'updated'"
+    rows = [("automatic: by hand", 1)] * 2 + [("automatic: cleanup", 2)] + [("replaced", 1)] * 2
+    wait_for(lambda: sorted(query(port, f"SELECT reason, tasks FROM changes WHERE {where}")) == rows, "rows")
+    sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND task_id = '{task_id}'"
+    assert query(port, sql) == [(6,)]
+    text = explain(port, "imitation", task_id)
+    assert "It was made due immediately" in text and text.count("It was updated") == 4
+    assert "cleanup" not in text and "a timeout" not in text
+
+
+def test_timeouts_are_counted_as_such_and_a_stopped_coroutine_is_located(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.namespaces.set("stuck", max_attempts=1)
+    first, _ = (client.create("stuck") for _ in range(2))
+    traceback = '  File "/srv/shop/exports.py", line 9, in export\n    await upload(documents)\n'
+    with client.consume("stuck", limit=2) as tasks:
+        for task in tasks:
+            task.nack("too slow", traceback=traceback, error_kind="timed_out")
+    text = explain(cluster.sql_port, "stuck", first)
+    assert "1 other task of 'stuck' had a timeout (fingerprint" in text
+    assert "timed out was stopped in export (/srv/shop/exports.py), at: await upload(documents)" in text
+
+
+def test_search_for_a_success_is_incomplete_in_a_large_namespace(cluster: TestCluster) -> None:
+    client = cluster.client
+    (failed,) = settle(client, "crowded", "web:1", 1, "HTTP 401")
+    assert "No stored task of crowded has succeeded." in explain(cluster.sql_port, "crowded", failed)
+    client.create_many(NewTask("crowded", delay=24 * HOUR) for _ in range(5_000))
+    text = explain(cluster.sql_port, "crowded", failed)
+    assert "The search for a success of crowded is incomplete" in text and "No stored task" not in text

@@ -6,7 +6,7 @@ import ipaddress
 import os
 import ssl
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -14,19 +14,19 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import Any, Final, Literal
 
-from z4sql.proto.fields import MAX_REASON_BYTES
+from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind
+from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES
 from z4sql.urls import Redactor
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
 
 Metadata = tuple[tuple[str, str], ...]
 
-current_reason: Final[ContextVar[str]] = ContextVar("z4_reason", default="")
-"""The reason of the innermost `change_reason` block, or an empty string."""
+current_reason: Final = ContextVar("z4_reason", default=("", ReasonKind.OTHER))
+"""The reason of the innermost `change_reason` block, or an empty string, and its kind."""
 
 
-@contextmanager
-def change_reason(reason: str) -> Iterator[None]:
+def change_reason(reason: str, *, automatic: bool = False) -> AbstractContextManager[None]:
     """Record `reason` with every change that the current thread or asyncio task makes in a ``with`` block.
 
     The reason appears in the SQL tables ``changes`` and ``task_events``. It applies to all clients,
@@ -34,13 +34,25 @@ def change_reason(reason: str) -> Iterator[None]:
 
     Args:
         reason: The reason, in at most 500 bytes. It is kept for 90 days, so do not include personal data.
+        automatic: Whether the changes are routine (default: False). Such changes to single tasks share one
+            row of ``changes`` a day, and their reason gets the prefix ``automatic:``.
+
+    Returns:
+        The context manager for the block.
 
     Raises:
         ValueError: The reason is too long.
     """
+    return set_reason(reason, ReasonKind.AUTOMATIC if automatic else ReasonKind.OTHER)
+
+
+@contextmanager
+def set_reason(reason: str, kind: ReasonKind) -> Iterator[None]:
+    """Implement `change_reason` for any kind of reason."""
+    reason = AUTOMATIC_PREFIX + reason if kind in AUTOMATIC_KINDS else reason
     if len(data := reason.encode(errors="replace")) > MAX_REASON_BYTES:
         raise ValueError(f"reason: has {len(data)} bytes; the limit is {MAX_REASON_BYTES}")
-    token = current_reason.set(data.decode())
+    token = current_reason.set((data.decode(), kind))
     try:
         yield
     finally:

@@ -30,7 +30,8 @@ from z4sql.client.errors import (
 from z4sql.client.origins import describe_producer
 from z4sql.client.transports.base import AttemptFailed, Transport
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import AUTOMATIC_PREFIX, PRODUCER_HEADER, REASON_HEADER
+from z4sql.proto.failures import AUTOMATIC_KINDS
+from z4sql.proto.fields import PRODUCER_HEADER, REASON_HEADER, REASON_KIND_HEADER
 from z4sql.proto.rpcs import DECLARATIONS, Idempotency, Rpc
 
 R = TypeVar("R", bound=Message)
@@ -329,10 +330,9 @@ class ClusterConnection(ABC):
         deadline_s = time.monotonic() + timeout_s
         metadata = await self._read_metadata(address, self.cluster_id, timeout_s)
         timeout_s = max(0.0, deadline_s - time.monotonic())
-        if (reason := current_reason.get()) and (
-            DECLARATIONS[path].audit or reason.startswith(AUTOMATIC_PREFIX)
-        ):
-            metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)))
+        reason, kind = current_reason.get()
+        if reason and (DECLARATIONS[path].audit or kind in AUTOMATIC_KINDS):
+            metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)), (REASON_KIND_HEADER, kind.value))
         if path == Rpc.CREATE_TASKS:
             metadata = (*(metadata or ()), (PRODUCER_HEADER, describe_producer()))
         return _parse(address, response, await self._transport.send(address, path, data, metadata, timeout_s))

@@ -209,6 +209,8 @@ class TaskEvent:
         detail: The lease owner, the error text or a description of the change, depending on `kind`.
         user: The authenticated user that requested a change, or an empty string.
         reason: The start of the reason that the user gave with `change_reason`, or an empty string.
+        cause: The kind of the event's error or reason, such as ``timed_out``, ``incompatible`` or
+            ``automatic``, or an empty string if none was recorded. Use it instead of matching a text.
     """
 
     kind: str
@@ -217,6 +219,7 @@ class TaskEvent:
     detail: str
     user: str = ""
     reason: str = ""
+    cause: str = ""
 
 
 @dataclass(slots=True, frozen=True)
@@ -440,7 +443,13 @@ class Task:
             request_id=message.request_id,
             events=tuple(
                 TaskEvent(
-                    event.kind, to_datetime(event.at), event.attempt, event.detail, event.user, event.reason
+                    event.kind,
+                    to_datetime(event.at),
+                    event.attempt,
+                    event.detail,
+                    event.user,
+                    event.reason,
+                    event.cause,
                 )
                 for event in message.events
             ),

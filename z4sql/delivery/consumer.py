@@ -24,6 +24,7 @@ from z4sql.delivery.leases import (
     choose_timeout_ms,
 )
 from z4sql.delivery.processes import WorkerProcess
+from z4sql.proto.failures import ReasonKind, classify
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
@@ -518,7 +519,9 @@ class Consumer:
         self._record_contact()
         if request.kind is SettleKind.EXTEND and (lease := self.held.get(request.token)) is not None:
             lease.last_contact_s = self._last_contact_s
-        elif request.kind is SettleKind.SNOOZE and request.error.startswith(INCOMPATIBLE_PREFIX):
+        elif request.kind is SettleKind.SNOOZE and (
+            classify(ReasonKind, request.error, request.report.error_kind) is ReasonKind.INCOMPATIBLE
+        ):
             self._record_incompatibility(request.token, request.error)
         self._leases.settle(self.namespaces, request, done)
 

@@ -51,6 +51,7 @@ from z4sql.tasks.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _TIMED_OUT: Final = FailureReport(error_kind=ErrorKind.TIMED_OUT)
+_FAILED: Final = FailureReport(error_kind=ErrorKind.FAILED)
 _LOST: Final = FailureReport(error_kind=ErrorKind.WORKER_LOST)
 _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the task"
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
@@ -475,6 +476,8 @@ class LeaseTable:
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
             item = self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)
+        elif request.report is not NO_REPORT:
+            item = item._replace(report=request.report)
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if outcome is SettleOutcome.REJECTED:
@@ -535,7 +538,7 @@ class LeaseTable:
             snoozes, losses = self._read_interruptions(lease)
             end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
             if snoozes >= settings.max_snoozes:
-                kind = SettleKind.NACK
+                kind, item = SettleKind.NACK, item._replace(report=_FAILED)
                 limit = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
                 error = f"{limit}: {error}" if error else limit
         if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -11,13 +10,13 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Final
 
 from z4sql.diagnostics.evidence import Evidence, Extent, OpenLease
-from z4sql.diagnostics.frameworks import count_retries, find_time_limit, is_celery, is_django
+from z4sql.diagnostics.frameworks import count_retries, find_time_limit, is_celery, is_django, read_error_kind
 from z4sql.proto.failures import (
     CELERY_RETRIED,
-    FAILED_STEP_PREFIX,
     INTERRUPTIONS,
-    STEP_NOTE_PREFIX,
-    classify_error,
+    ErrorKind,
+    classify,
+    find_last_call,
 )
 from z4sql.proto.fields import ANNOTATION_ENDINGS
 from z4sql.times import describe_time, format_duration, format_timestamp
@@ -30,9 +29,7 @@ _SLOW_FACTOR: Final = 5
 _MIN_SAMPLE: Final = 3
 _MAX_LISTED: Final = 8
 _FAILED: Final = ("nacked", "dead", "lease_expired")
-_STEP_NOTE: Final = re.compile(rf"""(?:^|\(){STEP_NOTE_PREFIX}['"](.{{1,255}}?)['"](?:\)|$)""", re.MULTILINE)
 _SLEEP_SIGNATURE: Final = re.compile(r" #\S{22}$")
-_TRY: Final = re.compile(r" \[try \d+\]$")
 
 
 def format_count(count: int, noun: str) -> str:
@@ -93,6 +90,9 @@ def explain_failures(task: Task, evidence: Evidence, redrives: Sequence[datetime
             yield f"Error {number} of {len(failures)} occurred {when}{where}: {error}"
         if extent := evidence.extents.get(failure.fingerprint):
             yield _describe_extent(task, failure, extent)
+    if read_error_kind(task) is ErrorKind.TIMED_OUT and (call := find_last_call(task.traceback)):
+        source = f", at: {call.source}" if call.source else "."
+        yield f"The attempt that timed out was stopped in {call.function} ({call.path}){source}"
     failed = sum(event.kind in _FAILED and bool(event.detail) for event in task.events)
     expected = count_retries(task) if is_celery(task) else task.attempts - 1
     if failures and sum(one.occurrences for one in failures) < max(failed, expected + (task.state == "dead")):
@@ -130,30 +130,14 @@ def find_sleep(task: Task) -> str:
     return ""
 
 
-def find_failed_step(task: Task) -> str:
-    """Return the name of the step that raised the task's last error, or an empty string."""
-    return _find_step(task.last_error, task.traceback)
-
-
-def _is_failed(step: Step) -> bool:
-    """Return True if `step` is an exception that a worker of release 0.5.0 has stored."""
-    return step.value.startswith(FAILED_STEP_PREFIX)
-
-
-def _find_step(*texts: str) -> str:
-    return next((found[1] for text in texts if (found := _STEP_NOTE.search(text))), "")
-
-
 def _name_step(step: Step) -> str:
-    return (_SLEEP_SIGNATURE if step.wake_at else _TRY).sub("", step.name)
+    return _SLEEP_SIGNATURE.sub("", step.name) if step.wake_at else step.name
 
 
 def explain_steps(task: Task) -> Iterator[str]:
-    """Yield the steps that have finished, failed, slept or run more than once. Their values are not shown."""
+    """Yield the steps that have finished, slept or been interrupted. Their values are not shown."""
     steps = [step for step in task.steps if not step.name.encode().endswith(ANNOTATION_ENDINGS)]
-    done = [step for step in steps if not step.wake_at and not _is_failed(step)]
-    names = [_name_step(step) for step in done]
-    if names:
+    if names := [step.name for step in steps if not step.wake_at]:
         omitted = f"{len(names) - _MAX_LISTED} earlier ones, " * (len(names) > _MAX_LISTED)
         listed = ", ".join(map(repr, names[-_MAX_LISTED:]))
         yield f"These steps have run, and their outcomes are stored: {omitted}{listed}."
@@ -165,28 +149,7 @@ def explain_steps(task: Task) -> Iterator[str]:
     ]:
         start = format_timestamp(step.finished_at)
         yield f"Step {_name_step(step)!r} started a sleep of {format_duration(length)} at {start}."
-    for name, (count, error) in list(_count_step_failures(task, steps).items())[-_MAX_LISTED:]:
-        times = "once" if count == 1 else f"{count} times"
-        if name in names:
-            yield f"Step {name!r} ran {count + 1} times, because it first failed {times}: {error}"
-        else:
-            yield f"Step {name!r} ran and failed {times}: {error}"
     yield from _explain_interruptions(task, steps)
-
-
-def _count_step_failures(task: Task, steps: Sequence[Step]) -> dict[str, tuple[int, str]]:
-    """Return the number of failures and the last error of each step that has raised an exception."""
-    # Events are truncated and evicted, whereas a failure merges the steps of a loop.
-    errors = [(_find_step(one.detail), 1, one.detail) for one in task.events if one.kind in _FAILED]
-    merged = [(_find_step(one.error, one.traceback), one.occurrences, one.error) for one in task.failures]
-    found: dict[str, tuple[int, str]] = defaultdict(lambda: (0, ""))
-    for name, count, error in max(errors, merged, key=lambda rows: sum(row[1] for row in rows if row[0])):
-        if name:
-            found[name] = found[name][0] + count, _STEP_NOTE.sub("", error).strip()
-    caught = [_name_step(step) for step in steps if _is_failed(step)]
-    for name in dict.fromkeys(caught):
-        found[name] = caught.count(name), found[name][1] or "the task caught the exception"
-    return found
 
 
 def _explain_interruptions(task: Task, steps: Sequence[Step]) -> Iterator[str]:
@@ -197,7 +160,9 @@ def _explain_interruptions(task: Task, steps: Sequence[Step]) -> Iterator[str]:
         after, at = steps[len(before) :], format_timestamp(event.at)
         if event.kind == "redriven" and event.detail:
             yield f"The redrive at {at} {event.detail}, so they {'ran' if task.attempts else 'run'} again."
-        elif is_stopped or (event.kind in _FAILED and classify_error(event.detail) in INTERRUPTIONS):
+        elif is_stopped or (
+            event.kind in _FAILED and classify(ErrorKind, event.detail, event.cause) in INTERRUPTIONS
+        ):
             cause = event.detail or f"the task was {event.kind}"
             if after and not after[0].wake_at:
                 yield (

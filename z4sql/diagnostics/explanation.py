@@ -16,7 +16,6 @@ from z4sql.diagnostics.attempts import (
     explain_failures,
     explain_steps,
     explain_timeout,
-    find_failed_step,
     find_sleep,
     format_count,
     list_failures,
@@ -315,9 +314,8 @@ def _explain_finished(
         case "done":
             lines = _explain_done(task, evidence, wait)
         case "dead":
-            step = f" It failed in step {name!r}." if (name := find_failed_step(task)) else ""
             lines = [
-                f"The task has been dead since {at}: {_describe_death(task, namespace)}.{step}",
+                f"The task has been dead since {at}: {_describe_death(task, namespace)}.",
                 f"Last error: {task.last_error or 'none reported'}",
             ]
         case "expired":

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.proto.failures import CELERY_STARTED, ErrorKind, classify_error
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind, classify
 
 if TYPE_CHECKING:
     from z4sql.client.model import Task
@@ -34,14 +34,14 @@ def count_retries(task: Task) -> int:
 
 def read_error_kind(task: Task) -> ErrorKind:
     """Return the kind of the task's last error."""
-    return classify_error(task.last_error, task.error_kind)
+    return classify(ErrorKind, task.last_error, task.error_kind)
 
 
 def is_continued(task: Task) -> bool:
     """Return True if the task has finished because Celery has sent its retry as a new task."""
     kinds = [event.kind for event in task.events[-2:]]
     if "acked" in kinds:  # An expected error is stored only in the event.
-        return classify_error(task.events[-1].detail) is ErrorKind.CELERY_RETRIED
+        return classify(ErrorKind, task.events[-1].detail, task.events[-1].cause) is ErrorKind.CELERY_RETRIED
     return kinds == ["nacked", "canceled"] and read_error_kind(task) is ErrorKind.CELERY_RETRIED
 
 

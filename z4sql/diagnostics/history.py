@@ -7,7 +7,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from z4sql.diagnostics.frameworks import is_celery
-from z4sql.proto.fields import AUTOMATIC_PREFIX
+from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.times import describe_time, format_duration, format_timestamp
 
 if TYPE_CHECKING:
@@ -89,7 +89,10 @@ def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Ite
         if _is_automatic(event):
             if event.kind == "canceled":
                 found[event.at] = Change(None, event.at, event.kind, event.user, reason=event.reason)
-        elif event.kind in _VERBS and not event.detail.startswith("replaced"):
+        elif (
+            event.kind in _VERBS
+            and classify(ReasonKind, event.detail, event.cause) is not ReasonKind.REPLACED
+        ):
             # A row has the address and the whole reason, but it may have been evicted.
             rows = (
                 row
@@ -122,7 +125,7 @@ def explain_retry_settings(task: Task, history: Sequence[Change], now: datetime)
 
 
 def _is_automatic(event: TaskEvent) -> bool:
-    return event.reason.startswith(AUTOMATIC_PREFIX)
+    return classify(ReasonKind, event.reason, event.cause) in AUTOMATIC_KINDS
 
 
 def _describe_task_change(change: Change, now: datetime) -> str:
@@ -314,7 +317,8 @@ def explain_missing(
     removals = [row for row in history if row.kind in ("deleted", "purged", "removed_by_retention")]
     known = [row for row in removals if row.lists(task_id)]
     lines = ["The task does not exist."]
-    for row in known or removals[:_MAX_CITED]:
+    cited = known or removals[:_MAX_CITED]
+    for row in cited:
         states = " or ".join(row.detail.get("states", ()))
         if known:
             lines = [
@@ -345,7 +349,8 @@ def explain_missing(
                 f"It was due at {describe_time(due_at, now)}, so it may have been removed after the "
                 f"retention period of {format_duration(namespace.retention)}."
             )
-    if namespace is not None and namespace.archive and not known and "archived_tasks" not in "".join(lines):
+    is_archive_cited = any(row.detail.get("archive") for row in cited)
+    if namespace is not None and namespace.archive and not known and not is_archive_cited:
         lines.append(f"Finished tasks are archived to {namespace.archive}; query archived_tasks.")
     changes = [row for row in history if row.kind in _VERBS and row.lists(task_id)][-_MAX_CITED:]
     return [

@@ -13,17 +13,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import groupby
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from z4sql.proto.fields import FINGERPRINT_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_TRACEBACK_BYTES
 
 
 class ErrorKind(StrEnum):
-    """The way in which an attempt failed. Code branches on this value, and never on the error's text."""
+    """The way in which an attempt failed. Code branches on this value, and never on the error's text.
+
+    Events store the position of a member, so new members must be added at the end.
+    """
 
     FAILED = "failed"
     TIMED_OUT = "timed_out"
@@ -36,17 +40,38 @@ class ErrorKind(StrEnum):
     """Celery has sent the retry as another z4 task."""
     CELERY_REVOKED = "celery_revoked"
     CELERY_UNREGISTERED = "celery_unregistered"
+    CELERY_EXPIRED = "celery_expired"
+    """Celery has revoked the task because it had expired."""
+    CELERY_LOST_DROPPED = "celery_lost_dropped"
+    """Like `CELERY_DROPPED`, after Celery has lost the process that ran the task."""
+    CELERY_SUCCESS_DROPPED = "celery_success_dropped"
+    """The task has succeeded and its chain has continued, but its result did not fit."""
 
 
+class ReasonKind(StrEnum):
+    """The meaning of the reason for a change, a snooze or a revocation. See `ErrorKind` for the rules."""
+
+    OTHER = "other"
+    AUTOMATIC = "automatic"
+    """A routine change, which shares one row of the history a day with others that have the same reason."""
+    CELERY_RETRY = "celery_retry"
+    """An automatic change with which Celery's transport prepares a retry."""
+    CELERY_REVOKE = "celery_revoke"
+    INCOMPATIBLE = "incompatible"
+    """The worker's code cannot understand the task."""
+    REPLACED = "replaced"
+    """A create with the same unique key has replaced the task."""
+    DELETED = "deleted"
+
+
+_Kind = TypeVar("_Kind", ErrorKind, ReasonKind)
 ERROR_KINDS: Final = tuple(kind.value for kind in ErrorKind)
+REASON_KINDS: Final = tuple(kind.value for kind in ReasonKind)
+AUTOMATIC_KINDS: Final = (ReasonKind.AUTOMATIC, ReasonKind.CELERY_RETRY)
 INTERRUPTIONS: Final = (ErrorKind.TIMED_OUT, ErrorKind.WORKER_LOST)
 FINGERPRINT: Final = re.compile(f"[0-9a-f]{{{FINGERPRINT_BYTES}}}")
 OMITTED_TEXT: Final = "the message and the log are omitted because they may reveal encrypted or secret data"
 """The text that a worker stores in place of each message if a task has encrypted values."""
-STEP_NOTE_PREFIX: Final = "in step "
-"""The start of the note that names the step in which an exception was raised."""
-FAILED_STEP_PREFIX: Final = "z4failed:"
-"""The start of the stored value of a step whose exception a worker of release 0.5.0 has caught."""
 CELERY_RETRIED: Final = " (retried as a new task)"
 """The end of the error of a Celery task whose retry is another z4 task."""
 CELERY_STARTED: Final = "started without acks_late"
@@ -56,18 +81,32 @@ _MAX_LINE_CHARACTERS: Final = 300
 _GAP: Final = "  [...]\n"
 _TYPES_WITHOUT_EXCEPTION: Final = {ErrorKind.TIMED_OUT: "Timeout", ErrorKind.WORKER_LOST: "WorkerLost"}
 """The types under which interrupted attempts are stored."""
-_CELERY_TYPES: Final = {"TimeLimitExceeded": "Timeout", "WorkerLostError": "WorkerLost"}
-_TEXTS_WITHOUT_KIND: Final = {
-    ErrorKind.CELERY_RETRIED: r".* \(retried as a new task\)\Z",
-    ErrorKind.CELERY_DROPPED: r".* \(the key-value store had no space for the result\)\Z",
-    ErrorKind.CELERY_REVOKED: "TaskRevokedError: ",
-    ErrorKind.CELERY_UNREGISTERED: "the worker has not registered the task",
-    ErrorKind.TIMED_OUT: r"(?:the task was interrupted while it was running \()?the attempt timed out",
-    ErrorKind.WORKER_LOST: "the lease (?:expired|ended)|the (?:consumer|worker) disconnected"
-    "|the worker was lost|the task was interrupted|(?:lost the connection to )?the handler's process"
-    r"|WorkerLostError.* \(no result from Celery\)\Z",
-    ErrorKind.FAILED: r".* \(no result from Celery\)\Z|requeued\Z|Reject\b",
-    ErrorKind.CELERY_RECORDED: r"\w+(?:: |\Z)",
+_DROPPED: Final = r" \(the key-value store had no space for the result\)\Z"
+_TEXTS_WITHOUT_KIND: Final[dict[type, dict[Any, str]]] = {
+    ErrorKind: {
+        ErrorKind.CELERY_RETRIED: r".* \(retried as a new task\)\Z",
+        ErrorKind.CELERY_SUCCESS_DROPPED: "the task succeeded" + _DROPPED,
+        ErrorKind.CELERY_LOST_DROPPED: "WorkerLostError:.*" + _DROPPED,
+        ErrorKind.CELERY_DROPPED: ".*" + _DROPPED,
+        ErrorKind.CELERY_EXPIRED: r"TaskRevokedError: expired\b",
+        ErrorKind.CELERY_REVOKED: "TaskRevokedError: ",
+        ErrorKind.CELERY_UNREGISTERED: "the worker has not registered the task",
+        ErrorKind.TIMED_OUT: r"(?:the task was interrupted while it was running \()?the attempt timed out",
+        ErrorKind.WORKER_LOST: "the lease (?:expired|ended)|the (?:consumer|worker) disconnected"
+        "|the worker was lost|the task was interrupted|(?:lost the connection to )?the handler's process"
+        r"|WorkerLostError.* \(no result from Celery\)\Z",
+        ErrorKind.FAILED: r".* \(no result from Celery\)\Z|requeued\Z|Reject\b",
+        ErrorKind.CELERY_RECORDED: r"\w+(?:: |\Z)",
+    },
+    # Replicas apply commands according to these patterns, so they must never change.
+    ReasonKind: {
+        ReasonKind.CELERY_RETRY: r"automatic: Celery retry\Z",
+        ReasonKind.AUTOMATIC: "automatic: ",
+        ReasonKind.CELERY_REVOKE: "revoked through Celery",
+        ReasonKind.INCOMPATIBLE: "waiting for a compatible worker: ",
+        ReasonKind.REPLACED: r"replaced(?: \d+ times)?\Z",
+        ReasonKind.DELETED: r"the task was deleted\Z",
+    },
 }
 """The patterns of the texts that release 0.5.0 writes, in the order in which they apply."""
 _TYPE: Final = re.compile(r"(?:[\w<>]+\.)*([A-Z_]\w*[a-z]\w*)(?:: |:?$)", re.MULTILINE)
@@ -79,7 +118,7 @@ _PACKAGE: Final = re.compile(r".*/(?:site-packages|dist-packages|node_modules)/(
 _FRAMEWORK: Final = re.compile(
     r"^<frozen |^node:|/lib/python3[^/]*/(?!(?:site|dist)-packages/)|/Lib/(?!site-packages/)"
     r"|/z4sql/(?:app|client|contrib)/|/clients/typescript/|/node_modules/z4-worker/"
-    r"|-packages/(?:celery|django|django_tasks|asgiref|sentry_sdk|opentelemetry|ddtrace)/"
+    r"|-packages/(?:celery|billiard|django|django_tasks|asgiref|sentry_sdk|opentelemetry|ddtrace)/"
 )
 """Matches the paths of standard libraries, and of the code that calls a handler."""
 _VARIABLE: Final = re.compile(
@@ -160,9 +199,8 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
     if report.fingerprint:
         is_valid = FINGERPRINT.fullmatch(report.fingerprint)
         return report if is_valid else report._replace(fingerprint=_hash(report.fingerprint))
-    kind = classify_error(error, report.error_kind)
-    if error_type := _TYPES_WITHOUT_EXCEPTION.get(kind) or _CELERY_TYPES.get(error.partition(": ")[0]):
-        return report._replace(error_type=error_type, fingerprint=compute_fingerprint("", (), error))
+    if (kind := classify(ErrorKind, error, report.error_kind)) in INTERRUPTIONS:
+        return report_interruption(kind, error, report)
     error_type = report.error_type
     if named := _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS]):
         error_type, error = error_type or named[1], error[named.end() :]
@@ -172,15 +210,28 @@ def complete_report(error: str, report: FailureReport) -> FailureReport:
     return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
 
 
-def classify_error(error: str, kind: str = "") -> ErrorKind:
-    """Return the kind of an error. Its text is examined only if no known `kind` was recorded with it.
+def report_interruption(kind: ErrorKind, error: str, report: FailureReport) -> FailureReport:
+    """Return `report` with the type and the fingerprint of an attempt that timed out or lost its worker."""
+    fingerprint = compute_fingerprint("", (), error)
+    return report._replace(error_type=_TYPES_WITHOUT_EXCEPTION[kind], fingerprint=fingerprint)
 
-    Events have no kind, and neither have the errors of earlier releases or of workers that send none.
+
+def classify(kinds: type[_Kind], text: str, recorded: str = "") -> _Kind:
+    """Return the member of `kinds` that was `recorded` with an error or a reason.
+
+    Only this function examines the wording of such a `text`, and only if no known kind came with it. That is
+    the case for the records of cluster version 6, and for the messages of release 0.5.0 and of other clients.
     """
-    if kind in ERROR_KINDS:
-        return ErrorKind(kind)
-    found = (one for one, pattern in _TEXTS_WITHOUT_KIND.items() if re.match(pattern, error, re.DOTALL))
-    return next(found, ErrorKind.FAILED)
+    if recorded:
+        with suppress(ValueError):
+            return kinds(recorded)
+    found = (kind for kind, form in _TEXTS_WITHOUT_KIND[kinds].items() if re.match(form, text, re.DOTALL))
+    return kinds(next(found, next(iter(kinds))))
+
+
+def find_last_call(traceback: str) -> Frame | None:
+    """Return the application's innermost frame in a stored traceback, or None if it has none."""
+    return next(reversed(_select_application_frames(_parse_frames(traceback))), None)
 
 
 def _parse_http_status(error_type: str, message: str) -> int:

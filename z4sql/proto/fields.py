@@ -51,14 +51,16 @@ _STEP_OVERHEAD_BYTES: Final = 23
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""
+REASON_KIND_HEADER: Final = "z4-reason-kind"
+"""The request header with the `z4sql.proto.failures.ReasonKind` of that reason."""
 PRODUCER_HEADER: Final = "z4-producer"
 """The request header ``HOST/PROCESS/RELEASE`` of a create. Each part is percent-encoded UTF-8."""
 HOLD_KEY: Final = "z4_hold"
 """The metadata key that protects a task from deletion. See `z4sql.tasks.holds`."""
 AUTOMATIC_PREFIX: Final = "automatic: "
-"""The start of the reason for a routine change to a task. Such changes share one row of the history a day."""
+"""The start of the reason for a routine change. It is for people, and for peers of release 0.5.0."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
-"""The start of the reason with which a worker snoozes a task that its code cannot understand."""
+"""The start of the reason for a snooze of the kind ``incompatible``. It has the same readers."""
 
 CLASS_TAG: Final = "z4_class"
 """The member of a typed task's JSON that selects a class of a union."""

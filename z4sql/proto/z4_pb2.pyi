@@ -686,20 +686,22 @@ class BatchResult(_message.Message):
     def __init__(self, done: _Optional[int] = ..., dead: _Optional[int] = ..., canceled: _Optional[int] = ..., expired: _Optional[int] = ...) -> None: ...
 
 class TaskEvent(_message.Message):
-    __slots__ = ("at", "kind", "attempt", "detail", "user", "reason")
+    __slots__ = ("at", "kind", "attempt", "detail", "user", "reason", "cause")
     AT_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     DETAIL_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     at: _timestamp_pb2.Timestamp
     kind: str
     attempt: int
     detail: str
     user: str
     reason: str
-    def __init__(self, at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ..., attempt: _Optional[int] = ..., detail: _Optional[str] = ..., user: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    cause: str
+    def __init__(self, at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., kind: _Optional[str] = ..., attempt: _Optional[int] = ..., detail: _Optional[str] = ..., user: _Optional[str] = ..., reason: _Optional[str] = ..., cause: _Optional[str] = ...) -> None: ...
 
 class StreamTasksRequest(_message.Message):
     __slots__ = ("request_id", "namespace")
@@ -1343,16 +1345,18 @@ class ConsumeStart(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[str]] = ..., consumer: _Optional[str] = ..., lease_ms: _Optional[int] = ..., session: _Optional[bytes] = ..., report_start: _Optional[bool] = ..., session_stream: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., timeout_ms: _Optional[int] = ..., process_id: _Optional[bytes] = ...) -> None: ...
 
 class Ack(_message.Message):
-    __slots__ = ("lease_token", "result", "error", "running_ms")
+    __slots__ = ("lease_token", "result", "error", "error_kind", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
+    ERROR_KIND_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     result: bytes
     error: str
+    error_kind: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., result: _Optional[bytes] = ..., error: _Optional[str] = ..., error_kind: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Nack(_message.Message):
     __slots__ = ("lease_token", "error", "delay_ms", "dead", "release", "snooze", "traceback", "log", "error_type", "fingerprint", "error_kind", "step", "running_ms")

@@ -7,7 +7,8 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from z4sql.access.users import PEER
-from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES, PRODUCER_HEADER, REASON_HEADER
+from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
+from z4sql.proto.fields import MAX_REASON_BYTES, PRODUCER_HEADER, REASON_HEADER, REASON_KIND_HEADER
 from z4sql.rpc.auth import FORWARDED, Metadata
 from z4sql.rpc.errors import invalid
 from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders
@@ -16,6 +17,8 @@ from z4sql.tasks.events import MAX_DETAIL_BYTES, truncate_utf8
 
 _USER: Final = "z4-forwarded-user"
 _ADDRESS: Final = "z4-forwarded-address"
+_KINDS: Final = (ReasonKind.OTHER, *AUTOMATIC_KINDS, ReasonKind.CELERY_REVOKE)
+"""The kinds of reasons that a client can give for a change."""
 _MAX_NAME_CHARACTERS: Final = 255
 _MAX_PRODUCER_CHARACTERS: Final = 1_000
 _MAX_PART_CHARACTERS: Final = 64
@@ -25,12 +28,16 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
     """Return the author of a call. The user is empty if authentication is disabled.
 
     Raises:
-        CallError: INVALID_ARGUMENT if the reason is too long. It is truncated instead unless ``is_checked``.
+        CallError: INVALID_ARGUMENT if the reason is too long or has an unknown kind. Unless ``is_checked``,
+            the reason is truncated and the kind is omitted instead.
     """
     headers = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
     reason = _to_printable(unquote(_decode_utf8(headers.get(REASON_HEADER, ""))))
     if is_checked and (size_bytes := len(reason.encode())) > MAX_REASON_BYTES:
         raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")
+    kind = headers.get(REASON_KIND_HEADER, "")
+    if is_checked and kind and kind not in _KINDS:
+        raise invalid(REASON_KIND_HEADER, f"must be one of {', '.join(_KINDS)}")
     caller = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
     if FORWARDED in headers and (caller is PEER or caller is None):
         user, address = (unquote(headers.get(key, ""))[:_MAX_NAME_CHARACTERS] for key in (_USER, _ADDRESS))
@@ -38,7 +45,9 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
         user = caller.name if caller else ""
         # grpcio prefixes the address with its family and percent-encodes it.
         address = unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
-    return pb.Author(user=user, address=address, reason=reason[:MAX_REASON_BYTES])
+    return pb.Author(
+        user=user, address=address, reason=reason[:MAX_REASON_BYTES], kind=kind if kind in _KINDS else ""
+    )
 
 
 def read_creator(context: CallHeaders) -> str:
@@ -62,14 +71,19 @@ def _to_printable(text: str) -> str:
 
 def is_automatic(context: CallHeaders) -> bool:
     """Return True if the call's reason marks it as the bookkeeping of a framework such as Celery."""
-    return unquote(dict(context.invocation_metadata() or ()).get(REASON_HEADER, "")).startswith(
-        AUTOMATIC_PREFIX
-    )
+    headers = dict(context.invocation_metadata() or ())
+    reason = unquote(headers.get(REASON_HEADER, ""))
+    return classify(ReasonKind, reason, str(headers.get(REASON_KIND_HEADER, ""))) in AUTOMATIC_KINDS
 
 
 def encode_author(author: pb.Author) -> Metadata:
     """Return the headers with which a follower forwards the author of a call to the leader."""
-    values = {_USER: author.user, _ADDRESS: author.address, REASON_HEADER: author.reason}
+    values = {
+        _USER: author.user,
+        _ADDRESS: author.address,
+        REASON_HEADER: author.reason,
+        REASON_KIND_HEADER: author.kind,
+    }
     return [(key, quote(value)) for key, value in values.items() if value]
 
 

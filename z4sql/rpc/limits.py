@@ -140,7 +140,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
     },
     "ChangeTasksRequest": {"task_ids": Limit(64, 10_000)},
     # Delivery
-    "Ack": _per_item(result=Limit(MAX_RESULT_BYTES), error=Limit(MAX_LAST_ERROR_BYTES)),
+    "Ack": _per_item(result=Limit(MAX_RESULT_BYTES), error=Limit(MAX_LAST_ERROR_BYTES), error_kind=_NAME),
     "Extension": _per_item(
         progress=Limit(MAX_PROGRESS_BYTES),
         step=_NAME,

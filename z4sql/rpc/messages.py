@@ -123,6 +123,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
                 detail=event.detail,
                 user=event.user,
                 reason=event.reason,
+                cause=event.cause,
             )
             set_timestamp(added.at, event.at_us)
     return message

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from z4sql.access.users import Grant
 from z4sql.client.model import Namespace, Task
-from z4sql.diagnostics.attempts import MIN_SLOW_RUN, list_failures, measure_run
+from z4sql.diagnostics.attempts import list_failures
 from z4sql.diagnostics.evidence import (
     Evidence,
     Extent,
@@ -40,14 +40,14 @@ from z4sql.diagnostics.frameworks import (
 from z4sql.diagnostics.history import Change, Wait, find_queue_wait
 from z4sql.diagnostics.related import MAX_CITED_TASKS, get_name
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.proto.failures import ErrorKind, classify
 from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import task_message
 from z4sql.services.read_tasks import find_group_head, read_task
 from z4sql.tasks.attempts.failures import read_failures, read_fingerprint
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.events import EventKind, decode_events, list_workers
+from z4sql.tasks.events import OUTCOME_KINDS, EventKind, decode_events, list_workers
 from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.lanes import limit_key_lane
 from z4sql.tasks.leases import grants
@@ -81,7 +81,6 @@ _MIN_SHARE: Final = 0.1
 """The share of a wait for which tasks must have run to count as its cause."""
 _START_DELAY_US: Final = 500_000
 """The time within which the leader replicates the start of an attempt."""
-_OUTCOMES: Final = (EventKind.ACKED, EventKind.NACKED, EventKind.DEAD, EventKind.LEASE_EXPIRED)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 
@@ -143,13 +142,8 @@ class EvidenceReader:
         evidence = self._evidence = Evidence(is_restricted=not self._grant.everything)
         self._note_lease(task)
         self._find_relatives(task)
-        fingerprints = [failure.fingerprint for failure in list_failures(task, evidence)]
-        if fingerprints or measure_run(task, self.now) >= MIN_SLOW_RUN:
-            done = self._sample_successes(task)
-            evidence.durations = [
-                (one.record.finished_at_us - one.record.last_attempt_at_us) * _MICROSECOND for one in done
-            ]
-            evidence.extents = {one: self._measure_extent(task, one) for one in fingerprints}
+        fingerprints = (failure.fingerprint for failure in list_failures(task, evidence))
+        evidence.extents = {one: self._measure_extent(task, one) for one in fingerprints}
         evidence.namesakes = self._examine_namesakes(task)
         if task.state == "scheduled":
             evidence.same_wait = self._count_same_wait(task)
@@ -320,12 +314,6 @@ class EvidenceReader:
             self._note_lease(holder)
         return holder
 
-    def _sample_successes(self, task: Task) -> list[SampledTask]:
-        name, own, done = get_name(task), _to_key(task), State.DONE
-        pair = _format_pair("task", name).encode() if name != task.namespace else b""
-        rows = [row for row in self._read_neighbors(task).rows if row[1][STATE_AT] == done and pair in row[1]]
-        return [one for one in _decode_some(rows) if one.name == name and one.key != own]
-
     def _measure_extent(self, task: Task, fingerprint: str) -> Extent:
         sample, wanted, own = self._read_neighbors(task), fingerprint.encode(), _to_key(task)
         rows = [row for row in sample.rows if has_in_extras(row[1], wanted)]
@@ -357,6 +345,11 @@ class EvidenceReader:
             [outcome for one in found.values() for outcome in one.outcomes],
             is_complete=sample.is_complete and len(rows) == len(candidates),
         )
+        self._evidence.durations = [
+            (record.finished_at_us - record.last_attempt_at_us) * _MICROSECOND
+            for key, one in found.items()
+            if key != own and (record := one.task.record).state == State.DONE
+        ]
         if cause := task.error_fingerprint:
             times_us = [
                 one.first_failures_us[cause] for one in found.values() if cause in one.first_failures_us
@@ -389,7 +382,7 @@ class EvidenceReader:
                     _to_datetime(self.clock.to_wall_clock(one.at_us)), worker, one.kind == EventKind.ACKED
                 )
                 for one, worker in zip(events, list_workers(events), strict=True)
-                if worker and one.kind in _OUTCOMES
+                if worker and one.kind in OUTCOME_KINDS
             ]
             if "task_id" in task.metadata:
                 # The last line of a Celery message is its envelope, which is unique.
@@ -673,15 +666,11 @@ def _build_window(rows: Sequence[tuple[bytes, bytes]]) -> Window:
     return Window(len(rows), start, end)
 
 
-def _decode_some(rows: Sequence[tuple[bytes, bytes]]) -> list[SampledTask]:
-    return [SampledTask(key[1:], data) for key, data in rows[:: len(rows) // _MAX_DECODED + 1]]
-
-
 def _is_retried(data: bytes) -> bool:
     if data[STATE_AT] != State.CANCELED:
         return False
     record = Record(data)
-    kind = classify_error(record.last_error.decode(), record.extras.get(Extra.ERROR_KIND, b"").decode())
+    kind = classify(ErrorKind, record.last_error.decode(), record.extras.get(Extra.ERROR_KIND, b"").decode())
     return kind is ErrorKind.CELERY_RETRIED
 
 

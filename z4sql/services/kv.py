@@ -25,7 +25,8 @@ from raftcore.kv.shard import KvShard
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import AUTOMATIC_PREFIX, REASON_HEADER
+from z4sql.proto.failures import ReasonKind
+from z4sql.proto.fields import AUTOMATIC_PREFIX, REASON_HEADER, REASON_KIND_HEADER
 from z4sql.proto.message_types import get_response_type
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import FORWARDED, Metadata
@@ -50,6 +51,11 @@ from z4sql.services.watch_responses import WatchResponses
 
 KEY_CHANGED: Final = "KEY_CHANGED"
 """The error reason for a key whose version or value does not match the request's condition."""
+_AUTOMATIC: Final = (
+    (REASON_HEADER, quote(AUTOMATIC_PREFIX)),
+    (REASON_KIND_HEADER, ReasonKind.AUTOMATIC.value),
+)
+"""The headers with which a forwarded write may use the leader's disk reserve."""
 _LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _FORWARD_PAUSE_S: Final = 0.2
@@ -265,7 +271,7 @@ class KeyValue:
         may_use_reserve = sets and shard == KEYS and is_automatic(context)
         if sets:
             self._reports.check_disk_space(shard, may_use_reserve=may_use_reserve)
-        marker = ((REASON_HEADER, quote(AUTOMATIC_PREFIX)),) if may_use_reserve else ()
+        marker = _AUTOMATIC if may_use_reserve else ()
         is_possibly_applied = False
         while True:
             left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S

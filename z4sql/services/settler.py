@@ -160,6 +160,7 @@ class Settler:
                     SettleKind.ACK,
                     error=ack.error[:MAX_LAST_ERROR_BYTES],
                     result=ack.result,
+                    report=FailureReport(error_kind=ack.error_kind) if ack.error_kind else NO_REPORT,
                     running_ms=ack.running_ms,
                 )
             )

@@ -25,7 +25,7 @@ from typing import cast
 import numpy as np
 
 from raftcore import Membership, ShardId, encode_membership, require
-from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, complete_report
+from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, REASON_KINDS, complete_report
 from z4sql.proto.fields import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
@@ -102,6 +102,8 @@ from z4sql.tasks.record import (
     new_record,
 )
 
+_CAUSES = {SettleKind.ACK: ERROR_KINDS, SettleKind.SNOOZE: REASON_KINDS}
+"""The kinds that the text of a settlement can have, unless it fails the attempt."""
 FINGERPRINT_BYTES = 16
 _DELAY = struct.Struct(">Q")
 _ONE_TASK = (1).to_bytes(4, "big")
@@ -1025,13 +1027,17 @@ class LifecycleCommands:
             command.started_us.extend(starts)
         if not FAILING_KINDS.isdisjoint(kinds) or reports.count(NO_REPORT) < len(items):
             for position, item in enumerate(items):
-                if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and item.report.log):
-                    report, failure = complete_report(item.error, item.report), command.failures[position]
-                    failure.fingerprint, failure.error_type = report.fingerprint, report.error_type
-                    failure.log = report.log
-                    if report.error_kind in ERROR_KINDS and self.cluster_version() >= 7:
-                        failure.kind = report.error_kind
+                self._add_report(command, position, item)
         return self._encode(pb.Command(settle=command))
+
+    def _add_report(self, command: pb.Settle, position: int, item: Settlement) -> None:
+        kind = item.report.error_kind if self.cluster_version() >= 7 else ""
+        if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and item.report.log):
+            report, failure = complete_report(item.error, item.report), command.failures[position]
+            failure.fingerprint, failure.error_type = report.fingerprint, report.error_type
+            failure.log, failure.kind = report.log, kind if kind in ERROR_KINDS else ""
+        elif kind in _CAUSES.get(item.kind, ()):
+            command.causes[position] = kind
 
     def change_task(self, change: TaskChange, request_id: str = "") -> bytes:
         """Return a command that changes one task. It is idempotent if ``request_id`` is given.

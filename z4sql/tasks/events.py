@@ -1,7 +1,8 @@
 """Encodes the history of a task, which is stored in its record as a list of recent events.
 
 Events are stored oldest first. Each has these little-endian fields: kind (u8), time in microseconds (i64),
-attempt (u32), detail length (u8) and detail.
+attempt (u32), detail length (u8) and detail. Since cluster version 7, the upper half of the first byte is the
+number of the event's *cause*, which is the kind of its error or reason, or 0 if none is known.
 
 The time of the creation is in the record's header. Since cluster version 7, the list may start with an entry
 of the kind CREATED, which is never evicted and whose detail is the task's *creator*: the `CREATOR_FIELDS`,
@@ -12,13 +13,14 @@ The detail of a requested change can be followed by its user and its reason, eac
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
 from typing import Final
+
+from z4sql.proto.failures import ERROR_KINDS, REASON_KINDS, ReasonKind, classify
 
 MAX_EVENTS: Final = 16
 MAX_DETAIL_BYTES: Final = 255
@@ -53,7 +55,11 @@ class EventKind(IntEnum):
 _EXTENDED: Final = EventKind.EXTENDED.value
 CHANGE_KINDS: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
 LEASE_KINDS: Final = (EventKind.LEASED, EventKind.EXTENDED)
-_REPLACED: Final = re.compile(r"replaced(?: (\d+) times)?")
+OUTCOME_KINDS: Final = (EventKind.ACKED, EventKind.NACKED, EventKind.DEAD, EventKind.LEASE_EXPIRED)
+KIND_MODULUS: Final = 16
+"""The first byte of an event is its kind plus this value times the number of its cause."""
+_CAUSES: Final = [("", *(ERROR_KINDS if kind in OUTCOME_KINDS else REASON_KINDS)) for kind in EventKind]
+"""The causes that each kind of event can have, by their numbers."""
 EVENT_NAMES: Final = tuple(kind.name.lower() for kind in EventKind)
 CREATOR_FIELDS: Final = ("schedule", "created_by", "producer_host", "producer_process", "producer_release")
 
@@ -64,6 +70,7 @@ class TaskEvent:
 
     ``at_us`` is the time of the event, in microseconds since the epoch (UTC). ``attempt`` is the number of
     attempts that had started by then. ``user`` and ``reason`` describe the request for a change.
+    ``cause`` is the recorded `ErrorKind` of an outcome, the `ReasonKind` of another event, or empty.
     """
 
     kind: EventKind
@@ -72,6 +79,7 @@ class TaskEvent:
     detail: str
     user: str = ""
     reason: str = ""
+    cause: str = ""
 
 
 def truncate_utf8(data: bytes, length: int) -> bytes:
@@ -79,7 +87,9 @@ def truncate_utf8(data: bytes, length: int) -> bytes:
     return data if len(data) <= length else data[:length].decode(errors="ignore").encode()
 
 
-def append_event(events: bytes, kind: int, at_us: int, attempt: int, detail: bytes = b"") -> bytes:
+def append_event(
+    events: bytes, kind: int, at_us: int, attempt: int, detail: bytes = b"", *, cause: str = ""
+) -> bytes:
     """Append an event to an encoded history, dropping the oldest event if the history is full.
 
     Consecutive extensions of one lease replace each other. Otherwise, a long-running task would push all
@@ -95,16 +105,20 @@ def append_event(events: bytes, kind: int, at_us: int, attempt: int, detail: byt
             events = get_creator_entry(events) + events[starts[len(starts) - MAX_EVENTS + 1] :]
     if len(detail) > MAX_DETAIL_BYTES:
         detail = truncate_utf8(detail, MAX_DETAIL_BYTES)
+    if cause:
+        kind += KIND_MODULUS * _CAUSES[kind].index(cause)
     return events + EVENT.pack(kind, at_us, attempt, len(detail)) + detail
 
 
-def append_replacement(events: bytes, at_us: int) -> bytes:
+def append_replacement(events: bytes, at_us: int, cause: str) -> bytes:
     """Append the event for a create that replaced the task. Consecutive replacements share one event."""
     detail = b"replaced"
     for last in decode_events(events)[-1:]:
-        if last.kind is EventKind.UPDATED and (found := _REPLACED.fullmatch(last.detail)):
-            events, detail = events[: _starts(events)[-1]], b"replaced %d times" % (int(found[1] or 1) + 1)
-    return append_event(events, EventKind.UPDATED, at_us, 0, detail)
+        is_replacement = classify(ReasonKind, last.detail, last.cause) is ReasonKind.REPLACED
+        if last.kind is EventKind.UPDATED and is_replacement:
+            count = int("".join(filter(str.isdigit, last.detail)) or 1)
+            events, detail = events[: _starts(events)[-1]], b"replaced %d times" % (count + 1)
+    return append_event(events, EventKind.UPDATED, at_us, 0, detail, cause=cause)
 
 
 @lru_cache(1_024)
@@ -147,11 +161,14 @@ def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
     """Decode the event history of a record, oldest first and without the creation."""
     found = []
     for start in _starts(events):
-        kind, at_us, attempt, length = EVENT.unpack_from(events, start)
+        first, at_us, attempt, length = EVENT.unpack_from(events, start)
+        number, kind = divmod(first, KIND_MODULUS)
         detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
-        texts = detail.split("\0", 2) if kind in CHANGE_KINDS else (detail,)
+        texts = detail.split("\0", 2) if kind in CHANGE_KINDS else [detail]
+        detail, user, reason = [*texts, "", ""][:3]
         if kind:
-            found.append(TaskEvent(EventKind(kind), at_us, attempt, *texts))
+            cause = _CAUSES[kind][number]
+            found.append(TaskEvent(EventKind(kind), at_us, attempt, detail, user, reason, cause))
     return tuple(found)
 
 

@@ -23,7 +23,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftcore import Batch, Store
-from z4sql.proto.fields import AUTOMATIC_PREFIX
+from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.keys import HISTORY, HISTORY_INDEX, SUFFIX_BYTES, decode_suffix
 from z4sql.tasks.quotas import QuotaTable
@@ -92,7 +92,7 @@ class HistoryTable:
     """
 
     def __init__(self, quotas: QuotaTable) -> None:
-        self.is_enabled = self.is_detailed = False
+        self.is_enabled = self.is_detailed = self._has_kinds = False
         self.author = _NO_AUTHOR
         self._quotas = quotas
         self._store: Store
@@ -109,6 +109,12 @@ class HistoryTable:
         """Attribute further rows to a command in the log entry ``index``, at a monotonic time."""
         self.is_enabled, self.is_detailed = cluster_version >= 5, cluster_version >= 6
         self.author, self._index, self._now_us = author if self.is_enabled else _NO_AUTHOR, index, now_us
+        self._has_kinds = cluster_version >= 7
+
+    @property
+    def reason_kind(self) -> str:
+        """The kind of the author's reason. It is empty until every replica is certain to know it."""
+        return self.author.kind if self._has_kinds else ""
 
     def record(self, ns_prefix: bytes, kind: str, detail: Mapping[str, object], tasks: int = 0) -> None:
         """Add a row for a change that concerns a whole namespace."""
@@ -157,7 +163,10 @@ class HistoryTable:
             return
         author = self.author
         ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or author.call
-        if not merge_key and kind != "deleted" and author.reason.startswith(AUTOMATIC_PREFIX):
+        is_automatic = (
+            author.reason and classify(ReasonKind, author.reason, self.reason_kind) in AUTOMATIC_KINDS
+        )
+        if not merge_key and kind != "deleted" and is_automatic:
             merge_key = f"{self._now_us // DAY_US} {author.user}\0{author.reason}".encode()
             lists_ids, detail = False, None
         # Frequent changes of single tasks must not evict a bulk change, nor cleanup the loss of waiting work.

@@ -20,7 +20,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeVar, assert_never
 
 from raftcore import require
-from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport, ReasonKind
 from z4sql.proto.fields import Extra
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
@@ -550,12 +550,13 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         end = command.ends.get(position, _PLAIN_END)
         if end.is_revoked:
             table.revoked.add(task_key, record, ErrorKind.TIMED_OUT, error.decode(), stamp_us)
+        cause = command.causes.get(position, "")
         if position in failures:
-            details = _fit_quota(table, task_key, failures[position])
+            cause, details = failures[position].kind, _fit_quota(table, task_key, failures[position])
             add_failure(record, error, end.traceback, details, stamp_us)
         if position in command.progress or (step is not None and is_extension):
             _report_progress(record, command.progress.get(position), at_us)
-        elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error):
+        elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error, cause=cause):
             continue
         _record_end(record, end)
         table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
@@ -641,14 +642,14 @@ def finish(record: Record, state: State, stamp_us: int) -> None:
     record.finished_at_us = stamp_us
 
 
-def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes) -> bool:
+def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes, *, cause: str) -> bool:
     """Apply an ack, nack, extension or expiry to the record of a leased task.
 
     Return False, without changing the record, if an expiry is requested before the lease deadline.
     """
     match kind:
         case SettleKind.ACK:
-            record.add_event(EventKind.ACKED, stamp_us, error)
+            record.add_event(EventKind.ACKED, stamp_us, error, cause)
             token = record.lease_token
             finish(record, State.DONE, stamp_us)
             # Retain the token to distinguish a retried acknowledgment from one that arrived too late.
@@ -662,16 +663,16 @@ def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: 
             record.state = _SCHEDULED
             record.attempts = max(record.attempts - 1, 0)
         case SettleKind.SNOOZE:
-            record.add_event(EventKind.SNOOZED, stamp_us, error)
+            record.add_event(EventKind.SNOOZED, stamp_us, error, cause)
             end_lease(record)
             record.state = _SCHEDULED
             record.attempts = max(record.attempts - 1, 0)
             record.wait_until(at_us)
         case SettleKind.NACK:
-            record.add_event(EventKind.NACKED, stamp_us, error)
+            record.add_event(EventKind.NACKED, stamp_us, error, cause)
             _schedule_retry(record, at_us, error)
         case SettleKind.DEAD:
-            record.add_event(EventKind.DEAD, stamp_us, error)
+            record.add_event(EventKind.DEAD, stamp_us, error, cause)
             _mark_dead(record, stamp_us, error)
         case SettleKind.START:
             pass
@@ -679,10 +680,10 @@ def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: 
             # The lease was extended first, and the consumer may rely on that extension.
             return False
         case SettleKind.LEASE_EXPIRED:
-            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR, cause)
             _schedule_retry(record, at_us, error or _DEFAULT_EXPIRY_ERROR)
         case SettleKind.LEASE_EXPIRED_DEAD:
-            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR, cause)
             _mark_dead(record, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
             record.add_event(EventKind.DEAD, stamp_us)
     return True
@@ -832,29 +833,33 @@ def _change(
     """
     stamp_us = now.monotonic_us
     author = encode_author(table.history.author.user, table.history.author.reason)
+    cause = table.history.reason_kind
     match kind:
         case ChangeKind.REMOVE:
             table.remove(task_key, record)
             return task_key
         case ChangeKind.CANCEL:
             table.revoked.add(task_key, record, "canceled", "the task was canceled")
-            record.add_event(EventKind.CANCELED, stamp_us, author)
+            record.add_event(EventKind.CANCELED, stamp_us, author, cause)
             finish(record, State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
             record.add_event(
-                EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author
+                EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author, cause
             )
             record.wait_until(requested.deliver_at_us, by_clock=by_clock)
             return table.move(task_key, record, requested.deliver_at_us)
         case ChangeKind.RUN_NOW:
-            record.add_event(EventKind.RUN_NOW, stamp_us, author)
+            record.add_event(EventKind.RUN_NOW, stamp_us, author, cause)
             if record.flags & FLAG_BY_CLOCK:
                 record.wait_until(min(record.next_attempt_at_us - now.clock_us, 0) + stamp_us)
             else:
                 record.wait_until(min(record.next_attempt_at_us, stamp_us))
         case ChangeKind.UPDATE:
             record.add_event(
-                EventKind.UPDATED, stamp_us, ", ".join(_list_updated_fields(requested)).encode() + author
+                EventKind.UPDATED,
+                stamp_us,
+                ", ".join(_list_updated_fields(requested)).encode() + author,
+                cause,
             )
             if requested.HasField("metadata"):
                 record.metadata = requested.metadata
@@ -866,7 +871,7 @@ def _change(
             record.extras.pop(Extra.INTERRUPTIONS, None)
             count = len(read_steps(record)) if requested.discard_steps and table.history.is_detailed else 0
             detail = b"discarded its stored steps (%d)" % count if count else b""
-            record.add_event(EventKind.REDRIVEN, stamp_us, detail + author)
+            record.add_event(EventKind.REDRIVEN, stamp_us, detail + author, cause)
             record.state = int(State.SCHEDULED)
             record.finished_at_us = NONE
             if requested.discard_steps:
@@ -934,7 +939,8 @@ def replace_waiting(
     record.events += previous.events.removeprefix(get_creator_entry(previous.events))
     record.created_at_us = previous.created_at_us
     if table.history.is_enabled:
-        record.events = append_replacement(record.events, stamp_us)
+        cause = ReasonKind.REPLACED if table.cluster_version >= 7 else ""
+        record.events = append_replacement(record.events, stamp_us, cause)
     else:
         record.add_event(EventKind.UPDATED, stamp_us, b"replaced")
     table.replace(task_key, previous, record, deliver_at_us, payload)

@@ -42,6 +42,7 @@ from raftcore import (
     replace_directory,
     require,
 )
+from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX, Extra
 from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
@@ -885,7 +886,8 @@ class _ApplyBatch:
             return ""
         cancel = pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL)
         if self._history.is_enabled:
-            self._history.author = pb.Author(reason=AUTOMATIC_PREFIX + "superseded by its schedule")
+            reason = AUTOMATIC_PREFIX + "superseded by its schedule"
+            self._history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
         change_task(self._tasks, cancel, now, by_clock=True)
         return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
 

@@ -356,9 +356,9 @@ class Record(Header):
             self.flags &= ~FLAG_EXTERNAL_PAYLOAD
             self.payload = payload
 
-    def add_event(self, kind: EventKind, at_us: int, detail: bytes = b"") -> None:
+    def add_event(self, kind: EventKind, at_us: int, detail: bytes = b"", cause: str = "") -> None:
         """Append an event with the current attempt count to the task's history."""
-        self.events = append_event(self.events, kind, at_us, self.attempts, detail)
+        self.events = append_event(self.events, kind, at_us, self.attempts, detail, cause=cause)
 
 
 Order = bytes

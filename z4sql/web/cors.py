@@ -38,7 +38,8 @@ Browsers do not let pages set headers that start with ``Sec-`` (Fetch Standard, 
 """
 _HEADERS: Final = (
     *("authorization", "connect-protocol-version", "connect-timeout-ms", "queue", "namespace"),
-    *("if-match", "if-none-match", "last-event-id", "content-encoding", "z4-reason", "z4-producer"),
+    *("if-match", "if-none-match", "last-event-id", "content-encoding", "z4-producer"),
+    *("z4-reason", "z4-reason-kind"),
 )
 
 

@@ -86,7 +86,7 @@ def task_json(task: Task, *, with_payload: bool = True, with_events: bool = Fals
                 "kind": event.kind,
                 "attempt": event.attempt,
                 "detail": event.detail,
-                **{name: text for name in ("user", "reason") if (text := getattr(event, name))},
+                **{name: text for name in ("user", "reason", "cause") if (text := getattr(event, name))},
             }
             for event in task.events
         ]

@@ -13,7 +13,7 @@ from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.stalls import STALL_S
 from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.proto.failures import ErrorKind, classify
 
 
 class Inbox:
@@ -60,7 +60,7 @@ class Inbox:
         """
         for revocation in revocations:
             reason = revocation.reason
-            is_timeout = (revocation.kind or classify_error(reason)) == ErrorKind.TIMED_OUT
+            is_timeout = (revocation.kind or classify(ErrorKind, reason)) == ErrorKind.TIMED_OUT
             self._leases.revoke(revocation.lease_token, TimedOut(reason) if is_timeout else reason)
         queues, self.queues = self.queues, {}
         for delivery in chain(*queues.values()):

@@ -16,7 +16,7 @@ from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
 from z4sql.client.serialization.equality import is_plain
 from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, ErrorKind, FailureReport
+from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, ErrorKind, FailureReport, ReasonKind
 from z4sql.proto.fields import MAX_PROGRESS_BYTES, find_step_name_problem
 
 INTERRUPTED: Final = PublicText("the handler was stopped because its lease could not be confirmed")
@@ -221,7 +221,10 @@ class AsyncDelivery:
             InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
-        return await self._settle(self._build_nack(reason, delay, snooze=True))
+        return await self._snooze(delay, reason, ReasonKind.OTHER)
+
+    async def _snooze(self, delay: timedelta | float | None, reason: str, kind: ReasonKind) -> Outcome:
+        return await self._settle(self._build_nack(reason, delay, snooze=kind))
 
     async def extend(self, lease: timedelta | float | None = None) -> Outcome:
         """Renew the lease.
@@ -289,7 +292,7 @@ class AsyncDelivery:
             InvalidArgument: `name` or `delay` is invalid, or the task cannot have another step.
             RuntimeError: The task is already settled.
         """
-        nack = self._build_nack(f"sleeping in step {name!r}", delay, snooze=True)
+        nack = self._build_nack(f"sleeping in step {name!r}", delay, snooze=ReasonKind.OTHER)
         _check_step_name(name)
         nack.step = name
         return await self._settle(nack)
@@ -324,16 +327,16 @@ class AsyncDelivery:
         report: FailureReport = NO_REPORT,
         *,
         dead: bool = False,
-        snooze: bool = False,
+        snooze: ReasonKind | None = None,
     ) -> pb.Nack:
         delay_ms = None if delay is None else to_ms(delay, "delay", MAX_DELAY_S * 1_000)
         text = format_error(error)
         if report.error_kind not in ("", *ERROR_KINDS):
             raise invalid("error_kind", f"must be one of {', '.join(ERROR_KINDS)}, got {report.error_kind!r}")
         details: dict[str, Any] = report.truncate()._asdict()
-        details["error_kind"] = report.error_kind or ErrorKind.FAILED
+        details["error_kind"] = snooze or report.error_kind or ErrorKind.FAILED
         return pb.Nack(
-            lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=snooze, **details
+            lease_token=self.token, error=text, delay_ms=delay_ms, dead=dead, snooze=bool(snooze), **details
         )
 
     def _check_unsettled(self) -> None:

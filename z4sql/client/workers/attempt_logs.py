@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
@@ -21,6 +22,7 @@ from functools import wraps
 from typing import Any, Final
 
 from z4sql.client.errors import format_error
+from z4sql.proto.fields import MAX_LOG_BYTES
 
 _MAX_LINES: Final = 64
 _MAX_LINE_CHARACTERS: Final = 500
@@ -36,22 +38,46 @@ _written: ContextVar[dict[logging.Handler, str] | None] = ContextVar("written", 
 class AttemptLog:
     """The most recent lines that a handler has logged in one attempt. Any thread may use it."""
 
-    __slots__ = ("_lines",)
+    __slots__ = ("__weakref__", "_lines", "_pid", "_shared")
 
-    def __init__(self) -> None:
-        self._lines: deque[tuple[float, str, str, str]] = deque(maxlen=_MAX_LINES)
+    def __init__(self, shared: memoryview | None = None) -> None:
+        """Create an empty log.
+
+        Args:
+            shared: `MAX_LOG_BYTES` of shared memory that always hold the end of the log, so that the parent
+                can read it after killing this process (default: none). Unlike a pipe, they never block.
+        """
+        self._lines: deque[str] = deque(maxlen=_MAX_LINES)
+        self._shared, self._pid = shared, 0 if shared is None else os.getpid()
 
     def add(self, record: logging.LogRecord, text: str, written: Collection[str]) -> None:
         """Add `text` with the time and level of `record`, and its logger's name if all `written` have it."""
         name = f" {record.name}" if written and all(record.name in one for one in written) else ""
-        self._lines.append((record.created, record.levelname, name, text[:_MAX_LINE_CHARACTERS]))
+        at = f"{time.strftime('%H:%M:%S', time.gmtime(record.created))}.{int(record.created % 1 * 1000):03}"
+        self._lines.append(f"{at} {record.levelname}{name}: {text[:_MAX_LINE_CHARACTERS]}")
+        # A process that the handler has forked may outlive the attempt.
+        if self._shared is not None and self._pid == os.getpid():
+            self._share(self.format())
 
     def format(self) -> str:
         """Return the lines with their times in UTC."""
-        return "\n".join(
-            f"{time.strftime('%H:%M:%S', time.gmtime(at_s))}.{int(at_s % 1 * 1000):03} {level}{name}: {text}"
-            for at_s, level, name, text in self._lines.copy()
-        )
+        return "\n".join(self._lines.copy())
+
+    def stop_sharing(self) -> None:
+        """Erase the shared memory, and leave it alone from now on."""
+        shared, self._shared = self._shared, None
+        if shared is not None:
+            shared[:] = bytes(MAX_LOG_BYTES)
+
+    def _share(self, text: str) -> None:
+        data = text.encode(errors="replace")[-MAX_LOG_BYTES:].ljust(MAX_LOG_BYTES, b"\0")
+        if self._shared is not None:
+            self._shared[:] = data
+
+
+def decode_shared_log(data: bytes) -> str:
+    """Return the text in the shared memory of an `AttemptLog`."""
+    return data.rstrip(b"\0").decode(errors="ignore")
 
 
 class FallbackHandler(logging.StreamHandler):  # type: ignore[type-arg]  # The stream is standard error.

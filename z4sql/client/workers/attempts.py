@@ -80,6 +80,8 @@ class Attempt:
         self.stores_traceback = True
         self._log: AttemptLog | None = None
         """The end of the handler's log, or None if it is not captured in this process."""
+        self._shared_log: memoryview | None = None
+        """In a child process, the memory from which its parent can read `_log`."""
         self._has_seen_cancellation = False
         """True if the handler has noticed that it was canceled.
 
@@ -213,6 +215,8 @@ class Attempt:
 
     def conceal_failures(self) -> None:
         """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
+        if self._log is not None:
+            self._log.stop_sharing()
         self._is_confidential, self._log = True, None
 
     def _conceal(self, error: BaseException) -> BaseException:
@@ -338,7 +342,7 @@ class WrappedHandler:
         attempt.lifespan_value = lifespan_value.get()
         running_parent.set(Parent(task.namespace, task.id, task.metadata))
         if self._capture_log:
-            attempt._log = AttemptLog()
+            attempt._log = AttemptLog(attempt._shared_log)
         return self._call_async(attempt) if self.is_async else self._call(attempt)
 
     def _call(self, attempt: Attempt) -> object:

@@ -14,6 +14,7 @@ from types import FunctionType, TracebackType
 from typing import Final
 
 from z4sql.client.errors import Dead, PublicText, Retry, Snooze
+from z4sql.client.workers.deploys import Incompatible
 from z4sql.client.workers.failures import FailedAttempt
 from z4sql.client.workers.steps import Sleep
 from z4sql.proto.failures import OMITTED_TEXT
@@ -24,6 +25,7 @@ _BASES: Final = (
     FailedAttempt,
     Retry,
     Sleep,
+    Incompatible,
     Snooze,
     asyncio.CancelledError,
     BaseExceptionGroup,

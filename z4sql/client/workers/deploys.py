@@ -23,6 +23,10 @@ _FIRST_REPORT_INTERVAL_S: Final = 2.0
 _MAX_REPORT_INTERVAL_S: Final = 300.0
 
 
+class Incompatible(Snooze):
+    """Postpones a task that this worker's code cannot understand."""
+
+
 def postpone_incompatible(task: Task, problem: object) -> Snooze:
     """Return the verdict that leaves `task` for a worker that understands it, and log `problem`.
 
@@ -33,7 +37,7 @@ def postpone_incompatible(task: Task, problem: object) -> Snooze:
     waited_s = (datetime.now(UTC) - max(task.deliver_at, task.created_at)).total_seconds()
     delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), _MAX_SNOOZE_S)
     log.warning("task_incompatible namespace=%s task=%s: %s", task.namespace, task.id, reason)
-    return Snooze(delay=delay_s, reason=PublicText(reason))
+    return Incompatible(delay=delay_s, reason=PublicText(reason))
 
 
 def report_unserved(client: Client, prefix: str, served: Collection[str]) -> None:

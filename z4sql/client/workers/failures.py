@@ -24,8 +24,9 @@ from z4sql.client.errors import (
 )
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
-from z4sql.client.workers.steps import REFUSAL_NOTE_PREFIX, Sleep, Suspended
-from z4sql.proto.failures import STEP_NOTE_PREFIX, FailureReport, Frame, compute_fingerprint
+from z4sql.client.workers.deploys import Incompatible
+from z4sql.client.workers.steps import REFUSAL_NOTE_PREFIX, STEP_NOTE_PREFIX, Sleep, Suspended
+from z4sql.proto.failures import FailureReport, Frame, compute_fingerprint
 
 _MAX_CAUSES: Final = 16
 _MAX_STEP_ERROR_CHARACTERS: Final = 1_850
@@ -192,7 +193,8 @@ def copy_error(error: BaseException) -> BaseException:
         case Sleep():
             return Sleep(error.delay, error.name)
         case Snooze():
-            return Snooze(delay=get_verdict_delay(error), reason=format_error(error))
+            snooze = Incompatible if isinstance(error, Incompatible) else Snooze
+            return snooze(delay=get_verdict_delay(error), reason=format_error(error))
         case asyncio.CancelledError():
             return asyncio.CancelledError(text)
     return _build_surrogate(type(error).__module__, type(error).__name__, text)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import mmap
 import os
 import select
 import signal
@@ -35,6 +36,7 @@ from z4sql.client.errors import HandlerVerdict, Snooze, format_error
 from z4sql.client.model import Task
 from z4sql.client.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
+from z4sql.client.workers.attempt_logs import decode_shared_log
 from z4sql.client.workers.attempts import Attempt, current_attempt, lifespan_value, running_attempt
 from z4sql.client.workers.failures import FailedAttempt, copy_error, release_frames, report_failure
 from z4sql.client.workers.handlers import (
@@ -51,6 +53,7 @@ from z4sql.client.workers.programs import Program
 from z4sql.client.workers.steps import NewStep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context
 from z4sql.proto.failures import ErrorKind, FailureReport
+from z4sql.proto.fields import MAX_LOG_BYTES
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -253,7 +256,8 @@ class ProcessCall:
         returned, error = self.process.receive_report()
         if isinstance(error, ProcessExited):
             if self._is_killed:
-                error = asyncio.CancelledError()
+                report, error = FailureReport(log=error.z4_report.log), asyncio.CancelledError()
+                setattr(error, REPORT, report)
             else:
                 log.error("handler_process_failed task=%s: %s", task.id, error)
                 self.kill()
@@ -318,15 +322,15 @@ def run_template(descriptor: int) -> None:
     with _open_connection(os.dup(descriptor)) as connection:
         program, mask = connection.recv()
     with socket.socket(fileno=descriptor) as control:
-        to_worker = _Template(control).run()
-    if to_worker is None:
+        child = _Template(control).run()
+    if child is None:
         return
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _ignore_stop_signals()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     try:
         with suppress(EOFError, ConnectionError):  # The worker has exited.
-            _serve(to_worker, program)
+            _serve(child.connection, memoryview(child.log), program)
     finally:
         log.flush()
 
@@ -351,6 +355,8 @@ class _Child(NamedTuple):
 
     number: int
     connection: Connection
+    log: mmap.mmap
+    """The shared memory with the end of the running attempt's log."""
 
 
 class _Template:
@@ -361,11 +367,11 @@ class _Template:
         self._children: dict[int, _Child] = {}
         """The handler processes by process ID."""
 
-    def run(self) -> Connection | None:
+    def run(self) -> _Child | None:
         """Fork and kill handler processes as the worker requests, until the worker disconnects.
 
         Returns:
-            In each new handler process, its connection to the worker. In the template, None.
+            In each new handler process, its own resources. In the template, None.
         """
         os.setsid()
         # A garbage collection would write to every object, and so copy the memory that the children share.
@@ -391,21 +397,22 @@ class _Template:
                 break
             if not descriptors:
                 self._kill(number)
-            elif (connection := self._fork(number, *descriptors)) is not None:
+            elif (forked := self._fork(number, *descriptors)) is not None:
                 signal.set_wakeup_fd(-1)
                 os.close(wakeup_reader)
                 os.close(wakeup_writer)
-                return connection
+                return forked
         for child in self._children.values():
             self._kill(child.number)
         return None
 
-    def _fork(self, number: int, descriptor: int, lifeline: int) -> Connection | None:
-        """Start a handler process. Return its connection in that process, and None in the template."""
+    def _fork(self, number: int, descriptor: int, lifeline: int) -> _Child | None:
+        """Start a handler process. Return its resources in that process, and None in the template."""
         for received in (descriptor, lifeline):
             os.set_inheritable(received, False)
         connection = _open_connection(descriptor)
         try:
+            child = _Child(number, connection, mmap.mmap(-1, MAX_LOG_BYTES))
             pid = os.fork()
         except OSError as error:
             _send_final_error(connection, _build_start_error(error))
@@ -415,8 +422,9 @@ class _Template:
                 _die_with_worker(lifeline)
                 for other in self._children.values():
                     other.connection.close()
-                return connection
-            self._children[pid] = _Child(number, connection)
+                    other.log.close()
+                return child
+            self._children[pid] = child
         os.close(lifeline)
         return None
 
@@ -430,13 +438,13 @@ class _Template:
     def _reap(self) -> None:
         with suppress(ChildProcessError):
             while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                child, status = exited
-                if child not in self._children:
+                pid, status = exited
+                if (child := self._children.pop(pid, None)) is None:
                     continue  # An adopted orphan.
-                _kill_group(child)
-                _send_final_error(
-                    self._children.pop(child).connection, _build_exit_error(os.waitstatus_to_exitcode(status))
-                )
+                _kill_group(pid)
+                error = _build_exit_error(os.waitstatus_to_exitcode(status))
+                error.z4_report = error.z4_report._replace(log=decode_shared_log(child.log[:]))
+                _send_final_error(child.connection, error)
 
 
 def _ignore_stop_signals() -> None:
@@ -525,7 +533,7 @@ class _AttemptPipe:
             self._connection = None
 
 
-def _serve(connection: Connection, program: Program) -> None:
+def _serve(connection: Connection, shared_log: memoryview, program: Program) -> None:
     """Load the application, enter its lifespan and handle tasks, and report each stage to the worker."""
 
     def report(problem: str = "") -> None:
@@ -552,7 +560,7 @@ def _serve(connection: Connection, program: Program) -> None:
     function, lifespan, may_need_loop = handler
     if lifespan is None and not may_need_loop:
         report()
-        _handle_tasks(connection, function, asyncio.new_event_loop(), measures_memory)
+        _handle_tasks(connection, shared_log, function, asyncio.new_event_loop(), measures_memory)
         return
     # The background tasks of a lifespan must also run between tasks, and during a synchronous handler.
     with handler_loop() as (loop, _):
@@ -567,7 +575,7 @@ def _serve(connection: Connection, program: Program) -> None:
             report()
             lifespan_value.set(run.value)
             run.ended.add_done_callback(lambda _: _exit_without_lifespan(run))
-            _handle_tasks(connection, function, loop, measures_memory)
+            _handle_tasks(connection, shared_log, function, loop, measures_memory)
         run.stop()
         wait([run.ended], EXIT_TIMEOUT_S)
         run.report_end()
@@ -583,6 +591,7 @@ def _exit_without_lifespan(run: LifespanRun) -> None:
 
 def _handle_tasks(
     connection: Connection,
+    shared_log: memoryview,
     function: Callable[[Task], Any],
     loop: asyncio.AbstractEventLoop,
     measures_memory: bool,
@@ -593,14 +602,18 @@ def _handle_tasks(
         task, trace = request
         context, pipe = copy_context(), _AttemptPipe(connection)
         timeout = getattr(function, "timeout", None)
-        context.run(running_attempt.set, Attempt(task, timeout, progress_sink=pipe, step_sink=pipe))
+        attempt = Attempt(task, timeout, progress_sink=pipe, step_sink=pipe)
+        attempt._shared_log = shared_log
+        context.run(running_attempt.set, attempt)
         report = _handle(function, task, trace, loop, context)
         if os.getpid() != process:
             # The handler forked, and the child returned from it.
             os._exit(1)
         _flush_output()
         pipe.close()
-        del context  # An idle process must not retain the objects of its last task.
+        if attempt._log is not None:
+            attempt._log.stop_sharing()
+        del context, attempt  # An idle process must not retain the objects of its last task.
         connection.send((*report, _measure_memory_bytes() if measures_memory else 0))
         if report[1] is not None:
             log.flush()  # Until then, the log retains the local variables of the failed attempt.

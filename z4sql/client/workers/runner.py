@@ -25,6 +25,7 @@ from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
 from z4sql.client.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler
+from z4sql.client.workers.deploys import Incompatible
 from z4sql.client.workers.django_connections import enlarge_pools
 from z4sql.client.workers.failures import (
     describe_error,
@@ -44,7 +45,7 @@ from z4sql.client.workers.process_pool import ProcessPool
 from z4sql.client.workers.processes import ProcessCall
 from z4sql.client.workers.steps import Sleep, StepWriter
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, FailureReport
+from z4sql.proto.failures import ErrorKind, FailureReport, ReasonKind
 
 BURST_IDLE_S: Final = 2.0
 """How long a worker with ``burst`` waits for another task, in seconds."""
@@ -335,7 +336,7 @@ async def _fail_interrupted(delivery: AsyncDelivery, run: HandlerRun, reason: st
 
 def _format_log(run: HandlerRun) -> str:
     log = run.attempt._log if run.attempt.stores_traceback else None
-    return FailureReport(log=log.format()).truncate().log if log else ""
+    return FailureReport(log=log.format()).truncate().log if log else run.report.log
 
 
 def _log_outcome(delivery: AsyncDelivery, outcome: str, started_s: float) -> None:
@@ -404,7 +405,8 @@ async def _settle_error(delivery: AsyncDelivery, run: HandlerRun, error: BaseExc
             await delivery.sleep(verdict.name, verdict.delay or 0)
             return "sleeping"
         case Snooze():
-            await delivery.snooze(delay=get_verdict_delay(verdict), reason=format_error(verdict))
+            kind = ReasonKind.INCOMPATIBLE if isinstance(verdict, Incompatible) else ReasonKind.OTHER
+            await delivery._snooze(get_verdict_delay(verdict), format_error(verdict), kind)
             return "snoozed"
         case _ if isinstance(error, asyncio.CancelledError):
             await delivery.nack(_CANCELLED, **run.report._asdict())

@@ -28,9 +28,12 @@ from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, S
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization.serializer import Serializer, build_result_serializer
 from z4sql.client.workers.deploys import postpone_incompatible
-from z4sql.proto.failures import FAILED_STEP_PREFIX, STEP_NOTE_PREFIX
 from z4sql.proto.fields import ANNOTATION_ENDINGS, find_step_excess, find_step_name_problem
 
+_FAILED_STEP_PREFIX: Final = "z4failed:"
+"""The start of the stored value of a step whose exception a worker of release 0.5.0 has caught."""
+STEP_NOTE_PREFIX: Final = "in step "
+"""The start of the note that names the step in which an exception was raised."""
 REFUSAL_NOTE_PREFIX: Final = "no step starts after a failed one"
 """The start of the note that a step's exception gets if the handler calls another step."""
 _RETRY_S: Final = 0.05
@@ -327,7 +330,7 @@ class StepRunner:
     def _check_no_stored_failure(self) -> None:
         """Postpone a task whose path depends on an exception that release 0.5.0 has stored."""
         for key, value in self._values.items():
-            if value and self._decrypt(key).startswith(FAILED_STEP_PREFIX.encode()):
+            if value and self._decrypt(key).startswith(_FAILED_STEP_PREFIX.encode()):
                 problem = (
                     f"z4 0.5.0 has stored the exception of step {key!r}, which later releases cannot raise "
                     "again. Keep a worker with z4 0.5.0 until this task has finished"

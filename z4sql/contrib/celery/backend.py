@@ -23,17 +23,18 @@ from z4sql.client.errors import InvalidArgument, PreconditionFailed, QuotaExceed
 from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.chords import Chord, Outcome
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
+from z4sql.contrib.celery.delivery import Delivery
 from z4sql.contrib.celery.fencing import is_late
 from z4sql.contrib.celery.options import warn_about_ignored
-from z4sql.contrib.celery.retries import Delivery
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ErrorKind
 from z4sql.proto.rpcs import Rpc
 
 IS_DROPPED: Final = "z4_is_dropped"
 """The attribute of a request or of an ``ExceptionInfo`` that is True if a part of its outcome did not fit."""
 DROPPED: Final = " (the key-value store had no space for the result)"
 """The end of the error or the result of such a z4 task. Celery has already called its errbacks."""
-SUCCESS_DROPPED: Final = "the task succeeded" + DROPPED
+_SUCCESS_DROPPED: Final = "the task succeeded" + DROPPED
 _QUICK_POLL_S: Final = 0.02
 """The polling interval at the start of a wait, so that a short task does not take Celery's 0.5 s."""
 _SPACE_POLL_S: Final = 1.0
@@ -134,7 +135,8 @@ class Backend(KeyValueStoreBackend):
         self._finish(mark, task_id, request, (states.SUCCESS, result, None))
         if getattr(request, IS_DROPPED, False) and (delivery := Delivery.find(request)):
             # Celery passes no details of a success to the process that holds the message.
-            ack = pb.Ack(lease_token=delivery.lease_token, result=SUCCESS_DROPPED.encode())
+            ack = pb.Ack(lease_token=delivery.lease_token, result=_SUCCESS_DROPPED.encode())
+            ack.error_kind = ErrorKind.CELERY_SUCCESS_DROPPED
             settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
             broker = self.app.connection_for_read().transport.connect_to_cluster()
             with closing(broker):
@@ -167,7 +169,7 @@ class Backend(KeyValueStoreBackend):
             brief = Context(vars(request), args=(), kwargs={}, _children=None)
             reason = f"the task ended with {state}{DROPPED}"
             if state == states.SUCCESS:
-                brief.chain, reason = None, SUCCESS_DROPPED  # The chain has continued.
+                brief.chain, reason = None, _SUCCESS_DROPPED  # The chain has continued.
             failure = exceptions.BackendError(reason)
             mark = partial(super().mark_as_failure, task_id, failure, request=brief, call_errbacks=False)
         while True:

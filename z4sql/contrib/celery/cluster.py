@@ -25,7 +25,6 @@ from z4sql.client.errors import (
 )
 from z4sql.client.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.proto.rpcs import Rpc
 
 DEFAULT_PORT: Final = 6355
@@ -41,7 +40,7 @@ _OUTAGE_TIMEOUT_S: Final = 0.25
 """The timeout during the `_OUTAGE_S` after a call has timed out, so that Celery's retries do not add up."""
 _TLS_FILES: Final = ("ca_file", "certificate_file", "key_file")
 _PARAMETERS: Final = ("peer", "timeout", "token_file", "tls", *_TLS_FILES)
-_KEYS_REASON: Final = AUTOMATIC_PREFIX + "Celery"
+_KEYS_REASON: Final = "Celery"
 """The reason that lets results and other keys use the disk reserve, so that workers can finish tasks."""
 _KEYS_PER_PAGE: Final = 1_000
 
@@ -116,7 +115,7 @@ class Cluster:
         timeout_s = _OUTAGE_TIMEOUT_S if is_outage else timeout_s or self.timeout_s
         sets_keys = rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
         try:
-            with change_reason(_KEYS_REASON) if sets_keys else nullcontext():
+            with change_reason(_KEYS_REASON, automatic=True) if sets_keys else nullcontext():
                 return self.send(rpc, request, response, timeout_s)
         except (Unavailable, OutcomeUnknown, Overloaded) as error:
             if error.reason == "STORE_FULL" or (error.reason == "DISK_LOW" and sets_keys):

@@ -1,24 +1,30 @@
 """Describes the failure of a Celery task in the process that runs it, which alone has the log.
 
 The description reaches the worker's main process as an attribute of the ``ExceptionInfo`` that the pool
-returns. A task that succeeds without logging runs none of this code, and a producer does not import the
-worker's modules.
+returns. If the task is terminated instead, the main process reads its log with `read_log`. A task that
+succeeds without logging runs none of this code, and a producer does not import the worker's modules.
 """
 
 from __future__ import annotations
 
+import mmap
 import sys
 import traceback
 from collections.abc import Sequence
+from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
+from billiard.process import current_process
 from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
-from celery.exceptions import WorkerLostError
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.signals import task_failure, task_retry
 
 from z4sql.client.errors import format_error
+from z4sql.contrib.celery.delivery import Delivery
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport, report_interruption
+from z4sql.proto.fields import MAX_LOG_BYTES
 
 if TYPE_CHECKING:
     from z4sql.client.workers.attempt_logs import AttemptLog
@@ -28,6 +34,12 @@ FAILURE: Final = "z4_failure"
 _LOG: Final = "z4_log"
 _MAX_ERROR_BYTES: Final = 960
 """The maximum size of a reported error. z4 stores at most 1 KiB, which must include a note about a retry."""
+_TAG_BYTES: Final = 9
+_SLOT_BYTES: Final = _TAG_BYTES + MAX_LOG_BYTES
+_SLOTS: Final = 1_024
+
+_logs: WeakValueDictionary[int, AttemptLog] = WeakValueDictionary()
+"""The logs of the tasks that run in this process, by lease token."""
 
 
 class Failure(NamedTuple):
@@ -39,8 +51,13 @@ class Failure(NamedTuple):
     @classmethod
     def describe(cls, error: BaseException, report: FailureReport = NO_REPORT) -> Failure:
         text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
+        text = text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore")
         kind = ErrorKind.WORKER_LOST if isinstance(error, WorkerLostError) else ErrorKind.FAILED
-        return cls(text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore"), report).mark(kind)
+        if kind is ErrorKind.WORKER_LOST:
+            report = report_interruption(kind, text, report)
+        elif isinstance(error, TimeLimitExceeded):
+            report = report_interruption(ErrorKind.TIMED_OUT, text, report)
+        return cls(text, report).mark(kind)
 
     @classmethod
     def capture(
@@ -68,6 +85,7 @@ def observe_failures(*, capture_log: bool) -> None:
     task_failure.connect(_on_task_failure)
     task_retry.connect(_on_task_retry)
     if capture_log:
+        _get_slots()
         capture_logs(_find_log)
 
 
@@ -76,8 +94,45 @@ def _find_log() -> AttemptLog | None:
         return None
     from z4sql.client.workers.attempt_logs import AttemptLog
 
-    log: AttemptLog = task.request.get(_LOG) or vars(task.request).setdefault(_LOG, AttemptLog())
+    log: AttemptLog | None = task.request.get(_LOG)
+    if log is None and (delivery := Delivery.find(task.request)):
+        log = _logs[delivery.lease_token] = AttemptLog(_claim_slot(delivery.lease_token))
+    log = vars(task.request)[_LOG] = log or AttemptLog()
     return log
+
+
+@cache
+def _get_slots() -> mmap.mmap:
+    """Return the memory that a worker shares with its forked processes. Each slot has a tag and a log."""
+    return mmap.mmap(-1, _SLOTS * _SLOT_BYTES)
+
+
+def _build_tag(token: int) -> bytes:
+    return b"\xff" + token.to_bytes(_TAG_BYTES - 1)  # No log contains the first byte.
+
+
+def _claim_slot(token: int) -> memoryview | None:
+    """Return the memory for the log of a lease, or None unless this process belongs to the prefork pool."""
+    index = getattr(current_process(), "index", _SLOTS)
+    if index >= _SLOTS:
+        return None
+    slot = memoryview(_get_slots())[index * _SLOT_BYTES :][:_SLOT_BYTES]
+    slot[_TAG_BYTES:] = bytes(MAX_LOG_BYTES)
+    slot[:_TAG_BYTES] = _build_tag(token)
+    return slot[_TAG_BYTES:]
+
+
+def read_log(token: int) -> str:
+    """Return the log of a lease's task, if it runs in this process or in a forked process of the pool."""
+    from z4sql.client.workers.attempt_logs import decode_shared_log
+
+    if (log := _logs.get(token)) is not None:
+        return FailureReport(log=log.format()).truncate().log
+    slots, tag = _get_slots(), _build_tag(token)
+    at = slots.find(tag, 0)
+    data = slots[at + _TAG_BYTES : at + _SLOT_BYTES]
+    # The process may have started its next task in the meantime.
+    return decode_shared_log(data) if at >= 0 and slots[at : at + _TAG_BYTES] == tag else ""
 
 
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:

@@ -23,8 +23,8 @@ from celery.exceptions import Ignore, TaskPredicate
 
 from z4sql.client.errors import AccessDenied, NotFound
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS
+from z4sql.contrib.celery.delivery import Delivery
 from z4sql.contrib.celery.leases import HELD, RETRY_DELAY_S
-from z4sql.contrib.celery.retries import Delivery
 
 IS_LATE: Final = "z4_is_late"
 """The attribute of a request that is True if its outcome must not be stored."""

@@ -15,14 +15,14 @@ from kombu.serialization import loads, prepare_accept_content
 from kombu.utils.functional import maybe_list
 
 from z4sql.client.errors import QuotaExceeded, Z4Error
-from z4sql.contrib.celery import envelopes, revocations
-from z4sql.contrib.celery.backend import SUCCESS_DROPPED, Backend
+from z4sql.contrib.celery import envelopes
+from z4sql.contrib.celery.backend import Backend
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.fencing import is_readable
 from z4sql.contrib.celery.later_runs import LaterRuns
-from z4sql.contrib.celery.message import DISCARDED, read_worker_revocation
+from z4sql.contrib.celery.message import DISCARDED, DROPPED_KINDS, read_ending, read_worker_revocation
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.proto.failures import ErrorKind, ReasonKind, classify
 
 _MEMBERSHIP: Final = ("chord", "group_id", "group_index")
 
@@ -37,8 +37,7 @@ class FinalResult:
         self._type = app.tasks.get(request.task)
         self._backend = app.backend if self._type is None else self._type.backend
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
-        self._reason = task.result.decode(errors="replace") if task.state == "done" else task.last_error
-        self._kind = classify_error(self._reason, "" if task.state == "done" else task.error_kind)
+        self._kind, self._reason = read_ending(task)
         self._revocation = read_worker_revocation(task)
 
     @classmethod
@@ -67,7 +66,8 @@ class FinalResult:
         """
         request, backend, error = self._request, self._backend, self._build_error()
         stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
-        if self._reason == SUCCESS_DROPPED and request.chord and stored.get("status") == states.SUCCESS:
+        is_success = self._kind is ErrorKind.CELERY_SUCCESS_DROPPED
+        if is_success and request.chord and stored.get("status") == states.SUCCESS:
             try:
                 backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
             except QuotaExceeded:
@@ -85,13 +85,13 @@ class FinalResult:
         is_same_member = later is not None and later.group == request.group
         if not is_same_member and (not self._revocation or isinstance(backend, Backend)):
             self._count_in_chord(request, error)
-        if self._reason == SUCCESS_DROPPED:
+        if is_success:
             return  # The chain has continued.
         shared = set() if later is None else {options.get("task_id") for options in _list_links(later)}
         for options in _list_links(request):
             if options.get("task_id") not in shared:
                 self._fail_link(options, error)
-        if self._state == states.FAILURE and self._kind is ErrorKind.CELERY_DROPPED:
+        if self._state == states.FAILURE and self._kind in DROPPED_KINDS:
             return  # Celery has logged the failure, and called the errbacks.
         # Error trackers learn of a lost worker's task only from this record. Old tasks must not flood them.
         level = logging.ERROR if self._state == states.FAILURE and calls_errbacks else logging.INFO
@@ -118,7 +118,7 @@ class FinalResult:
 
     def _build_error(self) -> Any:
         reason = self._reason.removesuffix(DISCARDED)
-        if reason == SUCCESS_DROPPED:
+        if self._kind is ErrorKind.CELERY_SUCCESS_DROPPED:
             return exceptions.BackendError(reason)
         if self._state == states.REVOKED:
             return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
@@ -126,8 +126,7 @@ class FinalResult:
             return exceptions.NotRegistered(self._request.task)
         if self._kind is ErrorKind.TIMED_OUT:
             return exceptions.TimeLimitExceeded(reason)
-        # The kind of a dropped result does not reveal its cause, but the name of Celery's exception does.
-        if self._kind is ErrorKind.WORKER_LOST or reason.partition(":")[0] == "WorkerLostError":
+        if self._kind in (ErrorKind.WORKER_LOST, ErrorKind.CELERY_LOST_DROPPED):
             return exceptions.WorkerLostError(reason)
         return exceptions.TaskError(reason)
 
@@ -149,8 +148,11 @@ class FinalResult:
     def _is_revoked_by_application(self) -> bool:
         """Return True after Celery's ``revoke``, which calls no errbacks with any broker."""
         if self._revocation:
-            return self._revocation != "expired"
-        return any(event.reason.startswith(revocations.REASON) for event in self._task.events[-1:])
+            return self._kind is not ErrorKind.CELERY_EXPIRED
+        return any(
+            classify(ReasonKind, event.reason, event.cause) is ReasonKind.CELERY_REVOKE
+            for event in self._task.events[-1:]
+        )
 
     def _call_errbacks(self, error: Exception) -> None:
         for errback in self._request.errbacks or ():

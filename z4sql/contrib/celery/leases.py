@@ -14,19 +14,18 @@ from itertools import islice
 from typing import Final
 from weakref import WeakValueDictionary
 
-from z4sql.client.access import change_reason
+from z4sql.client.access import set_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed, Z4Error
 from z4sql.contrib.celery import large_values, revocations
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.failures import Failure
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_STARTED, ErrorKind
-from z4sql.proto.fields import AUTOMATIC_PREFIX
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind, ReasonKind, classify
 from z4sql.proto.rpcs import Rpc
 
 RETRY_DELAY_S: Final = 0.5
 """How long a background thread waits before retrying a failed request, in seconds."""
-RETRY_REASON: Final = AUTOMATIC_PREFIX + "Celery retry"
+RETRY_REASON: Final = "Celery retry"
 _LINGER_S: Final = 0.02
 """How long an ack or nack is delayed so that others can join the same request, in seconds.
 
@@ -36,7 +35,6 @@ _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
 _CANCEL_WINDOW_MS: Final = 3_600_000
 """The delay of the nack that precedes a cancellation. It matters only if the worker is killed in between."""
-_DELETED: Final = "the task was deleted"
 _INTERRUPTED: Final = "the worker disconnected while the task was running, so its outcome is unknown"
 
 _log = logging.getLogger(__name__)
@@ -136,7 +134,8 @@ class Leases:
             if lease is None or lease.revocation:
                 return
             lease.revocation = revocation.reason
-        if lease.revocation == _DELETED and lease.task is not None and "task" in lease.task.metadata:
+        kind = classify(ReasonKind, revocation.reason, revocation.kind)
+        if kind is ReasonKind.DELETED and lease.task is not None and "task" in lease.task.metadata:
             lease.task.state = "deleted"
             self.deleted.append(lease.task)
         if lease.on_revoked is not None:
@@ -255,8 +254,9 @@ class Leases:
                 is_nacked
                 or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.failure.error
             ):
-                reason = RETRY_REASON
+                reason, kind = RETRY_REASON, ReasonKind.CELERY_RETRY
                 if cancel.revoked_id:
                     reason = revocations.read_reason(self._cluster, cancel.revoked_id)
-                with change_reason(reason):
+                    kind = ReasonKind.CELERY_REVOKE
+                with set_reason(reason, kind):
                     self._cluster.change_task(lease.namespace, lease.task_id, cancel={})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -16,46 +15,58 @@ from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_RETRIED, ErrorKind, classify_error
+from z4sql.proto.failures import CELERY_RETRIED, ErrorKind, classify
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
 REVOKED: Final = "TaskRevokedError: "
 DISCARDED: Final = " (no result from Celery)"
 """The end of an exception for which Celery has stored no result. Workers of release 0.5.0 rely on it."""
-_EXCEPTION: Final = re.compile(r"(?!requeued$|Reject\b)\w+(: |$)")
-"""Matches an error that Celery reports itself. The errors of z4 and of this package are sentences."""
+DROPPED_KINDS: Final = (
+    ErrorKind.CELERY_DROPPED,
+    ErrorKind.CELERY_LOST_DROPPED,
+    ErrorKind.CELERY_SUCCESS_DROPPED,
+)
+_REVOKED_KINDS: Final = (ErrorKind.CELERY_REVOKED, ErrorKind.CELERY_EXPIRED)
+
+
+def read_ending(task: pb.Task) -> tuple[ErrorKind, str]:
+    """Return the kind and the text of the last error of `task`, or of the note with which it is done."""
+    text, kind = task.last_error, task.error_kind
+    if task.state == "done":
+        text = task.result.decode(errors="replace")
+        kind = next((event.cause for event in task.events if event.kind == "acked"), "")
+    return classify(ErrorKind, text, kind), text
 
 
 def needs_result(task: pb.Task) -> bool:
     """Return True if `task` has ended, and Celery has not stored its result and failed its canvas."""
-    kind, events = (
-        classify_error(task.last_error, task.error_kind),
-        [event.kind for event in task.events[-2:]],
-    )
+    kind, _ = read_ending(task)
     if "task" not in task.metadata:
         return False
     if task.state == "done":
-        return classify_error(task.result.decode(errors="replace")) is ErrorKind.CELERY_DROPPED
+        return kind in DROPPED_KINDS
     if task.state == "dead":
         return kind is not ErrorKind.CELERY_RECORDED
-    is_retried = kind is ErrorKind.CELERY_RETRIED and events == ["nacked", "canceled"]
+    is_retried = kind is ErrorKind.CELERY_RETRIED and _is_canceled_by_worker(task)
     return task.state in ("canceled", "expired") and not is_retried
 
 
 def read_worker_revocation(task: pb.Task) -> str:
     """Return Celery's reason if a worker has revoked `task`, or else an empty string."""
-    kinds = [event.kind for event in task.events[-2:]]
-    if classify_error(task.last_error, task.error_kind) is ErrorKind.CELERY_REVOKED and kinds == [
-        "nacked",
-        "canceled",
-    ]:
-        return task.last_error.removeprefix(REVOKED).partition(" ")[0]
-    return ""
+    kind, text = read_ending(task)
+    is_revoked = kind in _REVOKED_KINDS and _is_canceled_by_worker(task)
+    return text.removeprefix(REVOKED).partition(" ")[0] if is_revoked else ""
+
+
+def _is_canceled_by_worker(task: pb.Task) -> bool:
+    return [event.kind for event in task.events[-2:]] == ["nacked", "canceled"]
 
 
 def _mark_as_discarded(failure: Failure) -> Failure:
-    return failure._replace(error=failure.error + DISCARDED) if _EXCEPTION.match(failure.error) else failure
+    """Add `DISCARDED` if a reader that lacks the error's kind would assume that Celery has stored it."""
+    is_ambiguous = classify(ErrorKind, failure.error) in (ErrorKind.CELERY_RECORDED, *_REVOKED_KINDS)
+    return failure._replace(error=failure.error + DISCARDED) if is_ambiguous else failure
 
 
 class DeliveredMessage(virtual.Message):
@@ -123,6 +134,10 @@ class DeliveredMessage(virtual.Message):
         """Return the task to z4, without using up an attempt."""
         self._leases.settle(pb.Nack(lease_token=self.lease.token, release=True))
 
+    def report_log(self, log: str) -> None:
+        """Send the log of a task whose lease was revoked. z4 stores it if the attempt has timed out."""
+        self._leases.settle(pb.Extension(lease_token=self.lease.token, log=log))
+
     @contextmanager
     def recording(self) -> Iterator[None]:
         """Postpone `finish` while Celery stores an outcome, because it acks first and may then fail."""
@@ -150,26 +165,28 @@ class DeliveredMessage(virtual.Message):
         # Celery discards a task before it announces the request if the task is already revoked.
         if not self.is_received and "task" in headers and headers.get("id") in revoked:
             revocation = "revoked"
+        kind = ErrorKind.CELERY_REVOKED
         if revocation and has_expired(headers, datetime.now(UTC)) and self.lease.started_s is None:
-            revocation = f"expired at {headers['expires']}"
+            revocation, kind = f"expired at {headers['expires']}", ErrorKind.CELERY_EXPIRED
         settlement: Settlement = pb.Ack(lease_token=token)
         if revocation:
-            settlement = Cancel(
-                token,
-                Failure(REVOKED + revocation).mark(ErrorKind.CELERY_REVOKED),
-                revoked_id=str(headers.get("id")),
-            )
+            failure = Failure(REVOKED + revocation).mark(kind)
+            settlement = Cancel(token, failure, revoked_id=str(headers.get("id")))
         elif self.failure is not None:
             failure = self.failure
             if self.is_retried:
                 failure = failure.mark(ErrorKind.CELERY_RETRIED, CELERY_RETRIED)
             elif self.is_dropped and self.is_recorded:
-                failure = failure.mark(ErrorKind.CELERY_DROPPED, DROPPED)
+                is_lost = failure.report.error_kind == ErrorKind.WORKER_LOST
+                kind = ErrorKind.CELERY_LOST_DROPPED if is_lost else ErrorKind.CELERY_DROPPED
+                failure = failure.mark(kind, DROPPED)
             elif self.is_recorded:
                 failure = failure.mark(ErrorKind.CELERY_RECORDED)
             if self.is_expected and self.is_recorded:
                 note = failure.error.encode() if self.is_dropped else b""
-                settlement = pb.Ack(lease_token=token, error=failure.error, result=note)
+                settlement = pb.Ack(
+                    lease_token=token, error=failure.error, result=note, error_kind=failure.report.error_kind
+                )
             elif self.is_retried:
                 settlement = Cancel(token, failure)
             else:

@@ -15,26 +15,26 @@ from datetime import UTC, datetime, timedelta
 from functools import wraps
 from inspect import signature
 from itertools import takewhile
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from celery import Task
 from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.exceptions import Retry
 from kombu.utils.functional import maybe_list
 
-from z4sql.client.access import change_reason
+from z4sql.client.access import set_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed
 from z4sql.client.origins import Parent, parent_finders
 from z4sql.contrib.celery import envelopes, large_values
 from z4sql.contrib.celery.cluster import Cluster
+from z4sql.contrib.celery.delivery import Delivery
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.contrib.celery.failures import FAILURE, Failure
 from z4sql.contrib.celery.leases import RETRY_REASON
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ReasonKind
 from z4sql.proto.rpcs import Rpc
 
-DELIVERY: Final = "z4_delivery"
-"""The message property through which the process that runs a task learns the fields of `Delivery`."""
 IS_EXPECTED: Final = "z4_is_expected"
 """The attribute of a request or of an ``ExceptionInfo`` that holds the result of `is_expected`."""
 _PREVIOUS_ATTEMPT: Final = "z4_previous_attempt"
@@ -45,27 +45,6 @@ _MAX_DELAY: Final = timedelta(hours=2)
 """The longest delay in the same task. Workers forget a revocation after three hours, and only a new task has
 the unique key with which a revocation cancels it in z4.
 """
-
-
-class Delivery(NamedTuple):
-    """The z4 task that a message came from."""
-
-    namespace: str
-    task_id: str
-    lease_token: int
-    attempts: int
-    priority: int
-    origin: dict[str, str]
-    leased_at_us: int
-    """The cluster's time at the start of the lease."""
-    expires_s: float
-    """The value of `time.monotonic` at which the lease ends unless it is extended."""
-
-    @classmethod
-    def find(cls, request: Any) -> Delivery | None:
-        """Return the delivery of a Celery request, or None if z4 has not delivered its message."""
-        fields = (getattr(request, "properties", None) or {}).get(DELIVERY)
-        return cls(*fields) if fields else None
 
 
 def find_parent() -> Parent | None:
@@ -153,7 +132,7 @@ def reuse_task(cluster: Cluster, envelope: Envelope, namespace: str, priority: i
     ):
         return False
     # An operator who cancels or deletes the task also stops its retry.
-    with suppress(NotFound, PreconditionFailed), change_reason(RETRY_REASON):
+    with suppress(NotFound, PreconditionFailed), set_reason(RETRY_REASON, ReasonKind.CELERY_RETRY):
         if not _fail_attempt(cluster, delivery, failure, due_at - now + _UPDATE_WINDOW):
             return False
         metadata = pb.TaskMetadata(pairs={**delivery.origin, **retry.metadata})

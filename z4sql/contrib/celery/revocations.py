@@ -14,16 +14,17 @@ from typing import Final
 
 from kombu.serialization import loads
 
-from z4sql.client.access import change_reason, current_reason
+from z4sql.client.access import current_reason, set_reason
 from z4sql.client.errors import AccessDenied, InvalidArgument, NotFound, PreconditionFailed
 from z4sql.client.origins import build_worker_name
 from z4sql.contrib.celery.cluster import Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import MAX_REASON_BYTES
 from z4sql.proto.rpcs import Rpc
 
-REASON: Final = "revoked through Celery"
+_REASON: Final = "revoked through Celery"
 """The start of the reason with which `revoke` cancels a task."""
 _KEY_PREFIX: Final = "kombu/revoked/"
 _TIME_PREFIX: Final = "kombu/revoked-at/"
@@ -45,10 +46,13 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
-    reason = ": ".join(filter(None, (f"{REASON} by {build_worker_name()}", current_reason.get())))
+    reason = ": ".join(filter(None, (f"{_REASON} by {build_worker_name()}", current_reason.get()[0])))
     reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
     for namespace in namespaces:
-        with suppress(InvalidArgument, NotFound, PreconditionFailed), change_reason(reason):
+        with (
+            suppress(InvalidArgument, NotFound, PreconditionFailed),
+            set_reason(reason, ReasonKind.CELERY_REVOKE),
+        ):
             task = cluster.call(
                 Rpc.GET_TASK, pb.GetTaskRequest(namespace=namespace, unique_key=task_id), pb.Task
             )

@@ -25,6 +25,7 @@ from z4sql.client.origins import ORIGIN_KEYS, add_origin
 from z4sql.contrib.celery import envelopes, large_values, retries, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
 from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster, new_request_id
+from z4sql.contrib.celery.delivery import DELIVERY, Delivery
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.contrib.celery.events import EventSender, is_event
 from z4sql.contrib.celery.inbox import Inbox
@@ -34,7 +35,7 @@ from z4sql.contrib.celery.options import KOMBU_OPTIONS, warn_about_ignored, warn
 from z4sql.contrib.celery.prefetcher import MAX_TASKS, Prefetcher
 from z4sql.contrib.celery.redelivery import InterruptedRun, open_delivery
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, classify_error
+from z4sql.proto.failures import ErrorKind, classify
 from z4sql.proto.rpcs import Rpc
 from z4sql.versions import RELEASE
 
@@ -361,7 +362,7 @@ class Channel(virtual.Channel):
             except (ValueError, Z4Error) as error:
                 kind = ErrorKind.FAILED
                 if isinstance(error, InterruptedRun):
-                    kind = classify_error(task.last_error, task.error_kind)
+                    kind = classify(ErrorKind, task.last_error, task.error_kind)
                     kind = kind if kind is ErrorKind.TIMED_OUT else ErrorKind.WORKER_LOST
                 self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True, error_kind=kind))
                 continue
@@ -371,8 +372,8 @@ class Channel(virtual.Channel):
             envelope[LEASE], lease.chunks = lease, envelope.get(envelopes.CHUNKS, "")
             envelope["properties"]["delivery_tag"] = str(token)
             origin = {key: task.metadata[key] for key in ORIGIN_KEYS if key in task.metadata}
-            envelope["properties"][retries.DELIVERY] = list(
-                retries.Delivery(
+            envelope["properties"][DELIVERY] = list(
+                Delivery(
                     task.namespace,
                     task.id,
                     token,

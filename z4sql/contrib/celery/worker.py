@@ -21,13 +21,13 @@ from celery.worker.request import Request
 from z4sql.contrib.celery.backend import IS_DROPPED, Backend
 from z4sql.contrib.celery.chords import ChordMonitor
 from z4sql.contrib.celery.endings import EndingMonitor
-from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures
+from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures, read_log
 from z4sql.contrib.celery.fencing import IS_LATE, fence_backend, fence_task
 from z4sql.contrib.celery.message import DeliveredMessage
 from z4sql.contrib.celery.retries import IS_EXPECTED, is_expected, observe_retries
 from z4sql.contrib.celery.revocations import list_revoked_ids
 from z4sql.contrib.celery.transport import Channel, Transport
-from z4sql.proto.failures import FailureReport
+from z4sql.proto.failures import ErrorKind, FailureReport, report_interruption
 
 _CHECK_INTERVAL_S: Final = 3.0
 _CHORD_STAYS_FAILED: Final = (
@@ -151,6 +151,8 @@ class ReportingRequest(Request):
 
     _z4_is_stopped = False
     """True if the task was terminated because z4 had revoked its lease."""
+    _z4_log = ""
+    """The task's log at the time of that revocation."""
 
     def execute_using_pool(self, pool: Any, **kwargs: Any) -> Any:
         self._z4_pool, self._z4_lock = pool, threading.Lock()
@@ -189,7 +191,9 @@ class ReportingRequest(Request):
             super().on_timeout(soft, timeout)
             return
         with self._end():
-            self.message.failure = Failure(f"TimeLimitExceeded: the task ran for more than {timeout} s")
+            error = f"TimeLimitExceeded: the task ran for more than {timeout} s"
+            report = report_interruption(ErrorKind.TIMED_OUT, error, FailureReport(log=self._read_log()))
+            self.message.failure = Failure(error, report)
             self.message.is_recorded = self._can_record()
             super().on_timeout(soft, timeout)
 
@@ -234,9 +238,13 @@ class ReportingRequest(Request):
                 self._can_record() and not isinstance(error, Reject)
             )
             self.message.is_dropped = getattr(exc_info, IS_DROPPED, False)
-            self.message.failure = Failure(
-                text, report._replace(traceback=report.traceback + self._warn_about_chord())
-            )
+            trace, log = report.traceback + self._warn_about_chord(), report.log
+            if not hasattr(exc_info, FAILURE):
+                log = self._read_log()
+            self.message.failure = Failure(text, report._replace(traceback=trace, log=log))
+
+    def _read_log(self) -> str:
+        return self._z4_log or read_log(self.message.lease.token)
 
     def _warn_about_chord(self) -> str:
         """Return a note for an operator who is about to redrive the task, if that cannot resume its chord."""
@@ -261,6 +269,9 @@ class ReportingRequest(Request):
             lease = self.message.lease
             if lease.on_revoked is None or self._z4_is_stopped:
                 return
+            if log := self._read_log():
+                self._z4_log = log
+                self.message.report_log(log)
             try:
                 self._z4_pool.terminate_job(self.worker_pid)
             except NotImplementedError:

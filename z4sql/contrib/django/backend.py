@@ -250,7 +250,7 @@ class Z4Backend(BaseTaskBackend):
         """
         from z4sql.client.workers.deploys import postpone_incompatible
         from z4sql.client.workers.failures import FailedTask
-        from z4sql.proto.failures import ErrorKind, classify_error
+        from z4sql.proto.failures import ErrorKind, classify
 
         try:
             result = self._load_result(stored)
@@ -261,7 +261,7 @@ class Z4Backend(BaseTaskBackend):
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
         if (
             stored.attempts > self._max_attempts
-            and classify_error(stored.last_error, stored.error_kind) is ErrorKind.TIMED_OUT
+            and classify(ErrorKind, stored.last_error, stored.error_kind) is ErrorKind.TIMED_OUT
         ):
             self._finish(result, TaskResultStatus.FAILED)
             raise FailedTask(stored.last_error)

@@ -17,7 +17,7 @@ from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.record_columns import CALL_COLUMNS, TYPES, take_rows
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.events import CHANGE_KINDS, EVENT, EVENT_NAMES, LEASE_KINDS, EventKind
+from z4sql.tasks.events import CHANGE_KINDS, EVENT, EVENT_NAMES, KIND_MODULUS, LEASE_KINDS, EventKind
 
 _TASK_COLUMNS: Final = {
     "task_id": "id",
@@ -83,10 +83,10 @@ class _Events:
         return pa.RecordBatch.from_arrays(list(map(self._build_column, schema.names)), schema=schema)
 
     def _build_column(self, name: str) -> pa.Array:
-        kinds = self._headers["kind"]
+        kinds = self._headers["kind"] % KIND_MODULUS
         match name:
             case "kind":
-                return pa.array(EVENT_NAMES).take(kinds.copy())
+                return pa.array(EVENT_NAMES).take(kinds)
             case "attempt":
                 return pa.array(self._headers["attempt"].astype(np.uint64))
             case "at":

@@ -62,16 +62,18 @@ class Command(_message.Message):
     def __init__(self, version: _Optional[int] = ..., stamp_us: _Optional[int] = ..., request_id: _Optional[str] = ..., fingerprint: _Optional[bytes] = ..., request_scope: _Optional[bytes] = ..., author: _Optional[_Union[Author, _Mapping]] = ..., create_tasks: _Optional[_Union[CreateTasks, _Mapping]] = ..., register_member: _Optional[_Union[RegisterMember, _Mapping]] = ..., set_namespace: _Optional[_Union[SetNamespace, _Mapping]] = ..., lease: _Optional[_Union[Lease, _Mapping]] = ..., settle: _Optional[_Union[Settle, _Mapping]] = ..., change_task: _Optional[_Union[ChangeTask, _Mapping]] = ..., change_tasks: _Optional[_Union[ChangeTasks, _Mapping]] = ..., retire: _Optional[_Union[Retire, _Mapping]] = ..., raise_cluster_version: _Optional[_Union[RaiseClusterVersion, _Mapping]] = ..., set_clock: _Optional[_Union[SetClock, _Mapping]] = ..., create_shard: _Optional[_Union[CreateShard, _Mapping]] = ..., set_limit: _Optional[_Union[SetLimit, _Mapping]] = ..., refresh_lanes: _Optional[_Union[RefreshLanes, _Mapping]] = ..., set_schedule: _Optional[_Union[SetSchedule, _Mapping]] = ..., delete_namespace: _Optional[_Union[DeleteNamespace, _Mapping]] = ..., set_archive: _Optional[_Union[SetArchive, _Mapping]] = ..., set_quota: _Optional[_Union[SetQuota, _Mapping]] = ..., record_changes: _Optional[_Union[RecordChanges, _Mapping]] = ..., confirm_finished: _Optional[_Union[ConfirmFinished, _Mapping]] = ...) -> None: ...
 
 class Author(_message.Message):
-    __slots__ = ("user", "address", "reason", "call")
+    __slots__ = ("user", "address", "reason", "call", "kind")
     USER_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     CALL_FIELD_NUMBER: _ClassVar[int]
+    KIND_FIELD_NUMBER: _ClassVar[int]
     user: str
     address: str
     reason: str
     call: bytes
-    def __init__(self, user: _Optional[str] = ..., address: _Optional[str] = ..., reason: _Optional[str] = ..., call: _Optional[bytes] = ...) -> None: ...
+    kind: str
+    def __init__(self, user: _Optional[str] = ..., address: _Optional[str] = ..., reason: _Optional[str] = ..., call: _Optional[bytes] = ..., kind: _Optional[str] = ...) -> None: ...
 
 class RecordChanges(_message.Message):
     __slots__ = ("entries", "expired")
@@ -229,7 +231,7 @@ class Grant(_message.Message):
     def __init__(self, terms: _Optional[_Union[LeaseTerms, _Mapping]] = ..., first_token: _Optional[int] = ..., ns_prefix: _Optional[bytes] = ..., suffixes: _Optional[bytes] = ...) -> None: ...
 
 class Settle(_message.Message):
-    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us", "failures", "steps")
+    __slots__ = ("task_keys", "tokens", "kinds", "at_us", "errors", "results", "progress", "ends", "started_us", "failures", "steps", "causes")
     class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         ACK: _ClassVar[Settle.Kind]
@@ -292,6 +294,13 @@ class Settle(_message.Message):
         key: int
         value: Step
         def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[Step, _Mapping]] = ...) -> None: ...
+    class CausesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
     TASK_KEYS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
     KINDS_FIELD_NUMBER: _ClassVar[int]
@@ -303,6 +312,7 @@ class Settle(_message.Message):
     STARTED_US_FIELD_NUMBER: _ClassVar[int]
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    CAUSES_FIELD_NUMBER: _ClassVar[int]
     task_keys: _containers.RepeatedScalarFieldContainer[bytes]
     tokens: _containers.RepeatedScalarFieldContainer[int]
     kinds: bytes
@@ -314,7 +324,8 @@ class Settle(_message.Message):
     started_us: _containers.RepeatedScalarFieldContainer[int]
     failures: _containers.MessageMap[int, Failure]
     steps: _containers.MessageMap[int, Step]
-    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ..., failures: _Optional[_Mapping[int, Failure]] = ..., steps: _Optional[_Mapping[int, Step]] = ...) -> None: ...
+    causes: _containers.ScalarMap[int, str]
+    def __init__(self, task_keys: _Optional[_Iterable[bytes]] = ..., tokens: _Optional[_Iterable[int]] = ..., kinds: _Optional[bytes] = ..., at_us: _Optional[_Iterable[int]] = ..., errors: _Optional[_Mapping[int, bytes]] = ..., results: _Optional[_Mapping[int, bytes]] = ..., progress: _Optional[_Mapping[int, bytes]] = ..., ends: _Optional[_Mapping[int, AttemptEnd]] = ..., started_us: _Optional[_Iterable[int]] = ..., failures: _Optional[_Mapping[int, Failure]] = ..., steps: _Optional[_Mapping[int, Step]] = ..., causes: _Optional[_Mapping[int, str]] = ...) -> None: ...
 
 class Step(_message.Message):
     __slots__ = ("name", "value")

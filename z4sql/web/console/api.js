@@ -87,7 +87,10 @@ async function sendRequest(
     signal = AbortSignal.timeout(requestTimeout_ms),
     viewSignal = cancelWithView ? viewController.signal : null;
   if (body !== undefined) headers["content-type"] = "application/json";
-  if (reason?.trim()) headers["z4-reason"] = encodeURIComponent(reason.trim().toWellFormed());
+  if (reason?.trim()) {
+    headers["z4-reason"] = encodeURIComponent(reason.trim().toWellFormed());
+    headers["z4-reason-kind"] = "other";
+  }
   let response, text;
   try {
     response = await fetch(path, {

@@ -107,7 +107,7 @@ export const listOptions = (task) =>
     ]);
 
 // Celery's transport follows a failed attempt with an edit and a reschedule, which only prepare the next attempt.
-const isRetryStep = ({ kind, reason }) => kind !== "canceled" && reason === "automatic: Celery retry";
+const isRetryStep = ({ kind, cause }) => kind !== "canceled" && cause === "celery_retry";
 
 // Convert events to history entries, merging each lease and its outcome into one attempt.
 function historyEntries(events) {

@@ -1,0 +1,37 @@
+"""Typed and Celery tasks that write a log, and then hang or crash."""
+
+import logging
+import os
+import signal
+import threading
+from pathlib import Path
+
+from celery import Celery
+
+from z4sql.app import App
+
+log = logging.getLogger("exports")
+app = App(os.environ["APP_NAME"], encryption_keys={"key": b"k" * 32})
+celery = Celery(broker=os.environ["BROKER_URL"], set_as_current=False)
+celery.conf.task_default_queue = "export"
+
+
+def export(action: str, path: str) -> None:
+    for number in range(100):
+        log.warning("%s: document %d of %s", action, number, "é" * 20)
+    Path(path).touch()
+    if action == "crash":
+        os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "hang":
+        threading.Event().wait()
+
+
+def dispatch(action: str, path: str) -> None:
+    if action == "crash silently":
+        os.kill(os.getpid(), signal.SIGKILL)
+    export(action, path)
+
+
+plain = app.task(name="export", process=True)(dispatch)
+encrypted = app.task(name="secret", process=True, encrypt=["action"])(export)
+celery.task(name="export", shared=False)(export)

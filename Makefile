@@ -128,7 +128,7 @@ coverage: $(SYSTEM_TOOLS)
 .mysql/mysqld:
 	-tests/sql/reference/fetch_mysql .mysql
 
-# helm and promtool, for the tests of deploy/.
+# helm, promtool and ShellCheck, for the tests of deploy/.
 .tools:
 	-tests/deploy/fetch_tools .tools
 

@@ -67,7 +67,7 @@ Manifest = dict[str, Any]
 
 
 def run(program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a tool, or skip the test if it is not installed. `make test-system` fetches helm and promtool."""
+    """Run a tool, or skip the test if it is not installed. `make test-system` fetches the tools."""
     found = shutil.which(program, path=f"{ROOT / '.tools'}:{os.environ['PATH']}")
     if found is None:
         pytest.skip(f"{program} is not installed")
@@ -193,7 +193,7 @@ def find_pods(manifests: list[Manifest]) -> dict[str, Manifest]:
 def test_production_values_reach_every_pod() -> None:
     manifests = rendered(CUSTOMIZED)
     pods = find_pods(manifests)
-    assert len(pods) == 8
+    assert len(pods) == 9
     for name, pod in pods.items():
         spec, labels, is_peer = pod["spec"], pod["metadata"]["labels"], name == "z4"
         (container,) = spec["containers"]
@@ -407,9 +407,13 @@ def run_script(script: str, backups: Path, data: Path, endpoint: str = "") -> in
     return subprocess.call(["bash", "-c", script], env=environment, timeout=HANG_TIMEOUT_S)
 
 
+def read_command(workload: str, *values: str) -> str:
+    (container,) = find_pods(rendered((*INSECURE, *values)))[workload]["spec"]["containers"]
+    return shlex.join([*container["command"], *container["args"]])
+
+
 def test_backup_job_deletes_only_the_oldest_backups(cluster: LocalCluster, tmp_path: Path) -> None:
-    (container,) = find_pods(rendered((*INSECURE, "backup.keep=2")))["z4-backup"]["spec"]["containers"]
-    script = shlex.join([*container["command"], *container["args"]])
+    script = read_command("z4-backup", "backup.keep=2")
     for time_s, name in enumerate(("mine.backup", "z4-Sun.backup", "z4-Mon.backup", "z4-1.backup.part")):
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (time_s, time_s))
@@ -422,8 +426,7 @@ def test_backup_job_deletes_only_the_oldest_backups(cluster: LocalCluster, tmp_p
 
 
 def test_retries_of_a_failing_backup_job_displace_only_one_backup(tmp_path: Path) -> None:
-    (container,) = find_pods(rendered((*INSECURE, "backup.keep=2")))["z4-backup"]["spec"]["containers"]
-    script = shlex.join([*container["command"], *container["args"]])
+    script = read_command("z4-backup", "backup.keep=2")
     (tmp_path / "z4-Mon.backup").touch()
     with LocalCluster(tmp_path, free_ports(1), sql=False) as cluster:
         (peer,) = cluster.peers
@@ -433,6 +436,64 @@ def test_retries_of_a_failing_backup_job_displace_only_one_backup(tmp_path: Path
         for _ in range(2):
             assert run_script(script, tmp_path, tmp_path, peer.service_address) != 0
     assert {path.name for path in tmp_path.glob("*.backup")} == {"z4-Mon.backup", "z4-unrecorded.backup"}
+
+
+def test_peer_starts_only_if_no_restore_is_unfinished(tmp_path: Path) -> None:
+    script = read_command("z4").replace("z4 server", "z4 server --help")
+    assert run_script(f"UNFINISHED=before-1 {script}", tmp_path, tmp_path) == 1
+    assert run_script(script, tmp_path, tmp_path) == 0
+
+
+@pytest.mark.parametrize("former", [{"db/old", "peer/old"}, set()], ids=["used volume", "empty volume"])
+def test_restore_can_be_finished_or_abandoned_after_any_interruption(
+    former: set[str], tmp_path: Path
+) -> None:
+    """Run all sequences of the jobs, and kill each job before each of its commands that changes a file."""
+    jobs = {name: read_command(f"z4-{name}") for name in ("restore", "reset", "abandon")}
+    moved = {f"before-1/{path}" for path in former}
+    results = {"restore": moved | {"db/new", "peer/new"}, "reset": moved, "abandon": former}
+    programs, data = tmp_path / "bin", tmp_path / "data"
+    programs.mkdir()
+    # The real restore takes a second. This one needs the space that the copy of an earlier attempt occupies.
+    unpack = '[ ! -e db/new ]; mkdir -p "$4" "$6" && touch "$4/new" "$6/new"'
+    # A program that gets several paths can also be killed between two of them.
+    move = """if [ "$1" = -t ]; then to=$2; shift 2; else to=${!#}; set -- "${@:1:$#-1}"; fi
+        for path; do count; command -p mv "$path" "$to"; done"""
+    remove = 'for path in "${@:2}"; do [ ! -e "$path" ] || count; command -p rm -rf "$path"; done'
+    count = f"count() {{ echo >>{tmp_path}/steps; [ $(wc -l <{tmp_path}/steps) != $LAST_STEP ] || exit 1; }}"
+    for name, body in {"z4": unpack, "mv": move, "rm": remove, "sync": ""}.items():
+        (programs / name).write_text(f"#!/bin/bash -e\n{count}\n{body}\n")
+        (programs / name).chmod(0o755)
+
+    def run_job(job: str, paths: frozenset[str], last_step: int) -> tuple[bool, frozenset[str]]:
+        """Return whether the job has finished, and the volume's paths. Directories end in a slash."""
+        shutil.rmtree(data, ignore_errors=True)
+        data.mkdir()
+        for path in sorted(paths):
+            (data / path).mkdir() if path.endswith("/") else (data / path).touch()
+        settings = f"export PATH={programs}:$PATH FORMER=before-1 LAST_STEP={last_step}; : >{tmp_path}/steps"
+        is_finished = run_script(f"{settings}; {jobs[job]}", tmp_path, data) == 0
+        return is_finished, frozenset(
+            f"{path.relative_to(data)}{'/' * path.is_dir()}" for path in data.rglob("*")
+        )
+
+    states = [frozenset(former | {path.removesuffix("old") for path in former})]
+    for state in states:
+        for job, expected in results.items():
+            for last_step in range(1, 20):
+                is_finished, paths = run_job(job, state, last_step)
+                if paths not in states:
+                    states.append(paths)
+                if is_finished:
+                    break
+            files = {path for path in paths if not path.endswith("/")}
+            # Only a reset leaves the partial copy of an interrupted restore, which `z4-admin clean` deletes.
+            assert is_finished and {path for path in files if not path.startswith("restoring/")} == expected
+
+
+def test_admin_script_passes_shellcheck() -> None:
+    done = run("shellcheck", ROOT / "deploy/helm/z4-admin")
+    assert done.returncode == 0, done.stdout
 
 
 def test_restore_guide_can_be_repeated_and_survives_a_bad_backup(tmp_path: Path) -> None:

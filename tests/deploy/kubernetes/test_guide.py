@@ -54,6 +54,28 @@ def restore(release: Release, backup: str, error: str = "") -> str:
     return release.run(find_block("restore BACKUP").replace("BACKUP", backup), error=error)
 
 
+def interrupt_restore(release: Release, backup: str, last_line: str) -> None:
+    """Start a restore, and interrupt it by closing its output after the first line that has `last_line`."""
+    release.run(f"{ADMIN} restore {backup} 2>&1 | sed '/{last_line}/q'")
+    release.run(f"{ADMIN} start", error="z4-admin abandon")
+
+
+def check_peers_refuse_to_start(release: Release) -> None:
+    def has_refused(peer: str) -> bool:
+        return "mix of old and new data" in release.attempt(f"kubectl -n prod logs {peer}").stdout
+
+    for number in range(3):
+        wait_for(partial(has_refused, f"z4-{number}"), f"z4-{number} to refuse to start")
+
+
+def list_copies(release: Release) -> list[str]:
+    """Return the directories with former data on all volumes."""
+    find = "find /var/lib/z4 -maxdepth 1 -name 'before-*'"
+    return release.run(
+        f"set -e; for peer in z4-{{0,1,2}}; do kubectl -n prod exec $peer -- {find}; done"
+    ).split()
+
+
 def test_tls_is_enabled_only_while_the_peers_are_stopped(tmp_path: Path) -> None:
     """This release also has the optional values, and a user ID that the image does not know."""
     with open_release(tmp_path) as release:
@@ -84,6 +106,7 @@ def test_mistakes_change_nothing(release: Release, load: Load) -> None:
     restore(release, "missing.backup z4-7", error="unknown peer")
     release.run(find_block("prod inspect"), error="still has a quorum")
     release.run(find_block("prod recover"), error="still has a quorum")
+    release.run(find_block("prod abandon"), error="no restore is unfinished")
     release.run(f"{ADMIN} shrink 0", error="invalid count")
     release.run(f"{ADMIN} shrink 1 </dev/null", error="--yes")
     release.run(f"{ADMIN} resize 1Mi", error="data-z4-0")
@@ -98,6 +121,11 @@ def test_mistakes_change_nothing(release: Release, load: Load) -> None:
     release.run(f"{ADMIN} stop", error="cannot lock")
     release.run(UPGRADE, error="z4-admin is running")
     release.run("kubectl -n prod delete configmap z4-lock")
+    # Release 0.5.0 recorded an unfinished restore like this, and its peers ignore one.
+    release.run("kubectl -n prod create configmap z4-unfinished")
+    release.run(UPGRADE, error="unfinished")
+    restore(release, "missing.backup", error="may have accepted writes")
+    release.run("kubectl -n prod delete configmap z4-unfinished")
     assert release.read_uids() == before
     load.check()
 
@@ -107,7 +135,10 @@ def test_failed_restore_restarts_the_unchanged_cluster(release: Release, load: L
     # The job cannot empty its working directory.
     shell = "kubectl -n prod exec z4-0 -- env -C /var/lib/z4 bash -c"
     release.run(f"{shell} 'mkdir -p restoring/a && chmod 500 restoring'")
-    restore(release, backup, error="cannot restore")
+    release.run(f"{ADMIN} stop")
+    restore(release, backup, error="the peers stay stopped")
+    release.run(f"{ADMIN} start")
+    restore(release, backup, error="3 peers are starting again")
     release.wait_for_voters(3)
     release.run(f"{shell} 'chmod 700 restoring'")
     load.check()
@@ -129,6 +160,48 @@ def test_restore_discards_only_later_writes_each_time(release: Release, load: Lo
     assert not release.run(former)
 
 
+def test_abandoned_restore_loses_nothing_even_after_a_rollback(release: Release, load: Load) -> None:
+    release.run(UPGRADE)
+    backup, copies = release.take_backup(), list_copies(release)
+    load.wait_for_more()
+    # The old cluster still has a majority of the volumes.
+    interrupt_restore(release, backup, "restored cluster")
+    release.run("helm rollback z4 -n prod")
+    check_peers_refuse_to_start(release)
+    # The new cluster could now form, because z4-1 is empty.
+    interrupt_restore(release, backup, "== reset")
+    release.run(UPGRADE)
+    check_peers_refuse_to_start(release)
+    release.run(find_block("prod inspect"), error="z4-admin abandon")
+    release.run(f"{ADMIN} abandon 2>&1 | sed '/== abandon/q'")
+    release.run(find_block("prod abandon"))
+    release.wait_for_voters(3)
+    assert list_copies(release) == copies
+    load.check()
+
+
+def test_interrupted_restore_can_be_finished_after_a_failure(release: Release, load: Load) -> None:
+    def set_shell(program: str) -> None:
+        path = "/spec/jobTemplate/spec/template/spec/containers/0/command/0"
+        patch = json.dumps([{"op": "replace", "path": path, "value": program}])
+        release.run(f"kubectl -n prod patch cronjob z4-restore --type json --patch '{patch}'")
+
+    saved_count = load.wait_for_more().stop
+    backup, copies = release.take_backup(), list_copies(release)
+    interrupt_restore(release, backup, "restored cluster")
+    set_shell("/bin/false")
+    errors = release.run(f"! {ADMIN} restore {backup} 2>&1")
+    assert "the peers stay stopped" in errors and "z4-admin abandon" in errors
+    set_shell("/bin/bash")
+    # A rollback to the chart of 0.5.0 also deletes this job, and its peers may accept writes.
+    release.run(f"kubectl -n prod delete cronjob z4-abandon && {UPGRADE}")
+    release.run(find_block("prod abandon"), error="cannot abandon")
+    restore(release, backup)
+    release.wait_for_voters(3)
+    assert len(list_copies(release)) == len(copies) + 3
+    load.check(may_lose=range(saved_count, load.count_accepted()))
+
+
 def test_recovery_keeps_the_writes_of_the_survivor(release: Release, load: Load) -> None:
     replicated_count = load.wait_for_more().stop
     release.run("kubectl -n prod exec z4-1 -- z4t namespace list --linearizable")
@@ -139,8 +212,10 @@ def test_recovery_keeps_the_writes_of_the_survivor(release: Release, load: Load)
     release.run(f"{ADMIN} recover z4-0", error="choose a peer")
     # The closed pipe interrupts the script after it has reset only one peer.
     release.run(f"{ADMIN} recover z4-1 2>&1 | sed '/== reset/q'")
-    for command in (f"{ADMIN} start", UPGRADE):
-        release.run(command, error="unfinished")
+    release.run(f"{ADMIN} start", error="unfinished")
+    release.run(find_block("prod abandon"), error="cannot abandon a recovery")
+    release.run(UPGRADE)
+    check_peers_refuse_to_start(release)
     release.run(find_block("prod recover"))
     release.run(find_block("prod recover"), error="still has a quorum")
     release.wait_for_voters(3)
@@ -155,6 +230,18 @@ def test_scaling_restarts_no_other_peer(release: Release, load: Load) -> None:
         release.run(find_block("shrink 3"))
     release.wait_for_voters(3)
     assert release.read_uids() == before
+    load.check()
+
+
+def test_shrinking_reports_once_that_it_waits_for_a_restarting_peer(release: Release, load: Load) -> None:
+    # The peer restarts just before the script's first health check.
+    restart = """kubectl() {
+        if [[ $* == *"z4t status" ]] && mkdir restarted; then command kubectl -n prod delete pod z4-0; fi
+        command kubectl "$@"
+    }; export -f kubectl"""
+    output = release.run(f"{restart}; {ADMIN} shrink 3 --yes 2>&1")
+    assert [line.split()[0] for line in output.splitlines()] == ["waiting", "Now"]
+    release.run("kubectl -n prod wait --for condition=Ready pod/z4-0 --timeout 2m")
     load.check()
 
 
@@ -182,12 +269,15 @@ def test_alerts_report_an_old_backup_and_missing_peers(release: Release, load: L
 
 
 def test_resizing_applies_to_all_claims_or_none(release: Release, load: Load) -> None:
-    before = release.read_uids()
     name = release.read("kubectl -n prod get pvc data-z4-0 -o jsonpath={.spec.storageClassName}")
     can_expand = (
         release.read(f"kubectl get storageclass {name} -o jsonpath={{.allowVolumeExpansion}}") == "true"
     )
     assert "already" in release.run(f"{ADMIN} resize 20Gi")
+    interrupt_restore(release, release.take_backup(), "restored cluster")
+    release.run(find_block("resize 40Gi"), error="the claims now have 40Gi" if can_expand else "resize")
+    release.run(find_block("prod abandon"))
+    before = release.read_uids()
     for _ in range(2):
         release.run(find_block("resize 40Gi"), error="" if can_expand else "resize")
     sizes = release.read(

@@ -80,6 +80,7 @@ The spec of a job. The argument has the root context, the job's name and script,
   backups   the volume of the backups
   client    the address of the cluster, and an administrator's credentials
   data      the volume of a peer
+  former    the name of the directory for that peer's former data, in $FORMER
   settings  the settings and credentials of that peer
 z4-admin replaces the placeholders.
 */ -}}
@@ -124,6 +125,10 @@ template:
         env:
           - {name: Z4_PEER_ID, value: peer-placeholder}
           {{- include "z4.settings" . | nindent 10 }}
+        {{- else if has "former" $job.needs }}
+        env:
+          - name: FORMER
+            valueFrom: {configMapKeyRef: {name: {{ $name }}-unfinished, key: former}}
         {{- else if $isClient }}
         env:
           - {name: Z4_ENDPOINT, value: "{{ $name }}.{{ .Release.Namespace }}.svc:6355"}

@@ -47,7 +47,16 @@ spec:
       containers:
         - name: z4
           {{- include "z4.container" . | nindent 10 }}
+          # The pod checks this itself, because a rollback or a GitOps controller bypasses the chart's checks.
+          command: [/bin/bash, -c]
+          args:
+            - |
+              [ -n "$UNFINISHED" ] || exec z4 server
+              echo 'cannot start a mix of old and new data: repeat the unfinished restore or recovery, or run `z4-admin abandon`' >&2
+              exit 1
           env:
+            - name: UNFINISHED
+              valueFrom: {configMapKeyRef: {name: {{ $name }}-unfinished, key: former, optional: true}}
             - name: Z4_PEER_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             {{- include "z4.settings" . | nindent 12 }}

@@ -112,8 +112,11 @@ class Forwarder:
         if not self._buffer.acquire(get_tenant(client), _MAX_QUEUED_BYTES, len(request) + _OVERHEAD_BYTES):
             raise buffer_full()
         waiting = QueuedCreate(request, done, creator)
-        self._queues.setdefault(client, deque()).append(waiting)
-        self._pump()
+        if client in self._queues:  # Its earlier requests already wait for a batch in flight.
+            self._queues[client].append(waiting)
+        else:
+            self._queues[client] = deque([waiting])
+            self._pump()
         return waiting
 
     async def send(

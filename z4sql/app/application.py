@@ -323,9 +323,9 @@ class App:
             ack_deadline: The duration of each lease (default: that of the namespace).
             import_path: The module and the variable from which child processes import this application, such
                 as ``shop.tasks:app`` (default: none). Functions with ``process=True`` require it.
-            **options: The arguments of `Worker` that `WorkerOptions` lists. ``grace`` is how long running
-                tasks may continue after the worker is stopped (default: 30 s), and ``health_port`` is the
-                port of the liveness check (default: none).
+            **options: The arguments of `Worker`, except for the connection, the middleware and the lifespan.
+                For example, ``grace`` is how long running tasks may continue after the worker is stopped
+                (default: 30 s), and ``health_port`` is the port of the liveness check (default: none).
 
         Raises:
             ValueError: The application has no functions, or an option or a name in `only` is invalid.
@@ -433,6 +433,12 @@ class App:
         processes: bool = True,
         **handler_options: Any,
     ) -> Worker:
+        from z4sql.client import Worker
+        from z4sql.client.workers.options import WorkerOptions
+        from z4sql.client.workers.programs import Program
+
+        if unexpected := options.keys() - WorkerOptions.__optional_keys__:
+            raise TypeError(f"run_worker() got an unexpected keyword argument {min(unexpected)!r}")
         selected = self._select(only)
         if unknown := selected - self.functions.keys():
             raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
@@ -453,9 +459,6 @@ class App:
             pools[function.is_async, processes and function.runs_in_process].extend(
                 (namespace, *function.aliases)
             )
-        from z4sql.client import Worker
-        from z4sql.client.workers.programs import Program
-
         options, lifespan = {"release": self._release, **options}, self._lifespan
         worker = Worker(
             **self._cluster.connection,

@@ -60,7 +60,7 @@ class Schedule:
         created_at: The creation time.
         last_at: The most recent occurrence, even if it was skipped because an earlier task was unfinished.
         next_times: Up to five upcoming occurrences. It is empty if the schedule is paused or has ended.
-        tasks: The number of tasks created so far.
+        tasks: The number of tasks created so far, except for those of `run_now`.
         error: The reason why the schedule cannot create tasks. It is empty if the schedule can.
         lateness: The age of the oldest occurrence that has no task yet.
         expire_after: The time after its due time at which a waiting task expires, or None for never.

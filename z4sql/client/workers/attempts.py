@@ -49,7 +49,8 @@ class Attempt:
 
     Attributes:
         task: The task, as it was delivered.
-        timeout: The handler's timeout, or None if it has none. The namespace may have a shorter one.
+        timeout: The ``attempt_timeout`` of the handler or worker, or None. That of ``@app.task`` is a setting
+            of the namespace, which the peer enforces, and does not appear here.
         delivery: The task's lease, which belongs to the worker's event loop. It is None in a child process.
         cancel_reason: Why the handler must stop, or an empty string.
         lifespan_value: The value that the lifespan of this process has yielded, or None if there is none.

@@ -56,7 +56,7 @@ def addresses_of(cluster: FaultyCluster) -> list[str]:
 
 def omit_derived_fields(tasks: Iterable[Task]) -> list[Task]:
     """Clear the fields that this release derives from stored data, which the previous one omitted."""
-    return [replace(task, worker="", worker_release="", schedule="", blocker_kind="") for task in tasks]
+    return [replace(task, worker_name="", worker_release="", schedule="", blocker_kind="") for task in tasks]
 
 
 @contextmanager

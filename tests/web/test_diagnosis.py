@@ -413,7 +413,7 @@ def test_creator_and_worker_are_the_same_in_every_interface(
             delivery.ack()
     task = client.get(name, first)
     assert task.producer_process.endswith(f"[{os.getpid()}]") and len(task.events) == 17
-    columns = "schedule, created_by, producer_host, producer_process, worker, worker_release"
+    columns = "schedule, created_by, producer_host, producer_process, worker_name, worker_release"
     expected = (None, None, socket.gethostname(), task.producer_process, "host:1/v1", "v1")
     where = f"namespace = '{name}' AND deliver_at > '1970-01-01'"
     sql = f"SELECT {columns} FROM tasks WHERE {where}"
@@ -467,7 +467,7 @@ def test_idle_consumer_receives_every_task_while_another_holds_one(cluster: Test
             wait_for(lambda: [one.credit > 0 for one in client.namespaces.consumers("uneven")] == [True] * 2)
             for _ in range(5):
                 task_id = client.create("uneven")
-                assert wait_for(lambda: client.get("uneven", task_id).worker) == "laptop"  # noqa: B023
+                assert wait_for(lambda: client.get("uneven", task_id).worker_name) == "laptop"  # noqa: B023
                 next(iter(idle)).ack()
 
 

@@ -352,7 +352,7 @@ class Task:
         producer_host: The host of the client that created the task, as the client reported it.
         producer_process: The program and the process ID of that client, such as ``import.py[4711]``.
         producer_release: The application release of that client.
-        worker: The name of the worker of the most recent attempt.
+        worker_name: The name of the worker of the most recent attempt.
         worker_release: The application release of that worker.
         error_kind: The kind of `last_error`, such as ``failed``, ``timed_out`` or ``worker_lost``, or an
             empty string if none was recorded.
@@ -398,7 +398,7 @@ class Task:
     producer_host: str = ""
     producer_process: str = ""
     producer_release: str = ""
-    worker: str = ""
+    worker_name: str = ""
     worker_release: str = ""
     error_kind: str = ""
     blocker_kind: str = ""

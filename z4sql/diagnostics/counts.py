@@ -107,9 +107,9 @@ def _describe_last_success(name: str, namesakes: Namesakes, now: datetime) -> st
 def _count_releases(task: Task, connected: Collection[str]) -> Iterator[str]:
     """Yield the releases of the connected workers if any differs from that of the task's worker."""
     releases = Counter(map(_get_release, sorted(connected)))
-    if task.worker and releases.keys() - {_get_release(task.worker)}:
+    if task.worker_name and releases.keys() - {_get_release(task.worker_name)}:
         parts = [f"{one} ({format_count(count, 'worker')})" for one, count in releases.most_common()]
         yield (
-            f"Its latest attempt ran on {describe_worker(task.worker)}. The workers that are now connected "
-            f"to {task.namespace!r} are, by release: {_join(parts)}."
+            f"Its latest attempt ran on {describe_worker(task.worker_name)}. The workers that are now "
+            f"connected to {task.namespace!r} are, by release: {_join(parts)}."
         )

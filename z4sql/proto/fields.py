@@ -223,7 +223,7 @@ TASK_FIELDS: Final = (
         ("producer_host", "Host of the client that created the task, as the client reported it"),
         ("producer_process", "Program and process ID of that client"),
         ("producer_release", "Application release of that client"),
-        ("worker", "Worker of the most recent attempt"),
+        ("worker_name", "Worker of the most recent attempt"),
         ("worker_release", "Application release of that worker"),
     )),
     TaskField("error_kind", "Recorded kind of last_error, such as failed, timed_out or worker_lost",

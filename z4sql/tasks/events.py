@@ -139,7 +139,7 @@ def split_creator(creator: str) -> dict[str, str]:
 
 def split_worker(worker: str) -> dict[str, str]:
     """Return the task fields that follow from a worker's name, which has the form ``NAME[/RELEASE]``."""
-    return {"worker": worker, "worker_release": worker.partition("/")[2]}
+    return {"worker_name": worker, "worker_release": worker.partition("/")[2]}
 
 
 def read_derived_fields(events: bytes) -> dict[str, str]:

@@ -397,7 +397,7 @@ class Task:
     producer_host: str = ""
     producer_process: str = ""
     producer_release: str = ""
-    worker: str = ""
+    worker_name: str = ""
     worker_release: str = ""
     error_kind: str = ""
     blocker_kind: str = ""

@@ -89,7 +89,7 @@ const UNEXPORTED_COLUMNS = [
   ...["id", "state", "created_at", "attempts", "next_attempt_at", "lease_owner", "lease_until", "lease_token"],
   ...["last_error", "traceback", "finished_at", "last_attempt_at", "lateness_ms", "request_id", "result", "progress"],
   ...["batch_result", "error_fingerprint", "failures", "last_step", "steps", "schedule", "created_by"],
-  ...["producer_host", "producer_process", "producer_release", "worker", "worker_release", "error_kind"],
+  ...["producer_host", "producer_process", "producer_release", "worker_name", "worker_release", "error_kind"],
 ];
 // A Date would drop the microseconds, and the recreated task could then be delivered early.
 const toIsoTimestamp = (text) => (text.includes("T") ? text : `${text.replace(" ", "T")}Z`);

@@ -83,7 +83,7 @@ const ORIGIN_LABELS = {
   producerHost: "Producer host",
   producerProcess: "Producer process",
   producerRelease: "Producer release",
-  worker: "Worker",
+  workerName: "Worker",
   workerRelease: "Worker release",
 };
 // The fields of a task that have their own place on the page. Every other field is listed as an option.

@@ -8,7 +8,7 @@ settings, and their files are in the page cache. Each query is measured in these
 - during writes: The median of five runs one second apart, while each server creates and finishes 200 tasks
   per second in the ten largest namespaces.
 - idle restart: The first query after z4 was restarted while its SQL replica was idle. To reach that state
-  sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_SECONDS``.
+  sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_AFTER``.
 - next three: The median of the three runs that follow that query.
 """
 
@@ -254,11 +254,11 @@ def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_u
         for title in QUERIES:
             compare(cluster, postgresql, title, "during writes", runs=5, has_writes=True)
     cluster.stop()
-    peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+    peer.environment["Z4_SQL_IDLE_AFTER"] = "1s"
     cluster.form()
     wait_until_idle(peer.log, 1)
     cluster.stop()
-    del peer.environment["Z4_SQL_IDLE_SECONDS"]
+    del peer.environment["Z4_SQL_IDLE_AFTER"]
     cluster.form()
     compare(cluster, postgresql, next(iter(QUERIES)), "idle restart")
     compare(cluster, postgresql, next(iter(QUERIES)), "next three", runs=3)

@@ -532,7 +532,7 @@ def measure_idle(directory: Path, count: int) -> None:
     """
     with LocalCluster(directory, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+        peer.environment["Z4_SQL_IDLE_AFTER"] = "1s"
         if not peer.directory.exists():
             fill_peer(cluster, count)
         cluster.form()

@@ -32,6 +32,12 @@ class Release:
         """The variables that make Python import z4 from this release, and the benchmarks from the tree."""
         return {"PYTHONPATH": f"{self.source}:{ROOT}", "PYTHONSAFEPATH": "1"}
 
+    @property
+    def sql_idle_setting(self) -> str:
+        """The variable for the time after which a SQL replica becomes idle, which release 0.6.0 renamed."""
+        settings = (self.source / "z4sql/server/config.py").read_text()
+        return "Z4_SQL_IDLE_AFTER" if "sql_idle_after" in settings else "Z4_SQL_IDLE_SECONDS"
+
 
 CURRENT = Release("z4", ROOT)
 

@@ -126,7 +126,7 @@ def measure_first(server: Server, name: str, title: str, since_s: float) -> None
 def measure_z4(directory: Path, count: int) -> None:
     with LocalCluster(directory, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        peer.environment["Z4_SQL_IDLE_SECONDS"] = "0"
+        peer.environment["Z4_SQL_IDLE_AFTER"] = "0"
         if not peer.directory.exists():
             fill_peer(cluster, count)
         cluster.form()
@@ -142,7 +142,7 @@ def measure_z4(directory: Path, count: int) -> None:
         started_s = time.monotonic()
         measure_first(server.restart(), "z4", "after killing the SQL process", started_s)
         cluster.stop()
-        peer.environment["Z4_SQL_IDLE_SECONDS"] = str(QUIET_S)
+        peer.environment["Z4_SQL_IDLE_AFTER"] = f"{QUIET_S}s"
         started_s = time.monotonic()
         cluster.form()
         measure_first(z4_server(cluster), "z4", "after restarting the peer", started_s)

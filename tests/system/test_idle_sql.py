@@ -38,7 +38,7 @@ def query_json(peer: PeerProcess, query: str, **fields: object) -> list[list[obj
 def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        peer.environment["Z4_SQL_IDLE_SECONDS"] = "1"
+        peer.environment["Z4_SQL_IDLE_AFTER"] = "1s"
         cluster.form()
         address = {"host": "127.0.0.1", "port": peer.ports.sql, "user": "root", "database": "z4"}
         with Client(peer.service_address) as client, pymysql.connect(**address) as connection:
@@ -83,7 +83,7 @@ def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_
     search = f"{COUNT} AND 'user7' MEMBER OF (argument_values)"
     with LocalCluster(tmp_path, free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        peer.environment |= {"Z4_SQL_IDLE_SECONDS": "1", "Z4_SQL_MAX_SCANNED_ROWS": "1500"}
+        peer.environment |= {"Z4_SQL_IDLE_AFTER": "1s", "Z4_SQL_MAX_SCANNED_ROWS": "1500"}
         cluster.form()
         files = peer.directory / "db" / "sql"
 

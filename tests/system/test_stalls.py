@@ -263,7 +263,7 @@ def test_equally_slow_disks_cause_no_election(cluster: FaultyCluster) -> None:
 
 @pytest.mark.scenario
 def test_single_peer_waits_for_its_disk_and_reports_the_reason(tmp_path: Path) -> None:
-    with start_cluster(tmp_path, 1, Z4_SQL_IDLE_SECONDS="1") as cluster:
+    with start_cluster(tmp_path, 1, Z4_SQL_IDLE_AFTER="1s") as cluster:
         (peer,) = cluster.members
         term = read_term(peer)
         wait_for(lambda: "sql_replica_idle" in peer.log_text(), "an idle SQL replica")

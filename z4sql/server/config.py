@@ -36,7 +36,8 @@ from z4sql.times import parse_duration
 from z4sql.urls import Redactor, is_ambiguous
 
 PREFIX: Final = "Z4_"
-_MAX_RECENT_HOURS: Final = 87_600
+_HOUR: Final = timedelta(hours=1)
+_MAX_RECENT_DAYS: Final = 3_650
 _MAX_PREVIEW_ROWS: Final = 2_000
 _MAX_QUERIES: Final = 64
 _PEER_PORT: Final = 6356
@@ -134,16 +135,11 @@ def _parse_port(text: object) -> int:
     return int(str(text))
 
 
-def _parse_seconds(text: object) -> int:
-    if not str(text).isdecimal():
-        raise ValueError("must be a whole number of seconds, 0 or greater")
-    return int(str(text))
-
-
-def _parse_recent_hours(text: object) -> int:
-    if not str(text).isdecimal() or not 1 <= int(str(text)) <= _MAX_RECENT_HOURS:
-        raise ValueError(f"must be a number of hours from 1 to {_MAX_RECENT_HOURS}")
-    return int(str(text))
+def _parse_recent_window(text: object) -> timedelta:
+    window = parse_duration(str(text))
+    if window % _HOUR or not _HOUR <= window <= timedelta(days=_MAX_RECENT_DAYS):
+        raise ValueError(f"must be a duration in whole hours from 1h to {_MAX_RECENT_DAYS}d, such as 48h")
+    return window
 
 
 def _parse_row_count(text: object) -> int:
@@ -448,20 +444,20 @@ class Settings:
         "maximum number of tasks that a SQL statement may read, or 0 for no limit",
         details="A statement that reads more fails with MySQL error 1104.",
     )
-    sql_idle_seconds: int = _setting(
-        _parse_seconds,
-        "600",
-        "number of seconds without a SQL query after which the peer stops updating its SQL replica, "
+    sql_idle_after: timedelta = _setting(
+        _parse_interval,
+        "10m",
+        "time without a SQL query after which the peer stops updating its SQL replica, "
         "or 0 to always keep it updated",
         details="The SQL replica is the copy of the tasks that SQL queries read. After this time, or "
         "earlier if many tasks change, the peer deletes the replica to save CPU time and disk space. "
         "The next query must wait while the peer creates a new replica. The query's results are as up to "
         "date as those of any other query.",
     )
-    sql_recent_hours: int = _setting(
-        _parse_recent_hours,
-        str(DEFAULT_RECENT_HOURS),
-        "number of past hours that the views `recent_tasks` and `recent_failures` cover",
+    sql_recent_window: timedelta = _setting(
+        _parse_recent_window,
+        f"{DEFAULT_RECENT_HOURS}h",
+        "how far the views `recent_tasks` and `recent_failures` reach into the past, in whole hours",
         details="The views select tasks by `deliver_at`, and include all future tasks. "
         "See [Views](sql.md#views-and-row-limits).",
     )
@@ -639,6 +635,8 @@ class Settings:
 
 
 _FIELDS: Final = {setting.name: setting for setting in fields(Settings)}
+RENAMED_SETTINGS: Final = {"sql_idle_seconds": "sql_idle_after", "sql_recent_hours": "sql_recent_window"}
+"""The current name of each setting that the previous release named differently. An old name is an error."""
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -715,6 +713,8 @@ def _redact(message: str, value: object) -> str:
 
 
 def _describe_unknown(name: str) -> str:
+    if name in RENAMED_SETTINGS:
+        return f"the setting {name!r} has been renamed to {RENAMED_SETTINGS[name]!r}, which takes a duration"
     near = get_close_matches(name, _FIELDS, n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_FIELDS)}"
     return f"unknown setting {name!r}; {hint}"
@@ -728,9 +728,15 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         environment: The environment variables.
 
     Raises:
-        ConfigError: If a setting is missing, invalid or in conflict with another one. The message names its
-            variable or file key.
+        ConfigError: If a setting is missing, invalid, renamed or in conflict with another one. The message
+            names its variable or file key.
     """
+    for old, new in RENAMED_SETTINGS.items():
+        if environment.get(PREFIX + old.upper()):
+            raise ConfigError(
+                f"{PREFIX}{old.upper()} has been renamed to {PREFIX}{new.upper()}, which takes a duration "
+                f"such as {_FIELDS[new].metadata['default']}"
+            )
     values = _collect_values(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(

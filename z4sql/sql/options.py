@@ -44,7 +44,7 @@ class ProcessOptions:
     caches: CacheSizes = _DEFAULT_CACHES
     memory_limit_mb: int = MAX_DEFAULT_QUERY_BYTES // 1_000_000
     max_queries: int = 8
-    idle_s: int = 0
+    idle_s: float = 0
     preview_rows: int = 0
     recent_hours: int = DEFAULT_RECENT_HOURS
     timeout_ms: int = DEFAULT_TIMEOUT_MS

@@ -128,7 +128,9 @@ def test_wrong_usage_of_z4t_exits_2_with_one_line(arguments: list[str], message:
 @pytest.mark.parametrize("program", ["z4", "z4t"])
 def test_without_a_command_the_help_is_shown(program: str) -> None:
     done = run_cli(program)
-    assert (done.returncode, done.stdout) == (2, "") and done.stderr.startswith(f"usage: {program} [-h]")
+    assert (done.returncode, done.stdout) == (2, "") and done.stderr.startswith(
+        f"usage: {program} [OPTIONS] COMMAND ...\n"
+    )
 
 
 def test_misspelled_server_flag_suggests_the_correct_one() -> None:

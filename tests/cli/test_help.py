@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import io
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stderr, redirect_stdout
 
 import pytest
 
+from z4sql.app.command import build_parser
 from z4sql.cli import z4, z4t
 
 pytestmark = pytest.mark.fast
@@ -51,7 +54,54 @@ def test_every_command_has_a_valid_example_of_itself(program: argparse.ArgumentP
         assert f"{program.parse_args(arguments).parser.prog} ".startswith(f"{command.prog} ")
 
 
-def test_top_level_help_lists_every_command_once(program: argparse.ArgumentParser) -> None:
+def test_top_level_help_lists_every_command_but_those_of_kv_raft(program: argparse.ArgumentParser) -> None:
     listed = re.findall(r"^  ([a-z][a-z_-]+)  ", program.format_help(), re.MULTILINE)
     commands = [command.prog.split()[1] for command in walk(program) if command.prog.count(" ") == 1]
-    assert sorted(listed) == sorted(commands)
+    assert sorted(listed) == sorted({*commands} - {"ping", "add_node", "remove_node"})
+
+
+def report_error(program: argparse.ArgumentParser, words: list[str]) -> str:
+    with redirect_stderr(io.StringIO()) as errors, pytest.raises(SystemExit, match="2"):
+        program.parse_args(words)
+    return errors.getvalue()
+
+
+@pytest.mark.parametrize("build", [z4.make_parser, z4t.make_parser, build_parser])
+def test_every_command_has_a_one_line_usage_and_reports_an_unknown_flag_first(
+    build: Callable[[], argparse.ArgumentParser],
+) -> None:
+    program = build()
+    for command in walk(program):
+        with redirect_stdout(io.StringIO()) as output, pytest.raises(SystemExit, match="0"):
+            program.parse_args([*command.prog.split()[1:], "--help"])
+        usage, blank, *_ = output.getvalue().splitlines()
+        assert usage.startswith(f"usage: {command.prog} [OPTIONS]") and len(usage) <= 80 and not blank
+        assert report_error(program, [*command.prog.split()[1:], "--hellp"]) == (
+            f"{command.prog}: unknown flag '--hellp', did you mean '--help'; see {command.prog} --help\n"
+        )
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("schedule create x --evry 1h", "unknown flag '--evry', did you mean '--every'"),
+        ("schedule create x --evry=1h", "unknown flag '--evry', did you mean '--every'"),
+        ("schedule create x", "--cron --every is required"),
+        ("schedule create x --every --payload a", "--every: needs a value"),
+        ("--every 1h schedule create x", "'--every' must come after the command"),
+        ("-t task", "missing command"),
+    ],
+)
+def test_usage_error_names_the_first_mistake(line: str, message: str) -> None:
+    assert message in report_error(z4t.make_parser(), line.split())
+
+
+@pytest.mark.parametrize(
+    "words", [["-"], ["-5"], ["- a list"], ["--", "--odd"], ["a", "-ojson"], ["a", "--reason=--odd"]]
+)
+def test_value_that_starts_with_a_hyphen_is_not_taken_for_a_flag(words: list[str]) -> None:
+    assert z4t.make_parser().parse_args(["kv", "set", "key", *words]).value in words
+
+
+def test_worker_accepts_an_abbreviated_flag() -> None:
+    assert build_parser().parse_args(["shop", "--concur", "3"]).concurrency == 3

@@ -23,6 +23,7 @@ from tests.documents.named_tests import VERIFICATION_PAGE, label_tests
 from tests.documents.pages import DOCS, ROOT
 from tests.documents.python_reference import render_python
 from z4sql.cli.base.parser import create_common_flags
+from z4sql.client.command_line import Parser, format_value
 from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES
@@ -95,7 +96,7 @@ def _render_cli() -> Iterator[str]:
 
 
 def _render_command(
-    parser: argparse.ArgumentParser, name: str, summary: str, omitted: set[tuple[str, str | None]]
+    parser: Parser, name: str, summary: str, omitted: set[tuple[str, str | None]]
 ) -> Iterator[str]:
     """Yield the section of a command, followed by the sections of its subcommands."""
     groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
@@ -104,10 +105,9 @@ def _render_command(
         for action in parser._actions
         if action not in groups and action.dest != "help" and (action.dest, action.help) not in omitted
     ]
-    positionals = [_format_value(action) for action in actions + groups if not action.option_strings]
     yield f"{'#' * min(2 + name.count(' '), 4)} `{name}`"
     yield _escape(parser.description or f"{_capitalize(summary)}.")
-    yield f"```\n{' '.join([name, '[OPTIONS]', *positionals])}\n```"
+    yield f"```\n{parser.synopsis}\n```"
     yield _render_arguments(actions)
     for section in filter(None, (parser.epilog or "").strip().split("\n\n")):
         title, _, body = section.partition(":\n")
@@ -121,17 +121,12 @@ def _render_command(
                 yield from _render_command(child, f"{name} {word}", summaries.get(word, ""), omitted)
 
 
-def _format_value(action: argparse.Action) -> str:
-    default = action.dest.upper()
-    return argparse.HelpFormatter("")._format_args(action, default)
-
-
 def _render_arguments(actions: Iterable[argparse.Action]) -> str:
     # A table would not do: GitHub and MkDocs disagree on how to escape the bar in `DIR|URL`.
     items = []
     for action in actions:
         if action.help != argparse.SUPPRESS:
-            value = _format_value(action) if action.nargs != 0 else ""
+            value = format_value(action) if action.nargs != 0 else ""
             usage = f"{', '.join(action.option_strings)} {value}".strip()
             description = (action.help or "") % vars(action)
             items.append(f"- `{usage}`: {_escape(_capitalize(description))}")

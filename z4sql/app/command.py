@@ -15,6 +15,7 @@ from typing import NoReturn
 
 from z4sql.app.application import App
 from z4sql.client import Worker, Z4Error
+from z4sql.client.command_line import Parser
 from z4sql.client.workers.attempt_logs import FallbackHandler
 from z4sql.client.workers.options import (
     LOG_FORMAT,
@@ -32,12 +33,13 @@ _log = logging.getLogger("z4.worker")
 
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of the command line."""
-    parser = argparse.ArgumentParser(
+    parser = Parser(
         prog="z4-worker",
         description="Run the tasks of an application. The worker connects to Z4_ENDPOINT unless the App "
         "names its endpoints. SIGTERM and Ctrl-C let running tasks finish within the grace period, and a "
         "second signal cancels them.",
         epilog="example: z4-worker shop.tasks:app --reload",
+        formatter_class=argparse.HelpFormatter,
     )
     add = parser.add_argument
     add("target", metavar="MODULE:APP", help="module and variable of the App (default variable: app)")

@@ -32,11 +32,12 @@ with ImportBlocker("rich"):
     )
 from z4sql.cli.base.connection import read_endpoints
 from z4sql.cli.base.errors import CommandError, redact_stderr
-from z4sql.cli.base.parser import Commands, Parser, create_common_flags, format_example
+from z4sql.cli.base.parser import Commands, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
 from z4sql.client.access import change_reason
+from z4sql.client.command_line import Parser
 from z4sql.versions import RELEASE
 
 _TOPICS: Final = {
@@ -140,7 +141,7 @@ def make_parser() -> argparse.ArgumentParser:
         )
     )
     _add_certs(_add_command(commands, "certs", "create TLS certificates for development", "certificates"))
-    parser.group_commands(commands, _TOPICS)
+    parser.group_commands(_TOPICS)
     return parser
 
 
@@ -176,9 +177,7 @@ def _add_demo(demo: argparse.ArgumentParser) -> None:
 
 
 def _run(arguments: Sequence[str] | None) -> int:
-    options, rest = make_parser().parse_known_args(arguments)
-    if rest:
-        options.parser.reject_unrecognized(rest)
+    options = make_parser().parse_args(arguments)
     match options.command:
         case "server":
             return _server(options)

@@ -15,9 +15,10 @@ from collections.abc import Sequence
 from typing import Final
 
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
-from z4sql.cli.base.parser import Parser, PrintVersion, create_common_flags, format_example
+from z4sql.cli.base.parser import PrintVersion, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.client.access import change_reason
+from z4sql.client.command_line import Parser
 
 _TOPICS: Final = {
     "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),
@@ -27,8 +28,8 @@ _TOPICS: Final = {
     "membership": ("member", "add-peer", "remove-peer", "leader", "drain", "voters"),
     "shards and backups": ("shard", "replica", "plan", "backup"),
     "tools": ("bench", "fault", "completion"),
-    "kv-raft syntax": ("ping", "add_node", "remove_node"),
 }
+"""The commands that the help lists. It omits kv-raft's names ``ping``, ``add_node`` and ``remove_node``."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -42,9 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(arguments: Sequence[str] | None) -> int:
     try:
-        options, rest = make_parser().parse_known_args(arguments)
-        if rest:
-            options.parser.reject_unrecognized(rest)
+        options = make_parser().parse_args(arguments)
         with change_reason(options.reason):
             return options.run(options) or OK
     except KeyboardInterrupt:
@@ -97,7 +96,7 @@ def make_parser() -> argparse.ArgumentParser:
         completion,
     ):
         module.add(commands)
-    parser.group_commands(commands, _TOPICS)
+    parser.group_commands(_TOPICS)
     parser.set_defaults(program=parser)
     return parser
 

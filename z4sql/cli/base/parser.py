@@ -1,14 +1,11 @@
-"""The argument parser, and the flags and argument types that several commands share."""
+"""The flags and argument types that several commands share."""
 
 from __future__ import annotations
 
 import argparse
-import re
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final, NoReturn, get_args
+from typing import Any, Final, get_args
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.client.access import DEFAULT_ENDPOINT
@@ -16,59 +13,10 @@ from z4sql.proto.fields import MAX_REASON_BYTES, Field, TaskState
 from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
-if TYPE_CHECKING:
-    pass
-
 STATES: Final = get_args(TaskState)
 _MAX_COUNT: Final = 10**15
-_BAD_COMMAND: Final = re.compile(r"argument COMMAND: invalid choice: '(.*)' \(choose from (.*)\)", re.DOTALL)
 Commands = Any
 """The type that `add_subparsers` returns, which is private to argparse."""
-
-
-class Parser(argparse.ArgumentParser):
-    """An argument parser with one-line errors that accepts values such as ``-2h`` after a flag."""
-
-    def __init__(self, *arguments: object, **named: object) -> None:
-        named.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
-        super().__init__(*arguments, **named)  # type: ignore[arg-type]  # forwarded unchanged
-        self._negative_number_matcher = re.compile(r"-\d")
-
-    def error(self, message: str) -> NoReturn:
-        """Print a one-line error and exit with code 2. If the command is missing, print the help first."""
-        bad_command = _BAD_COMMAND.match(message)
-        if message.endswith("are required: COMMAND"):
-            self.print_help(sys.stderr)
-            message = "missing command"
-        elif bad_command is not None:
-            message = _describe_unknown(
-                "command", bad_command[1], bad_command[2].replace("'", "").split(", ")
-            )
-        message = message.removeprefix("argument ").replace("expected one argument", "needs a value")
-        self.exit(2, f"{self.prog}: {' '.join(message.split())}; see {self.prog} --help\n")
-
-    def group_commands(self, commands: Commands, topics: Mapping[str, Sequence[str]]) -> None:
-        """List the subcommands by topic at the top of the help.
-
-        Args:
-            commands: The subcommands of this parser.
-            topics: The names of the commands under each heading. A command that is omitted is not listed.
-        """
-        entries = {entry.dest: entry for entry in commands._choices_actions}
-        self._positionals._group_actions.remove(commands)
-        for position, (title, names) in enumerate(topics.items()):
-            self.add_argument_group(title)._group_actions.extend(entries[name] for name in names)
-            self._action_groups.insert(position, self._action_groups.pop())
-
-    def reject_unrecognized(self, words: Sequence[str]) -> NoReturn:
-        """Exit with an error for the unrecognized `words`, and suggest a similar flag if there is one."""
-        flag = next((word for word in words if word.startswith("-")), None)
-        if flag is None:
-            self.error(f"unexpected argument {words[0]!r}")
-        flag = flag.partition("=")[0]
-        if flag in self._option_string_actions:
-            self.error(f"{flag!r} must come after the command")
-        self.error(_describe_unknown("flag", flag, list(self._option_string_actions)))
 
 
 class PrintVersion(argparse.Action):
@@ -77,11 +25,6 @@ class PrintVersion(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         print(f"{parser.prog} {RELEASE}")
         parser.exit()
-
-
-def _describe_unknown(kind: str, value: str, known: Sequence[str]) -> str:
-    matches = get_close_matches(value, known, n=1)
-    return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")
 
 
 def _parse_reason(text: str) -> str:

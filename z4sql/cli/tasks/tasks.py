@@ -277,7 +277,7 @@ def _add_list_flags(parser: argparse.ArgumentParser) -> None:
 
 def _add_reference(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "references", nargs="*", metavar="[NAMESPACE] ID", help="namespace and task IDs, or NAMESPACE/ID"
+        "references", nargs="*", metavar="[NAMESPACE] ID...", help="namespace and task IDs, or NAMESPACE/ID"
     )
     parser.add_argument(
         "--unique-key", metavar="KEY", help="unique key of the task, instead of its ID (default: none)"

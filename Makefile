@@ -24,7 +24,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 .PHONY: check-wheels test-wine
 .PHONY: help setup accelerator fuzz-accelerator upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	test-scenarios soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference helm-schema compose_up compose_down clean
+	test-scenarios soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference public-api helm-schema compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -335,6 +335,10 @@ $(VENV)/.docs-installed: $(STAMP)
 ## Regenerate the reference for the Python API, command line, settings, RPCs, SQL tables and metrics.
 reference: $(STAMP)
 	$(BIN)/python -m tests.documents.reference_pages
+
+## Accept a change of the stable interfaces, by regenerating tests/documents/public_api.txt.
+public-api: $(STAMP)
+	$(BIN)/python -m tests.documents.public_api
 
 ## Regenerate the Helm chart's values.schema.json from its values.yaml.
 helm-schema: $(STAMP)

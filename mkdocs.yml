@@ -177,6 +177,7 @@ nav:
           - reference/metrics.md
           - reference/limits.md
           - reference/platforms.md
+          - reference/stability.md
       - Access control:
           - reference/security.md
           - reference/quotas.md

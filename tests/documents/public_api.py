@@ -86,6 +86,7 @@ def _list_constructor(name: str, value: object) -> Iterator[str]:
     is_exception = isinstance(value, type) and issubclass(value, BaseException)
     if (is_exception or is_dataclass(value)) and inspect.isfunction(value.__init__):
         _, *parameters = inspect.signature(value.__init__).parameters.values()
+        parameters = [one for one in parameters if not one.name.startswith("_")]
         positional = [one.name for one in parameters if one.kind is not one.KEYWORD_ONLY]
         yield f"{name} takes by position: {', '.join(positional) or 'nothing'}"
         yield from (f"{name} takes by name: {one.name}" for one in parameters if one.name not in positional)

@@ -132,6 +132,12 @@ def add_command(
     return parser
 
 
+def add_group(commands: Commands, name: str, explanation: str, *, example: str) -> Commands:
+    """Add a command that only has subcommands, and return those. See `add_command` for the arguments."""
+    group = add_command(commands, name, None, explanation, example=example)
+    return group.add_subparsers(required=True, metavar="COMMAND")
+
+
 def format_example(command_line: str) -> str:
     """Return the last section of a command's help, which shows `command_line`."""
     return f"example:\n  {command_line}"

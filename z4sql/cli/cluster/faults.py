@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
+from z4sql.cli.base.parser import Commands, add_command, add_group, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 
@@ -15,14 +15,12 @@ if TYPE_CHECKING:
 
 def add(commands: Commands) -> None:
     """Register the ``fault`` command and its subcommands."""
-    fault = add_command(
+    subcommands = add_group(
         commands,
         "fault",
-        None,
         "inject faults for testing (requires Z4_FAULT_INJECTION=true)",
         example="z4t fault drop peer2",
     )
-    subcommands = fault.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     drop_parser = add_command(
         subcommands,
         "drop",

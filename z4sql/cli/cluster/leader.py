@@ -6,17 +6,16 @@ import argparse
 import time
 from datetime import timedelta
 
-from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
+from z4sql.cli.base.parser import Commands, add_command, add_group, parse_duration_argument
 from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 
 
 def add(commands: Commands) -> None:
     """Register the ``leader`` command and its subcommands."""
-    leader = add_command(
-        commands, "leader", None, "transfer leadership to another peer", example="z4t leader move peer2"
+    subcommands = add_group(
+        commands, "leader", "transfer leadership to another peer", example="z4t leader move peer2"
     )
-    subcommands = leader.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     move_parser = add_command(
         subcommands, "move", _move, "transfer leadership to a peer", example="z4t leader move peer2"
     )

@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import confirm, format_count, print_json
-from z4sql.cli.base.parser import Commands, add_command, add_linearizable_flag, parse_count_argument
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    add_group,
+    add_linearizable_flag,
+    parse_count_argument,
+)
 from z4sql.cli.cluster.members import call_admin, list_shards
 from z4sql.cli.cluster.placement import fetch_plan, submit_placement_change
 from z4sql.proto.rpcs import Rpc
@@ -30,9 +36,7 @@ _ANY: Final = "any"
 
 def add(commands: Commands) -> None:
     """Register ``shard``, ``replica`` and ``bus`` with their subcommands."""
-    verbs = _add_group(
-        commands, "shard", "list shards, and manage key-value shards", example="z4t shard list"
-    )
+    verbs = add_group(commands, "shard", "list shards, and manage key-value shards", example="z4t shard list")
     list_parser = add_command(
         verbs,
         "list",
@@ -94,7 +98,7 @@ def add(commands: Commands) -> None:
     )
     delete_parser.add_argument("shard", metavar="NAME", help="name of the shard")
     delete_parser.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
-    verbs = _add_group(
+    verbs = add_group(
         commands,
         "replica",
         "add or delete a replica of a key-value shard",
@@ -110,7 +114,7 @@ def add(commands: Commands) -> None:
         replica_parser.add_argument("shard", metavar="SHARD", help="name of the shard")
         replica_parser.add_argument("--on", required=True, metavar="PEER", help="ID of the peer")
     verbs.choices["add"].add_argument("--learner", action="store_true", help="add a non-voting replica")
-    verbs = _add_group(
+    verbs = add_group(
         commands,
         "bus",
         "send raw commands and queries to a key-value shard",
@@ -139,12 +143,6 @@ def add(commands: Commands) -> None:
     query_parser.add_argument("shard", metavar="SHARD", help="name of the shard")
     query_parser.add_argument("question", metavar="QUERY", help="JSON object with one of: get, scan")
     add_linearizable_flag(query_parser)
-
-
-def _add_group(commands: Commands, name: str, explanation: str, *, example: str) -> Commands:
-    group = add_command(commands, name, None, explanation, example=example)
-    verbs: Commands = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
-    return verbs
 
 
 def _create(options: argparse.Namespace) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from z4sql.cli.base.connection import RESPONSE_TIMEOUT_S, TIMEOUT_S, connect, get_connection, probe_each
 from z4sql.cli.base.errors import FAILED, OK, UNAVAILABLE, CommandError
 from z4sql.cli.base.output import format_pause_state, print_json, print_table
-from z4sql.cli.base.parser import Commands, add_command
+from z4sql.cli.base.parser import Commands, add_command, add_group
 from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
@@ -32,10 +32,7 @@ def add(commands: Commands) -> None:
         "show peers and namespaces; exit with 1 if the cluster is unhealthy",
         example="z4t status -o json",
     )
-    member = add_command(
-        commands, "member", None, "inspect the members of the cluster", example="z4t member list"
-    )
-    verbs = member.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    verbs = add_group(commands, "member", "inspect the members of the cluster", example="z4t member list")
     add_command(
         verbs,
         "list",

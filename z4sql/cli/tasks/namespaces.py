@@ -30,6 +30,7 @@ from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_field_flag,
+    add_group,
     add_linearizable_flag,
     add_range_flags,
     parse_count_argument,
@@ -71,14 +72,9 @@ _add_key_command = partial(
 
 def add(commands: Commands) -> None:
     """Register ``namespace`` and ``limit`` with their subcommands."""
-    parser = add_command(
-        commands,
-        "namespace",
-        None,
-        "configure, pause, purge and delete namespaces",
-        example="z4t namespace list",
+    subcommands = add_group(
+        commands, "namespace", "configure, pause, purge and delete namespaces", example="z4t namespace list"
     )
-    subcommands = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_linearizable_flag(
         add_command(subcommands, "list", _list, "list all namespaces", example="z4t namespace list")
     )
@@ -152,14 +148,9 @@ def add(commands: Commands) -> None:
     )
     add_force_flag(delete)
     delete.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
-    limit = add_command(
-        commands,
-        "limit",
-        None,
-        "manage concurrency and rate limits per key",
-        example="z4t limit list webhooks",
+    subcommands = add_group(
+        commands, "limit", "manage concurrency and rate limits per key", example="z4t limit list webhooks"
     )
-    subcommands = limit.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_linearizable_flag(
         _add_namespace_command(
             subcommands,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import NOT_FOUND, USAGE, CommandError
 from z4sql.cli.base.output import print_json, print_table
-from z4sql.cli.base.parser import Commands, add_command, add_linearizable_flag, read_namespace
+from z4sql.cli.base.parser import Commands, add_command, add_group, add_linearizable_flag, read_namespace
 
 if TYPE_CHECKING:
     from z4sql.client import Quota
@@ -37,10 +37,9 @@ _add_named = partial(
 
 def add(commands: Commands) -> None:
     """Register the ``quota`` command and its subcommands."""
-    parser = add_command(
-        commands, "quota", None, "limit the tasks and keys that a tenant stores", example="z4t quota list"
+    verbs = add_group(
+        commands, "quota", "limit the tasks and keys that a tenant stores", example="z4t quota list"
     )
-    verbs = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     add_linearizable_flag(
         add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
     )

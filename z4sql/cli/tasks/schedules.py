@@ -15,6 +15,7 @@ from z4sql.cli.base.output import bytes_json, print_json, print_pairs, print_tab
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
+    add_group,
     add_linearizable_flag,
     parse_duration_argument,
     read_field_flags,
@@ -42,10 +43,7 @@ _add_schedule_command = partial(
 
 def add(commands: Commands) -> None:
     """Register the ``schedule`` command and its subcommands."""
-    parser = add_command(
-        commands, "schedule", None, "manage recurring schedules", example="z4t schedule list"
-    )
-    subcommands = parser.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
+    subcommands = add_group(commands, "schedule", "manage recurring schedules", example="z4t schedule list")
     create = _add_schedule_command(
         subcommands,
         "create",

@@ -36,6 +36,7 @@ from z4sql.cli.base.parser import (
     Commands,
     add_command,
     add_field_flag,
+    add_group,
     add_linearizable_flag,
     add_range_flags,
     parse_count_argument,
@@ -59,14 +60,14 @@ _DAY = timedelta(days=1)
 
 def add(commands: Commands) -> None:
     """Register ``task`` and ``dead`` with their subcommands."""
-    task = add_command(
-        commands, "task", None, "create, inspect and change tasks", example="z4t task list welcome_emails"
+    _add_task_commands(
+        add_group(
+            commands, "task", "create, inspect and change tasks", example="z4t task list welcome_emails"
+        )
     )
-    _add_task_commands(task.add_subparsers(dest="subcommand", required=True, metavar="COMMAND"))
-    dead = add_command(
-        commands, "dead", None, "list and redrive dead tasks", example="z4t dead list welcome_emails"
+    _add_dead_commands(
+        add_group(commands, "dead", "list and redrive dead tasks", example="z4t dead list welcome_emails")
     )
-    _add_dead_commands(dead.add_subparsers(dest="subcommand", required=True, metavar="COMMAND"))
 
 
 def _add_task_commands(commands: Commands) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import subprocess
 import sys
 import threading
@@ -17,7 +18,7 @@ import pytest
 from tests.system.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Outcome, Task, Worker
-from z4sql.testing import Clock, TestCluster
+from z4sql.testing import Clock, ClusterFailed, TestCluster
 
 pytestmark = pytest.mark.system
 
@@ -129,3 +130,13 @@ def test_pytest_plugin_provides_the_cluster_fixture(tmp_path: Path) -> None:
         timeout=HANG_TIMEOUT_S,
     )
     assert "1 passed" in done.stdout, done.stdout + done.stderr
+
+
+def test_restart_reports_the_log_of_a_peer_whose_port_was_taken() -> None:
+    with TestCluster() as cluster:
+        cluster._stop_process()
+        with (
+            socket.create_server(("127.0.0.1", int(cluster.address.rpartition(":")[2]))),
+            pytest.raises(ClusterFailed, match="stop the program that uses this port"),
+        ):
+            cluster.restart()

@@ -12,7 +12,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Final, Self
+from typing import IO, Final, NoReturn, Self
 
 from z4sql.client import AsyncClient, Client
 from z4sql.proto.rpcs import Rpc
@@ -110,14 +110,12 @@ class TestCluster:
         Raises:
             ClusterFailed: The peer exited, was not ready within 60 seconds, or could not bind its ports.
         """
+        # Another program can take a free port before the peer binds it.
         for _ in range(_MAX_START_ATTEMPTS):
             self._ports = free_ports(len(self._ports))
             if self._start_once():
                 return
-        self.stop()
-        raise ClusterFailed(
-            f"cannot start the peer: its ports were in use in all {_MAX_START_ATTEMPTS} attempts"
-        )
+        self._raise_start_error()
 
     def restart(self, *, crash: bool = False) -> None:
         """Restart the peer with its data and addresses unchanged. Existing clients reconnect automatically.
@@ -131,7 +129,7 @@ class TestCluster:
         """
         self._stop_process(crash=crash)
         if not self._start_once():
-            raise ClusterFailed("cannot restart the peer: another program is now using one of its ports")
+            self._raise_start_error()
 
     def stop(self) -> None:
         """Close `client`, stop the peer and delete its directory."""
@@ -142,7 +140,7 @@ class TestCluster:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _start_once(self) -> bool:
-        """Start the peer, and wait until it is ready. Return False if one of its ports is already in use."""
+        """Start the peer, and wait until it is ready. Return False if it exits instead."""
         self._log = (self._directory / "log").open("ab")
         self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and our own module
             [sys.executable, "-P", "-m", "z4sql.testing.peer", str(self._directory), *map(str, self._ports)],
@@ -154,10 +152,13 @@ class TestCluster:
         )
         if self._wait_ready():
             return True
-        text = (self._directory / "log").read_text(errors="replace")
+        if self._process.poll() is None:
+            self._raise_start_error()
         self._stop_process()
-        if "cannot listen on" in text:
-            return False
+        return False
+
+    def _raise_start_error(self) -> NoReturn:
+        text = (self._directory / "log").read_text(errors="replace")
         self.stop()
         raise ClusterFailed(f"the peer failed to start; its log ends with:\n{text[-4000:]}")
 

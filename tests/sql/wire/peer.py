@@ -24,7 +24,6 @@ from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
 from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.statements.prepared import Parameter, Prepared
-from z4sql.sql.statements.session import SessionView
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import Users
@@ -126,18 +125,18 @@ class FixedFront:
         self.sessions[connection_id] = session
         return session
 
-    def reset_session(self, session: SessionView) -> None:
+    def reset_session(self, session: FixedSession) -> None:
         self.resets += 1
 
-    def close_session(self, session: SessionView) -> None:
+    def close_session(self, session: FixedSession) -> None:
         self.sessions.pop(session.connection_id, None)
 
-    def use_database(self, session: SessionView, name: str) -> None:
+    def use_database(self, session: FixedSession, name: str) -> None:
         if name.lower() != "z4":
             raise UnknownDatabase(f"Unknown database '{name}'")
         session.database = name
 
-    def field_list(self, session: SessionView, table: str) -> tuple[ResultColumn, ...]:
+    def field_list(self, session: FixedSession, table: str) -> tuple[ResultColumn, ...]:
         if table != "tasks":
             raise UnknownTable(f"Table 'z4.{table}' doesn't exist")
         return tuple(
@@ -147,10 +146,10 @@ class FixedFront:
             for name, sql_type, _ in EVERY_KIND
         )
 
-    def statistics(self, session: SessionView) -> str:
+    def statistics(self, session: FixedSession) -> str:
         return "Uptime: 1  Threads: 1  Questions: 1"
 
-    async def execute(self, session: SessionView, sql: str) -> Result:
+    async def execute(self, session: FixedSession, sql: str) -> Result:
         self.executed.append(sql)
         words = sql.strip().rstrip(";").split()
         match [word.lower() for word in words]:
@@ -189,7 +188,7 @@ class FixedFront:
             case statement:
                 return self._describe_session(session, statement)
 
-    def _describe_session(self, session: SessionView, words: list[str]) -> Result:
+    def _describe_session(self, session: FixedSession, words: list[str]) -> Result:
         """Execute the statements with which clients inspect their session, and accept all others."""
         match words:
             case ["select", "connection_id()"]:
@@ -210,7 +209,7 @@ class FixedFront:
             case _:
                 return Ok()
 
-    async def prepare(self, session: SessionView, sql: str) -> Prepared:
+    async def prepare(self, session: FixedSession, sql: str) -> Prepared:
         if sql.startswith("syntax"):
             raise SqlSyntaxError("You have an error in your SQL syntax")
         columns: tuple[ResultColumn, ...] = ()
@@ -223,7 +222,7 @@ class FixedFront:
         return Prepared(sql, sql.count("?"), columns)
 
     async def execute_prepared(
-        self, session: SessionView, statement: Prepared, parameters: Sequence[Parameter]
+        self, session: FixedSession, statement: Prepared, parameters: Sequence[Parameter]
     ) -> Result:
         self.bound.append(list(parameters))
         if statement.sql.startswith(("echo", "SELECT", "select")):

@@ -50,7 +50,6 @@ from z4sql.sql.statements.session import (
     NO_DIAGNOSTICS,
     Diagnostics,
     Session,
-    SessionView,
     UserDirectory,
     reads_diagnostics,
 )
@@ -73,7 +72,9 @@ _NOT_PREPARABLE = frozenset({1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 130
 
 
 class Front:
-    """The implementation of `FrontEnd`, which manages sessions and executes their statements.
+    """The SQL front end, which manages sessions and executes their statements.
+
+    Canceling the task that awaits `execute` cancels the query.
 
     Args:
         runner: The service that executes queries.
@@ -120,30 +121,31 @@ class Front:
         known = self._known_database(database) if database else None
         return Session(connection_id, user, host, known, attributes, limits=self._limits, facts=self._facts)
 
-    def reset_session(self, session: SessionView) -> None:
-        _as_session(session).reset()
+    def reset_session(self, session: Session) -> None:
+        session.reset()
 
-    def close_session(self, session: SessionView) -> None:
-        _as_session(session).reset()
+    def close_session(self, session: Session) -> None:
+        session.reset()
 
-    def use_database(self, session: SessionView, name: str) -> None:
+    def use_database(self, session: Session, name: str) -> None:
         """Set the session's default database.
 
         Raises:
             UnknownDatabase: If the database does not exist (1049).
         """
-        _as_session(session).database = self._known_database(name)
+        session.database = self._known_database(name)
 
-    async def execute(self, session: SessionView, sql: str) -> Result:
+    async def execute(self, session: Session, sql: str) -> Result:
         """Execute one SQL statement and return its result.
 
         Raises:
             SqlError: If the statement is invalid, is not permitted or fails.
         """
-        own = _as_session(session)
-        return await self.meter.counted(sql, self._finish_statement(own, self._execute_text(own, sql)))
+        return await self.meter.counted(
+            sql, self._finish_statement(session, self._execute_text(session, sql))
+        )
 
-    async def prepare(self, session: SessionView, sql: str) -> Prepared:
+    async def prepare(self, session: Session, sql: str) -> Prepared:
         """Parse and validate `sql`, and return it as a prepared statement.
 
         Its `columns` are empty if they cannot be determined without the parameter values.
@@ -151,13 +153,12 @@ class Front:
         Raises:
             SqlError: If the statement has an error that no parameter values can fix.
         """
-        own = _as_session(session)
-        own.started_s = time.monotonic()
-        with _record_errors(own):
-            return await self._prepared(own, sql)
+        session.started_s = time.monotonic()
+        with _record_errors(session):
+            return await self._prepared(session, sql)
 
     async def execute_prepared(
-        self, session: SessionView, statement: Prepared, parameters: Sequence[Parameter]
+        self, session: Session, statement: Prepared, parameters: Sequence[Parameter]
     ) -> Result:
         """Execute a statement returned by `prepare`, with one value in `parameters` per placeholder.
 
@@ -166,9 +167,8 @@ class Front:
         """
         if not isinstance(statement, PreparedStatement):
             raise TypeError("the statement was not prepared by this front end")
-        own = _as_session(session)
-        result = self._with_prepared_names(own, statement, parameters)
-        return await self.meter.counted(statement.sql, self._finish_statement(own, result))
+        result = self._with_prepared_names(session, statement, parameters)
+        return await self.meter.counted(statement.sql, self._finish_statement(session, result))
 
     async def _finish_statement(self, session: Session, result: Awaitable[Result]) -> Result:
         """Await a statement's `result`, update the session, and convert it to the client's character set."""
@@ -180,21 +180,21 @@ class Front:
             encode_for_client(found, session.variable("character_set_results"))
             return found
 
-    def field_list(self, session: SessionView, table: str) -> tuple[ResultColumn, ...]:
+    def field_list(self, session: Session, table: str) -> tuple[ResultColumn, ...]:
         """Return the columns of `table` in the session's default database, for COM_FIELD_LIST.
 
         Raises:
             UnknownTable: If the table does not exist (1146).
         """
-        database = _as_session(session).database or "z4"
+        database = session.database or "z4"
         found = self._catalog.table(database, table)
         if found is None:
             raise UnknownTable(f"Table '{database}.{table}' doesn't exist")
         return table_columns(found)
 
-    def statistics(self, session: SessionView) -> str:
+    def statistics(self, session: Session) -> str:
         """Return the response to COM_STATISTICS, with the counters that SHOW STATUS reports to `session`."""
-        status = dict(self.server_state(_as_session(session)).status(of_session=False))
+        status = dict(self.server_state(session).status(of_session=False))
         uptime_s, statements = int(status["Uptime"]), int(status["Questions"])
         rate = statements / max(1, uptime_s)
         return (
@@ -591,12 +591,6 @@ def _record_errors(session: Session) -> Iterator[None]:
     except SqlError as error:
         session.diagnostics, session.row_count = session.diagnostics.with_error(error), -1
         raise
-
-
-def _as_session(session: SessionView) -> Session:
-    if not isinstance(session, Session):
-        raise TypeError("the session was not opened by this front end")
-    return session
 
 
 # Helpers for SQL_CALC_FOUND_ROWS, HELP and USE.

@@ -39,25 +39,6 @@ NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()
 """The user directory that is used when authentication is disabled. It accepts every user name."""
 
 
-class SessionView(Protocol):
-    """The part of a session that the wire protocol needs. The front end manages the rest."""
-
-    connection_id: int
-    user: str
-    host: str
-    database: str | None
-    attributes: dict[str, str]
-
-    @property
-    def autocommit(self) -> bool: ...
-
-    @property
-    def wait_timeout_s(self) -> float: ...
-
-    @property
-    def max_allowed_packet(self) -> int: ...
-
-
 OWN_ATTRIBUTES: Final = "_z4_"
 """The prefix of the session attributes that the server sets. Clients cannot set them."""
 SSL_CIPHER: Final = OWN_ATTRIBUTES + "ssl_cipher"
@@ -168,7 +149,7 @@ class NamedStatements:
 
 
 class Session:
-    """The state of one client connection. It implements `SessionView`.
+    """The state of one client connection.
 
     Callers must validate the values of system variables before setting them.
     """

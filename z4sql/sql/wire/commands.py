@@ -11,8 +11,8 @@ from typing import Final
 
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.executor.result import Ok
-from z4sql.sql.statements.session import SessionView
-from z4sql.sql.wire.front_end import FrontEnd
+from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.session import Session
 from z4sql.sql.wire.packets import Capabilities, MalformedPacket, PacketReader, decode_text
 from z4sql.sql.wire.packets import Commands as Command
 from z4sql.sql.wire.prepared import RowCursor, Statements, read_execution, read_parameters, read_types
@@ -34,9 +34,9 @@ class Commands:
 
     def __init__(
         self,
-        session: SessionView,
+        session: Session,
         stream: PacketStream,
-        front: FrontEnd,
+        front: Front,
         *,
         capabilities: Capabilities,
         codec: str,

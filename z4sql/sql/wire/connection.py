@@ -17,10 +17,10 @@ from z4sql.access.shares import is_within_share
 from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
 from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION, SessionView
+from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION, Session
 from z4sql.sql.wire.commands import Commands
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.login import (
     Accounts,
     Credentials,
@@ -94,7 +94,7 @@ class Connection:
         host: str,
         port: int,
         *,
-        front: FrontEnd,
+        front: Front,
         accounts: Accounts | None,
         settings: WireSettings,
         registry: ConnectionRegistry,
@@ -258,7 +258,7 @@ class Connection:
 
     def _open_session(
         self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
-    ) -> SessionView:
+    ) -> Session:
         own, held = user.max_connections if user else 0, self._registry.count_for_user(name)
         for allowed in (self._settings.max_connections_per_user, own):
             if allowed and held >= allowed:
@@ -273,7 +273,7 @@ class Connection:
             self.connection_id, name, self.host, database, client_attributes | self._server_attributes
         )
 
-    def _serve_as(self, stream: PacketStream, session: SessionView, login: LoginRequest) -> Commands:
+    def _serve_as(self, stream: PacketStream, session: Session, login: LoginRequest) -> Commands:
         self._commands = Commands(
             session,
             stream,

@@ -32,12 +32,12 @@ from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.options import MAX_TIMEOUT_MS
 from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.session import SessionView
+from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.session import Session
 from z4sql.sql.values.text_encoding import encode_short_column
 from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.wire.connection import internal_error
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.resultset import closing_batches
 
 MAX_ROWS: Final = 10_000
@@ -152,7 +152,7 @@ class JsonQueries:
 
     def __init__(
         self,
-        front: FrontEnd,
+        front: Front,
         connections: ConnectionRegistry,
         position: ReplicaPosition,
         book: UserStore | None = None,
@@ -284,7 +284,7 @@ class JsonQueries:
             self._sessions[user] -= 1
             self._front.close_session(session)
 
-    async def _execute(self, session: SessionView, request: _Request) -> bytes:
+    async def _execute(self, session: Session, request: _Request) -> bytes:
         started_s = time.perf_counter()
         await self._front.execute(
             session,

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
-from z4sql.sql.statements.session import SessionView
+from z4sql.sql.statements.session import Session
 from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire.packets import (
@@ -574,7 +574,7 @@ _ENCODERS: Final = ThreadPoolExecutor(max_workers=2, thread_name_prefix="sql-enc
 class ResponseWriter:
     """A writer of response packets in the format that the client's capabilities require."""
 
-    def __init__(self, stream: PacketStream, capabilities: Capabilities, session: SessionView) -> None:
+    def __init__(self, stream: PacketStream, capabilities: Capabilities, session: Session) -> None:
         self._stream = stream
         self._capabilities = capabilities
         self._session = session

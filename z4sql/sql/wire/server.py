@@ -12,9 +12,9 @@ import structlog
 
 from h2rpc.sockets import listening_sockets
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.front_end import FrontEnd
 from z4sql.sql.wire.login import Accounts, Users
 from z4sql.sql.wire.packets import error_packet, frame
 from z4sql.sql.wire.stream import WireSettings
@@ -38,7 +38,7 @@ class WireServer:
 
     def __init__(
         self,
-        front: FrontEnd,
+        front: Front,
         users: Users | None,
         settings: WireSettings | None = None,
         connections: ConnectionRegistry | None = None,

@@ -17,7 +17,8 @@ with atheris.instrument_imports(include=["z4sql.sql.wire"]):
     from tests.sql.wire.peer import serving
     from tests.sql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_response
     from z4sql.sql.errors import SqlError
-    from z4sql.sql.statements.prepared import Prepared
+    from z4sql.sql.parser.tokens import read_statement
+    from z4sql.sql.statements.prepared import PreparedStatement
     from z4sql.sql.wire.commands import read_query
     from z4sql.sql.wire.login import SERVER_CAPABILITIES, is_ssl_request, read_change_user, read_login
     from z4sql.sql.wire.packets import Capabilities, Commands, PacketReader
@@ -33,6 +34,10 @@ _STATEMENTS = (
     b"rows 10 then fail",
     b"syntax",
 )
+_PREPARED = [
+    PreparedStatement.of(sql, read_statement(sql, frozenset()), ())
+    for sql in ("SELECT 1" + ", ?" * count for count in range(16))
+]
 _INTERNAL = b"internal error"
 _TIMEOUT_S = 5.0
 _loop = asyncio.new_event_loop()
@@ -55,7 +60,7 @@ def run_input(data: bytes) -> None:
             case 2:
                 read_query(packet, capabilities, "utf-8")
             case 3 | 7:
-                prepared = Prepared("", choice >> 3 & 15, ())
+                prepared = _PREPARED[choice >> 3 & 15]
                 statement = OpenStatement(1, prepared)
                 statement.add_long_data(choice & 4, packet[:10], 1 << 20)
                 execution = read_execution(PacketReader(packet), statement, capabilities, "utf-8")

@@ -21,7 +21,7 @@ from tests.sql.tool_results import (
 )
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import Ok
-from z4sql.sql.statements.prepared import Prepared
+from z4sql.sql.statements.prepared import PreparedStatement
 from z4sql.sql.statements.server import Front
 from z4sql.tasks.machine import TaskMachine
 
@@ -60,7 +60,7 @@ async def test_prepared_statements_announce_the_columns_they_return(front: Front
         if one.outcome != "rows":
             continue
         session = await session_for(front, one)
-        prepared: Prepared = await front.prepare(session, one.sql)
+        prepared: PreparedStatement = await front.prepare(session, one.sql)
         provided = await drain(await front.execute_prepared(session, prepared, ()))
         assert provided is not None and prepared.columns == provided[0], one.sql
 

@@ -23,7 +23,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
 from z4sql.sql.executor.result import Ok, Result, ResultSet
-from z4sql.sql.statements.prepared import Parameter, Prepared
+from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import Users
@@ -81,6 +81,13 @@ def reader(name: str, *passwords: str, max_connections: int = 0) -> User:
     """Return a user with the read role that can log in with any of ``passwords``."""
     hashes = tuple(map(password_hashes, passwords))
     return User(name, frozenset({UserRole.READ}), passwords=hashes, max_connections=max_connections)
+
+
+@dataclass
+class Prepared:
+    sql: str
+    parameter_count: int
+    columns: tuple[ResultColumn, ...]
 
 
 @dataclass

@@ -23,18 +23,6 @@ Parameter = None | int | float | Decimal | str | bytes | datetime | date | timed
 """A value that can be bound to a placeholder of a prepared statement."""
 
 
-@dataclass(slots=True)
-class Prepared:
-    """A prepared statement's SQL text, number of parameters and result columns.
-
-    `columns` is empty if the statement returns no rows or its columns depend on the parameter values.
-    """
-
-    sql: str
-    parameter_count: int
-    columns: tuple[ResultColumn, ...]
-
-
 MAX_TOTAL_TEXT_BYTES: Final = 8 << 20
 """The maximum total length of the SQL text of a session's prepared statements."""
 
@@ -44,15 +32,20 @@ _ESCAPED = str.maketrans({"\\": "\\\\", "'": "\\'", "\0": "\\0", "\n": "\\n", "\
 
 
 @dataclass(slots=True)
-class PreparedStatement(Prepared):
+class PreparedStatement:
     """A tokenized prepared statement with the positions of its placeholders.
 
     Attributes:
+        columns: The result columns. There are none if the statement returns no rows, or if its columns depend
+            on the parameter values.
         source: The tokenized statement. The tokens of a long statement are dropped.
         offsets: The character offset of each ``?`` in the text.
         names: The names of the result columns that contain a placeholder. See `prepared_names`.
     """
 
+    sql: str
+    parameter_count: int
+    columns: tuple[ResultColumn, ...]
     source: Statement
     offsets: tuple[int, ...]
     counts: tuple[bool, ...]
@@ -95,9 +88,7 @@ def find_limit_placeholders(source: Statement) -> tuple[bool, ...]:
     )
 
 
-def bind(
-    text: str, offsets: Sequence[int], parameters: Sequence[Parameter], counts: Sequence[bool] | None = None
-) -> str:
+def bind(text: str, offsets: Sequence[int], parameters: Sequence[Parameter], counts: Sequence[bool]) -> str:
     """Return `text` with each placeholder replaced by the SQL literal of its parameter.
 
     Args:
@@ -117,7 +108,7 @@ def bind(
     parts: list[str] = []
     after = 0
     for index, (offset, value) in enumerate(zip(offsets, parameters, strict=True)):
-        written = _count(value) if counts is not None and counts[index] else literal(value)
+        written = _count(value) if counts[index] else literal(value)
         parts += [text[after:offset], _pad_literal(written, text, offset)]
         after = offset + 1
     return "".join(parts) + text[after:]

@@ -35,7 +35,6 @@ from z4sql.sql.statements.fixed_results import result_set, table_columns, text_c
 from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.prepared import (
     Parameter,
-    Prepared,
     PreparedStatement,
     as_prepared,
     bind_defaults,
@@ -145,7 +144,7 @@ class Front:
             sql, self._finish_statement(session, self._execute_text(session, sql))
         )
 
-    async def prepare(self, session: Session, sql: str) -> Prepared:
+    async def prepare(self, session: Session, sql: str) -> PreparedStatement:
         """Parse and validate `sql`, and return it as a prepared statement.
 
         Its `columns` are empty if they cannot be determined without the parameter values.
@@ -158,15 +157,13 @@ class Front:
             return await self._prepared(session, sql)
 
     async def execute_prepared(
-        self, session: Session, statement: Prepared, parameters: Sequence[Parameter]
+        self, session: Session, statement: PreparedStatement, parameters: Sequence[Parameter]
     ) -> Result:
         """Execute a statement returned by `prepare`, with one value in `parameters` per placeholder.
 
         Raises:
             SqlError: If the parameters are invalid or the statement fails.
         """
-        if not isinstance(statement, PreparedStatement):
-            raise TypeError("the statement was not prepared by this front end")
         result = self._with_prepared_names(session, statement, parameters)
         return await self.meter.counted(statement.sql, self._finish_statement(session, result))
 

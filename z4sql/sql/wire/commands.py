@@ -131,7 +131,7 @@ class Commands:
         self.text = sql
         self._statements.require_capacity(len(sql))
         prepared = await self._front.prepare(self.session, sql)
-        statement = self._statements.add(prepared, len(sql))
+        statement = self._statements.add(prepared)
         counts = (len(prepared.columns), prepared.parameter_count)
         self.replies.raw(struct.pack("<BIHHBH", 0, statement.statement_id, *counts, 0, 0))
         self.replies.definitions([PARAMETER] * prepared.parameter_count)

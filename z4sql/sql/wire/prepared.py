@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.prepared import Parameter, Prepared, require_capacity
+from z4sql.sql.statements.prepared import Parameter, PreparedStatement, require_capacity
 from z4sql.sql.values.types import SqlType
 from z4sql.sql.wire.packets import (
     Capabilities,
@@ -246,7 +246,6 @@ class OpenStatement:
     """The server-side state of one prepared statement.
 
     Attributes:
-        text_bytes: The length of the SQL text, which counts toward the connection's limit.
         types: The parameter types that the client sent most recently.
         long_data: The data received with COM_STMT_SEND_LONG_DATA, by parameter index.
         long_data_error: An error from COM_STMT_SEND_LONG_DATA. That command has no response, so the next
@@ -254,8 +253,7 @@ class OpenStatement:
     """
 
     statement_id: int
-    prepared: Prepared
-    text_bytes: int = 0
+    prepared: PreparedStatement
     types: tuple[ParameterType, ...] | None = None
     long_data: dict[int, bytearray] = field(default_factory=dict)
     long_data_error: SqlError | None = None
@@ -347,23 +345,23 @@ class Statements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_capacity([one.text_bytes for one in self], text_bytes, self._max_statements)
+        require_capacity([len(one.prepared.sql) for one in self], text_bytes, self._max_statements)
 
-    def add(self, prepared: Prepared, text_bytes: int) -> OpenStatement:
+    def add(self, prepared: PreparedStatement) -> OpenStatement:
         """Register a prepared statement under a new ID and return its state.
 
         Raises:
             SqlError: If the statement has too many placeholders for the response's 16-bit count (1390), or
                 `require_capacity` rejects it.
         """
-        self.require_capacity(text_bytes)
+        self.require_capacity(len(prepared.sql))
         if prepared.parameter_count > _MAX_PLACEHOLDERS:
             raise mysql_error(1390)
         while True:
             self._last_id = self._last_id % _MAX_ID + 1
             if self._last_id not in self._statements:
                 break
-        statement = OpenStatement(self._last_id, prepared, text_bytes)
+        statement = OpenStatement(self._last_id, prepared)
         self._statements[statement.statement_id] = statement
         return statement
 

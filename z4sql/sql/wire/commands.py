@@ -13,6 +13,7 @@ from z4sql.sql.errors import mysql_error
 from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
+from z4sql.sql.wire.login import LoginRequest
 from z4sql.sql.wire.packets import Capabilities, MalformedPacket, PacketReader, decode_text
 from z4sql.sql.wire.packets import Commands as Command
 from z4sql.sql.wire.prepared import RowCursor, Statements, read_execution, read_parameters, read_types
@@ -33,30 +34,22 @@ class Commands:
     """The command handler for one authenticated client, which also holds its prepared statements."""
 
     def __init__(
-        self,
-        session: Session,
-        stream: PacketStream,
-        front: Front,
-        *,
-        capabilities: Capabilities,
-        codec: str,
-        max_prepared_statements: int,
+        self, session: Session, stream: PacketStream, front: Front, login: LoginRequest, max_statements: int
     ) -> None:
         """Create a command handler for `session`.
 
         Args:
-            capabilities: The protocol capabilities negotiated with the client.
-            codec: The Python codec for the client's character set.
-            max_prepared_statements: The maximum number of open prepared statements.
+            login: The client's login, which determines the protocol capabilities and the character set.
+            max_statements: The maximum number of open prepared statements.
         """
         self.session = session
-        self.capabilities = capabilities
-        self.codec = codec
+        self.capabilities = login.capabilities
+        self.codec = login.codec
         self.text: str | None = None
         """The SQL text of the current or most recent command, or None if that command has no SQL text."""
-        self.replies = ResponseWriter(stream, capabilities, session)
+        self.replies = ResponseWriter(stream, login.capabilities, session)
         self._front = front
-        self._statements = Statements(max_prepared_statements)
+        self._statements = Statements(max_statements)
 
     async def close(self) -> None:
         """Close all prepared statements and their cursors."""

@@ -18,12 +18,11 @@ from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.server import Front
-from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION, Session
+from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION
 from z4sql.sql.wire.commands import Commands
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import (
     Accounts,
-    Credentials,
     LoginRequest,
     OpenedStream,
     authenticate,
@@ -225,19 +224,12 @@ class Connection:
         if opened.cipher is None and self._settings.requires_tls(self.host):
             raise mysql_error(3159)
         self._server_attributes = _server_attributes(opened, login)
-        user = await self._authenticate(stream, login.credentials, login.capabilities)
-        session = self._open_session(login.credentials.user, user, login.database, login.attributes)
-        self._serve_as(stream, session, login).replies.ok()
-        await stream.flush()
+        user = await self._authenticate(stream, login)
+        await self._start_session(stream, login, user)
         return stream
 
     async def _authenticate(
-        self,
-        stream: PacketStream,
-        credentials: Credentials,
-        capabilities: Capabilities,
-        *,
-        request_again: bool = False,
+        self, stream: PacketStream, login: LoginRequest, *, request_again: bool = False
     ) -> User | None:
         # The timeout lets `_on_disconnect` interrupt an attempt that is waiting for the throttle.
         try:
@@ -247,18 +239,21 @@ class Connection:
                 return await authenticate(
                     stream,
                     self._accounts,
-                    credentials,
+                    login,
                     host=self.host,
-                    capabilities=capabilities,
                     nonce=self._nonce,
                     request_again=request_again,
                 )
         finally:
             self._authenticating = None
 
-    def _open_session(
-        self, name: str, user: User | None, database: str | None, attributes: dict[str, str]
-    ) -> Session:
+    async def _start_session(self, stream: PacketStream, login: LoginRequest, user: User | None) -> None:
+        """Open the session of an authenticated client, and confirm the login.
+
+        Raises:
+            SqlError: If the user has too many connections (1226) or the database is unknown (1049).
+        """
+        name = login.user
         own, held = user.max_connections if user else 0, self._registry.count_for_user(name)
         for allowed in (self._settings.max_connections_per_user, own):
             if allowed and held >= allowed:
@@ -266,23 +261,15 @@ class Connection:
         free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
         if not is_within_share(user, held, free):
             raise mysql_error(1226, name, held)
-        client_attributes = {
-            name: value for name, value in attributes.items() if not name.startswith(OWN_ATTRIBUTES)
+        attributes = {
+            key: value for key, value in login.attributes.items() if not key.startswith(OWN_ATTRIBUTES)
         }
-        return self._front.open_session(
-            self.connection_id, name, self.host, database, client_attributes | self._server_attributes
+        session = self._front.open_session(
+            self.connection_id, name, self.host, login.database, attributes | self._server_attributes
         )
-
-    def _serve_as(self, stream: PacketStream, session: Session, login: LoginRequest) -> Commands:
-        self._commands = Commands(
-            session,
-            stream,
-            self._front,
-            capabilities=login.capabilities,
-            codec=login.codec,
-            max_prepared_statements=self._settings.max_prepared_statements,
-        )
-        return self._commands
+        self._commands = Commands(session, stream, self._front, login, self._settings.max_prepared_statements)
+        self._commands.replies.ok()
+        await stream.flush()
 
     async def _serve(self, stream: PacketStream) -> None:
         while self._stop_reason is _StopReason.NONE and self._commands is not None:
@@ -369,13 +356,9 @@ class Connection:
             return
         request = read_change_user(body, self._commands.capabilities, self._commands.codec)
         async with asyncio.timeout(self._settings.login_timeout_s):
-            user = await self._authenticate(
-                stream, request.credentials, request.capabilities, request_again=True
-            )
+            user = await self._authenticate(stream, request, request_again=True)
         await self._end_session()
-        session = self._open_session(request.credentials.user, user, request.database, request.attributes)
-        self._serve_as(stream, session, request).replies.ok()
-        await stream.flush()
+        await self._start_session(stream, request, user)
 
     async def _end_session(self) -> None:
         commands, self._commands = self._commands, None

@@ -58,20 +58,6 @@ _DUMMY_USER: Final = User("", frozenset(), passwords=(PasswordHashes(token_bytes
 """A dummy user, so that a login with an unknown name takes the same steps as one with a wrong password."""
 
 
-@dataclass(slots=True, frozen=True)
-class Credentials:
-    """The credentials that a client sent.
-
-    Attributes:
-        plugin: The client's authentication plugin, or None if it does not support plugins.
-        response: The client's response to the password challenge.
-    """
-
-    user: str
-    plugin: str | None
-    response: bytes
-
-
 class LoginThrottled(SqlError):
     """The error for a login that was rejected, without a password check, after too many failures.
 
@@ -124,10 +110,9 @@ class Accounts:
 async def authenticate(
     stream: PacketStream,
     accounts: Accounts | None,
-    credentials: Credentials,
+    login: LoginRequest,
     *,
     host: str,
-    capabilities: Capabilities,
     nonce: bytes,
     request_again: bool = False,
 ) -> User | None:
@@ -148,20 +133,18 @@ async def authenticate(
             produce the same message.
         LoginThrottled: If the password was not checked because of earlier failures.
     """
-    response = credentials.response
+    response = login.response
     plugin = NATIVE_PLUGIN
-    if capabilities & Capabilities.CLIENT_PLUGIN_AUTH:
-        plugin = NATIVE_PLUGIN if credentials.plugin == NATIVE_PLUGIN else SHA2_PLUGIN
-        if request_again or credentials.plugin != SHA2_PLUGIN:
+    if login.capabilities & Capabilities.CLIENT_PLUGIN_AUTH:
+        plugin = NATIVE_PLUGIN if login.plugin == NATIVE_PLUGIN else SHA2_PLUGIN
+        if request_again or login.plugin != SHA2_PLUGIN:
             nonce = new_nonce()
             stream.put(b"\xfe" + plugin.encode() + b"\0" + nonce + b"\0")
             await stream.flush()
             response = await stream.read(MAX_LOGIN_PACKET_BYTES)
     if response == b"\0":
         response = b""  # Some clients send a single NUL to mean "no password".
-    user = (
-        None if accounts is None else await accounts.verify(credentials.user, host, response, plugin, nonce)
-    )
+    user = None if accounts is None else await accounts.verify(login.user, host, response, plugin, nonce)
     if plugin == SHA2_PLUGIN and response:
         stream.put(_FAST_AUTH_SUCCESS)
     return user
@@ -227,7 +210,11 @@ class LoginRequest:
 
     capabilities: Capabilities
     codec: str
-    credentials: Credentials
+    user: str
+    plugin: str | None
+    """The client's authentication plugin, or None if it does not support plugins."""
+    response: bytes
+    """The client's response to the password challenge."""
     database: str | None
     attributes: dict[str, str]
 
@@ -277,7 +264,7 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
     if capabilities & Capabilities.CLIENT_PLUGIN_AUTH:
         plugin = _text(reader.bytes_null(), codec)
     attributes = _read_attributes(reader, codec, capabilities)
-    return LoginRequest(capabilities, codec, Credentials(user, plugin, response), database, attributes)
+    return LoginRequest(capabilities, codec, user, plugin, response, database, attributes)
 
 
 def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> LoginRequest:
@@ -301,7 +288,7 @@ def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> L
         if capabilities & Capabilities.CLIENT_PLUGIN_AUTH and reader.remaining:
             plugin = _text(reader.bytes_null(), codec)
             attributes = _read_attributes(reader, codec, capabilities)
-    return LoginRequest(capabilities, codec, Credentials(user, plugin, response), database, attributes)
+    return LoginRequest(capabilities, codec, user, plugin, response, database, attributes)
 
 
 def _read_attributes(reader: PacketReader, codec: str, capabilities: Capabilities) -> dict[str, str]:

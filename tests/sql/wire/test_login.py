@@ -271,14 +271,19 @@ async def test_unauthenticated_connections_are_evicted_for_new_logins() -> None:
 
 
 async def test_connection_limit_applies_per_user() -> None:
-    async with serving(settings=WireSettings(max_connections_per_user=1)) as (port, _), raw(port) as one:
-        await one.log_in("ann")
+    async def log_in(client: Raw, name: bytes) -> bytes:
+        greeting = await client.greeting()
+        client.send(login(name, answer=sha2_response(b"secret", greeting.nonce)), 1)
+        assert await client.payload() == b"\x01\x03"
+        return await client.payload()
+
+    users = {name: reader(name, "secret", max_connections=1) for name in ("ann", "bob")}
+    async with serving(users=users.get) as (port, _), raw(port) as one:
+        assert (await log_in(one, b"ann"))[0] == 0
         async with raw(port) as other:
-            await other.log_in("bob")
+            assert (await log_in(other, b"bob"))[0] == 0
         async with raw(port) as second:
-            await second.greeting()
-            second.send(login(b"ann"), 1)
-            assert error_code(await second.payload()) == 1226
+            assert error_code(await log_in(second, b"ann")) == 1226
             assert await second.closed()
 
 

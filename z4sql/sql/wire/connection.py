@@ -254,10 +254,9 @@ class Connection:
             SqlError: If the user has too many connections (1226) or the database is unknown (1049).
         """
         name = login.user
-        own, held = user.max_connections if user else 0, self._registry.count_for_user(name)
-        for allowed in (self._settings.max_connections_per_user, own):
-            if allowed and held >= allowed:
-                raise mysql_error(1226, name, allowed)
+        held = self._registry.count_for_user(name)
+        if user is not None and 0 < user.max_connections <= held:
+            raise mysql_error(1226, name, user.max_connections)
         free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
         if not is_within_share(user, held, free):
             raise mysql_error(1226, name, held)

@@ -20,6 +20,7 @@ from typing import Final
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import PasswordHashes, User, UserRole
+from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.wire.packets import (
     Capabilities,
@@ -41,6 +42,7 @@ from z4sql.sql.wire.stream import (
 SHA2_PLUGIN: Final = "caching_sha2_password"
 NATIVE_PLUGIN: Final = "mysql_native_password"
 MAX_LOGIN_PACKET_BYTES: Final = 64 * 1024
+_SERVER_VERSION: Final = str(VARIABLES["version"].default)
 _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
 
@@ -354,7 +356,7 @@ async def open_stream(
     capabilities = SERVER_CAPABILITIES
     if settings.tls is not None:
         capabilities |= Capabilities.CLIENT_SSL
-    greeting = greeting_packet(capabilities, settings.server_version, connection_id, nonce, SHA2_PLUGIN)
+    greeting = greeting_packet(capabilities, _SERVER_VERSION, connection_id, nonce, SHA2_PLUGIN)
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(accepted, frame(greeting, 0).data)
     packet = await _read_packet(accepted, sequence=1)

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from z4sql.access.throttle import FIRST_DELAY_S
-from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.wire.packets import MAX_PAYLOAD, Frames, frame
 
@@ -21,14 +20,11 @@ class WireSettings:
     If `tls` is None, the server does not offer TLS.
     """
 
-    server_version: str = str(VARIABLES["version"].default)
     tls: ssl.SSLContext | None = None
     tls_required: bool = False
     tls_required_remotely: bool = False
     """Whether TLS is required for connections that do not come from a loopback address."""
     max_connections: int = 512
-    max_connections_per_user: int = 0
-    """The maximum number of connections per user, or 0 for no limit."""
     login_timeout_s: float = 10.0
     failed_login_pause_s: float = FIRST_DELAY_S
     """The delay, in seconds, before a user may retry from the same address after a first failed login."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 import pyarrow as pa
 
@@ -31,6 +31,16 @@ def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]
     return pa.RecordBatch.from_arrays(arrays, names=[f"c{at}" for at in range(len(columns))])
 
 
+class BatchStream(Protocol):
+    """An asynchronous iterator of result batches. Closing it cancels the query that produces them."""
+
+    def __aiter__(self) -> AsyncIterator[pa.RecordBatch]: ...
+
+    def __anext__(self) -> Awaitable[pa.RecordBatch]: ...
+
+    def aclose(self) -> Awaitable[None]: ...
+
+
 @dataclass(slots=True)
 class Ok:
     """The result of a successful statement that returns no rows."""
@@ -47,7 +57,7 @@ class ResultSet:
     """
 
     columns: tuple[ResultColumn, ...]
-    batches: AsyncIterator[pa.RecordBatch]
+    batches: BatchStream
     warnings: Warnings = field(default_factory=Warnings)
     """The statement's warnings, which are complete once ``batches`` is exhausted."""
     scanned_rows: Callable[[], int] = lambda: 0
@@ -71,7 +81,7 @@ class ObservedBatches:
 
     def __init__(
         self,
-        batches: AsyncIterator[pa.RecordBatch],
+        batches: BatchStream,
         passed: Callable[[pa.RecordBatch], pa.RecordBatch],
         ended: Callable[[BaseException | None], None] = lambda _: None,
     ) -> None:
@@ -96,9 +106,7 @@ class ObservedBatches:
 
     async def aclose(self) -> None:
         self._finish(GeneratorExit())
-        close = getattr(self._batches, "aclose", None)  # not every iterator has one
-        if close is not None:
-            await close()
+        await self._batches.aclose()
 
     def _finish(self, error: BaseException | None) -> None:
         if not self._is_finished:

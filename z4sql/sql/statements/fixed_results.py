@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 
 import pyarrow as pa
 
@@ -17,7 +17,7 @@ INT = SqlType(Kind.INT)
 UINT = SqlType(Kind.UINT)
 
 
-async def _one_batch(batch: pa.RecordBatch | None) -> AsyncIterator[pa.RecordBatch]:
+async def _one_batch(batch: pa.RecordBatch | None) -> AsyncGenerator[pa.RecordBatch, None]:
     if batch is not None:
         yield batch
 

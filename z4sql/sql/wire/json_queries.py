@@ -14,6 +14,7 @@ import time
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, fields
 from decimal import Decimal
 from functools import partial
@@ -38,7 +39,6 @@ from z4sql.sql.values.text_encoding import encode_short_column
 from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.wire.connection import internal_error
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.resultset import closing_batches
 
 MAX_ROWS: Final = 10_000
 _ROWS: Final = 1_000
@@ -323,7 +323,7 @@ async def _rows(result: Result, max_rows: int) -> tuple[list[list[object]], bool
     if isinstance(result, ResultSet):
         types = [column.type for column in result.columns]
         left_bytes = _MAX_RESPONSE_BYTES
-        async with closing_batches(result):
+        async with aclosing(result.batches):
             async for batch in result.batches:
                 batch_bytes = size_bytes(batch)
                 fitting = batch.num_rows

@@ -23,7 +23,6 @@ from z4sql.sql.wire.packets import (
     PacketReader,
     decode_text,
 )
-from z4sql.sql.wire.resultset import closing_batches
 
 _INTEGER_WIDTHS: Final = {
     ColumnType.TINY: 1,
@@ -213,7 +212,6 @@ class RowCursor:
 
     def __init__(self, result: ResultSet) -> None:
         self._result = result
-        self._batches: AsyncIterator[pa.RecordBatch] = result.batches
         self._rest: pa.RecordBatch | None = None
         self.types: list[SqlType] = [column.type for column in result.columns]
 
@@ -225,7 +223,7 @@ class RowCursor:
     async def fetch(self, rows: int) -> AsyncIterator[pa.RecordBatch]:
         """Yield batches with `rows` rows in total, or fewer if the result is exhausted."""
         while rows > 0:
-            batch = self._rest if self._rest is not None else await anext(self._batches, None)
+            batch = self._rest if self._rest is not None else await anext(self._result.batches, None)
             self._rest = None
             if batch is None:
                 return
@@ -237,8 +235,8 @@ class RowCursor:
 
     async def close(self) -> None:
         """Close the cursor, and cancel its query if it is still running."""
-        async with closing_batches(self._result):
-            self._rest = None
+        self._rest = None
+        await self._result.batches.aclose()
 
 
 @dataclass(slots=True)

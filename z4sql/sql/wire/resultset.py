@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import aclosing
 from dataclasses import dataclass, replace
 from datetime import date, datetime
 from functools import cache
@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
+from z4sql.sql.executor.result import Ok, Result, size_bytes
 from z4sql.sql.statements.session import Session
 from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
@@ -637,7 +637,7 @@ class ResponseWriter:
         if isinstance(result, Ok):
             self.ok(warnings=result.warnings)
             return
-        async with closing_batches(result):
+        async with aclosing(result.batches):
             batch = await anext(result.batches, None)
             self._stream.put_frames(self._framed_definitions(result.columns))
             types = [column.type for column in result.columns]
@@ -682,17 +682,6 @@ class ResponseWriter:
 
     def _status(self) -> int:
         return _AUTOCOMMIT if self._session.autocommit else 0
-
-
-@asynccontextmanager
-async def closing_batches(result: ResultSet) -> AsyncIterator[None]:
-    """Close the batch iterator of `result` when the `with` block exits, which cancels a running query."""
-    try:
-        yield
-    finally:
-        close = getattr(result.batches, "aclose", None)  # Not every async iterator has `aclose`.
-        if close is not None:
-            await close()
 
 
 def _slices(batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import date
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import pyarrow as pa
@@ -24,7 +23,7 @@ def render_text(column: pa.Array, type: SqlType) -> pa.Array:
     """Encode each value of ``column`` for MySQL's text protocol. NULL values remain NULL."""
     match type.kind:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
-            return _bytes(column)
+            return column.cast(pa.binary())
         case Kind.DATETIME | Kind.TIMESTAMP:
             return _timestamps(column, type.scale)
         case Kind.DOUBLE:
@@ -32,13 +31,13 @@ def render_text(column: pa.Array, type: SqlType) -> pa.Array:
         case Kind.TIME:
             return _times(column, type.scale)
         case Kind.BOOL:
-            return _bytes(column.cast(pa.int64()).cast(pa.string()))
+            return column.cast(pa.int64()).cast(pa.string()).cast(pa.binary())
         case Kind.DECIMAL:
             return _decimals(column, type.scale)
         case Kind.NULL:
             return pa.nulls(len(column), pa.binary())
         case Kind.INT | Kind.UINT | Kind.DATE:
-            return _bytes(column.cast(pa.string()))
+            return column.cast(pa.string()).cast(pa.binary())
 
 
 def encode_short_column(column: pa.Array, type: SqlType) -> list[bytes | None]:
@@ -50,24 +49,14 @@ def encode_short_column(column: pa.Array, type: SqlType) -> list[bytes | None]:
         return [None] * len(column)
     match type.kind:
         case Kind.STRING | Kind.JSON | Kind.BINARY:
-            return _encode_values(column.to_pylist(), type)
+            return [value.encode() if isinstance(value, str) else value for value in column.to_pylist()]
         case Kind.INT | Kind.UINT if pa.types.is_integer(column.type):
-            return _encode_values(column.to_pylist(), type)
+            return [None if value is None else b"%d" % value for value in column.to_pylist()]
         case Kind.DATETIME | Kind.TIMESTAMP if column.type == _MICROSECONDS:
-            return _encode_values(column.view(pa.int64()).to_pylist(), type)
+            times_us = column.view(pa.int64()).to_pylist()
+            return [None if us is None else format_timestamp_us(us, type.scale) for us in times_us]
     cells: list[bytes | None] = render_text(column, type).to_pylist()
     return cells
-
-
-def _encode_values(values: Sequence[Any], type: SqlType) -> list[bytes | None]:
-    """Encode integers, strings, bytes or timestamps (in microseconds) for MySQL's text protocol."""
-    if values.count(None) == len(values):
-        return [None] * len(values)
-    if type.kind in (Kind.DATETIME, Kind.TIMESTAMP):
-        return [None if us is None else format_timestamp_us(us, type.scale) for us in values]
-    if type.kind in (Kind.INT, Kind.UINT):
-        return [None if value is None else b"%d" % value for value in values]
-    return [value.encode() if isinstance(value, str) else value for value in values]
 
 
 def format_timestamp_us(timestamp_us: int, fsp: int) -> bytes:
@@ -90,15 +79,6 @@ def _day_text(days: int) -> bytes:
     return date.fromordinal(_EPOCH_ORDINAL + days).isoformat().encode()
 
 
-def _bytes(column: pa.Array) -> pa.Array:
-    type_ = column.type
-    if pa.types.is_string_view(type_) or pa.types.is_binary_view(type_):
-        return column.cast(pa.binary())
-    if pa.types.is_large_string(type_) or pa.types.is_large_binary(type_):
-        return column.cast(pa.large_binary()).cast(pa.binary())
-    return column if pa.types.is_binary(type_) else column.cast(pa.binary())
-
-
 def _timestamps(column: pa.Array, fsp: int) -> pa.Array:
     # Arrow formats timestamps as `YYYY-MM-DD HH:MM:SS.ffffff`, which matches MySQL with 6 fractional digits.
     text = column.cast(pa.timestamp("us")).cast(pa.string())
@@ -109,7 +89,7 @@ def _timestamps(column: pa.Array, fsp: int) -> pa.Array:
 
 def _decimals(column: pa.Array, scale: int) -> pa.Array:
     if not pa.types.is_decimal(column.type) and not pa.types.is_integer(column.type):
-        return _bytes(column)  # Already strings, each with its own number of digits.
+        return column.cast(pa.binary())  # Already strings, each with its own number of digits.
     if pa.types.is_decimal(column.type) and column.type.scale == scale:
         # Arrow prints very small decimals with an exponent, as Java does.
         text = column.cast(pa.string()).to_pylist() if column.type.scale > 6 else None

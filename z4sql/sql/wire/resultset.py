@@ -234,12 +234,11 @@ class RowBuilder:
         self._lengths: Lengths = np.zeros(rows, np.int64)
 
     def add_cells(self, cells: pa.Array, null: bytes) -> bool:
-        """Append a column of length-prefixed values, encoding NULL as the bytes `null`.
+        """Append a binary column as length-prefixed values, encoding NULL as the bytes `null`.
 
         Returns:
             False if a value is too long for vectorized encoding, in which case nothing is appended.
         """
-        cells = as_binary(cells)
         lengths = pc.binary_length(cells)
         if (pc.max(lengths).as_py() or 0) > _MAX_CELL_BYTES:
             return False
@@ -279,10 +278,6 @@ class RowBuilder:
         _, offsets_buffer, data_buffer = rows.buffers()
         offsets = np.frombuffer(offsets_buffer, np.int32, self._rows + 1, rows.offset * 4)
         return _split_chunks(memoryview(data_buffer), offsets)
-
-
-def as_binary(cells: pa.Array) -> pa.Array:
-    return cells if cells.type == pa.binary() else cells.cast(pa.binary())
 
 
 def _binary_array(offsets: npt.NDArray[np.int32], data: npt.NDArray[np.generic]) -> pa.Array:
@@ -341,7 +336,7 @@ def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: 
     columns = list(zip(batch.columns, types, strict=True))
     if batch.num_rows <= _VERY_FEW_ROWS:
         return frame_one_by_one(_text_rows([encode_short_column(*column) for column in columns]), sequence)
-    cells = [as_binary(render_text(column, sql_type)) for column, sql_type in columns]
+    cells = [render_text(column, sql_type) for column, sql_type in columns]
     if batch.num_rows > FEW_ROWS:
         parts = RowBuilder(batch.num_rows)
         if all(parts.add_cells(column, TEXT_NULL) for column in cells):
@@ -422,7 +417,7 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
             raise mysql_error(1690) from None
     if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
         return column
-    return as_binary(render_text(column, sql_type))
+    return render_text(column, sql_type)
 
 
 def _heads(columns: Sequence[pa.Array], rows: int) -> Bytes:

@@ -175,7 +175,7 @@ def _xor(response: bytes, mask: bytes, length: int) -> bytes:
     A `response` that is not `length` bytes long is replaced by zeros, so that the password check fails but
     takes the same time.
     """
-    padded = response[:length].ljust(length, b"\0") if len(response) == length else bytes(length)
+    padded = response if len(response) == length else bytes(length)
     return bytes(a ^ b for a, b in zip(padded, mask, strict=True))
 
 

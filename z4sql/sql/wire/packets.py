@@ -201,9 +201,9 @@ class PacketReader:
 
     __slots__ = ("_data", "position")
 
-    def __init__(self, data: bytes, position: int = 0) -> None:
+    def __init__(self, data: bytes) -> None:
         self._data = data
-        self.position = position
+        self.position = 0
 
     @property
     def remaining(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from decimal import Decimal, InvalidOperation
@@ -299,10 +299,8 @@ class OpenStatement:
         Raises:
             SqlError: If an error occurred while they were being received.
         """
-        values, error = (
-            {position: bytes(data) for position, data in self.long_data.items()},
-            self.long_data_error,
-        )
+        values = {position: bytes(data) for position, data in self.long_data.items()}
+        error = self.long_data_error
         self.long_data, self.long_data_error = {}, None
         if error is not None:
             raise error
@@ -333,9 +331,6 @@ class Statements:
         self._max_statements = max_statements
         self._last_id = 0
 
-    def __iter__(self) -> Iterator[OpenStatement]:
-        return iter(tuple(self._statements.values()))
-
     def require_capacity(self, text_bytes: int) -> None:
         """Check that the connection is allowed to prepare another statement of `text_bytes` bytes.
 
@@ -343,7 +338,9 @@ class Statements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_capacity([len(one.prepared.sql) for one in self], text_bytes, self._max_statements)
+        require_capacity(
+            [len(one.prepared.sql) for one in self._statements.values()], text_bytes, self._max_statements
+        )
 
     def add(self, prepared: PreparedStatement) -> OpenStatement:
         """Register a prepared statement under a new ID and return its state.
@@ -368,7 +365,7 @@ class Statements:
 
         See `OpenStatement.add_long_data`.
         """
-        others = sum(one.long_data_bytes for one in self if one is not statement)
+        others = sum(one.long_data_bytes for one in self._statements.values() if one is not statement)
         statement.add_long_data(parameter, data, max_bytes - others)
 
     def find(self, statement_id: int) -> OpenStatement | None:

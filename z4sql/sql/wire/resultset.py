@@ -20,6 +20,7 @@ import pyarrow.compute as pc
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.executor.result import Ok, Result, size_bytes
 from z4sql.sql.statements.session import Session
+from z4sql.sql.values.temporal import DAY_US
 from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 from z4sql.sql.wire.packets import (
@@ -178,11 +179,6 @@ def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> by
     )
     fixed = struct.pack("<BHIBHBH", 0x0C, wire.charset, wire.length, int(wire.type), flags, wire.decimals, 0)
     return b"".join(str_len(name.encode(errors="replace")) for name in names) + fixed
-
-
-def column_count(count: int) -> bytes:
-    """Return the payload of the packet that starts a result set with `count` columns."""
-    return bytes(uint_len(count))
 
 
 PARAMETER: Final = ResultColumn("?", SqlType(Kind.STRING, collation=Collation.BINARY))
@@ -373,7 +369,6 @@ _NUMBER_TYPES: Final = {Kind.BOOL: "<b", Kind.INT: "<q", Kind.UINT: "<Q", Kind.D
 _NARROW_TYPES: Final = {"tinyint": "<b", "smallint": "<h", "mediumint": "<i", "int": "<i", "float": "<f"}
 _INSTANTS: Final = (Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP)
 _SECOND_US: Final = 1_000_000
-_DAY_US: Final = 86_400 * _SECOND_US
 
 
 def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: int) -> list[Frames]:
@@ -465,8 +460,8 @@ def _datetimes(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes,
         days, of_day = _values(column.cast(pa.date32()).cast(pa.int32())).astype(np.int64), None
     else:
         us = _values(column.cast(pa.int64()))
-        days = us // _DAY_US
-        of_day = us - days * _DAY_US
+        days = us // DAY_US
+        of_day = us - days * DAY_US
     packed = np.zeros(len(column), _INSTANT)
     day = days.astype("M8[D]")
     month = day.astype("M8[M]")
@@ -492,8 +487,8 @@ def _times(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Len
     size = np.abs(us)
     packed = np.zeros(len(column), _TIME)
     packed["negative"] = us < 0
-    packed["days"] = size // _DAY_US
-    _put_time(packed, size % _DAY_US)
+    packed["days"] = size // DAY_US
+    _put_time(packed, size % DAY_US)
     lengths: Lengths = np.full(len(column), 8, np.int64)
     lengths[us == 0] = 0
     lengths[size % _SECOND_US != 0] = 12
@@ -612,7 +607,7 @@ class ResponseWriter:
 
     def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
         """Write the column definitions of a result whose rows will be fetched through a cursor."""
-        self._stream.put(column_count(len(columns)))
+        self._stream.put(uint_len(len(columns)))
         for definition in self._describe(columns):
             self._stream.put(definition)
         self.end(status=CURSOR_EXISTS)
@@ -671,7 +666,7 @@ class ResponseWriter:
         status, sequence = self._status(), self._stream.sequence
         known = self._head
         if known is None or known[0] != columns or known[1] != (status, sequence):
-            payloads = [column_count(len(columns)), *self._definitions(columns)]
+            payloads = [uint_len(len(columns)), *self._definitions(columns)]
             known = self._head = columns, (status, sequence), _join_chunks(payloads, sequence)
         return known[2]
 

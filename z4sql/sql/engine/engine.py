@@ -7,7 +7,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import wraps
 from typing import Any, Final
 
@@ -87,11 +87,25 @@ class Engine:
         read_rows = _LONG_ROWS if has_long_rows else BATCH_ROWS
         return RunningQuery(self._cursor(), sql, sources, self._memory_limit_mb, read_rows)
 
-    @contextmanager
-    def members(self) -> Iterator[MemberExtractor]:
-        """Provide a `MemberExtractor` with a dedicated cursor, for use by a single thread."""
+    def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
+        """Extract top-level members from a column of JSON documents, exactly as a query would.
+
+        Args:
+            metadata: The JSON documents.
+            legs: The member names, each escaped as one segment of a JSON pointer.
+
+        Returns:
+            One dictionary-encoded string column for each name, with NULL for documents that lack the member.
+        """
+        pointers = ["'/" + leg.replace("'", "''") + "'" for leg in legs]
+        listed = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
+        # Extract all members in one call, because each call parses the document again.
+        extracted = f"json_extract_string(document, [{', '.join(pointers)}])"
+        sql = f"select {listed} from (select {extracted} as found from documents)"  # noqa: S608 - quoted above
         with self._cursor() as cursor:
-            yield MemberExtractor(cursor)
+            cursor.register("documents", pa.table({"document": metadata}))
+            found = cursor.sql(sql).to_arrow_table()
+        return [column.combine_chunks().dictionary_encode() for column in found.columns]
 
     def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray:
         """Run the internal query ``sql`` and return the first column of its result.
@@ -164,39 +178,6 @@ def _release_free_memory() -> None:
         ctypes.CDLL(None).malloc_trim(0)
         library = ctypes.CDLL(sys.modules["_duckdb"].__file__)
         library.duckdb_je_mallctl(b"arena.4096.purge", None, None, None, ctypes.c_size_t(0))
-
-
-class MemberExtractor:
-    """An extractor that reads the values of given keys from JSON objects into Arrow columns.
-
-    It uses DuckDB, so that the values match the ones that a query would extract.
-    """
-
-    def __init__(self, cursor: duckdb.DuckDBPyConnection) -> None:
-        self._cursor = cursor
-
-    def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-        """Extract top-level members from a column of JSON documents.
-
-        Args:
-            metadata: The JSON documents.
-            legs: The member names, each escaped as one segment of a JSON pointer.
-
-        Returns:
-            One dictionary-encoded string column for each name, with NULL for documents that lack the member.
-        """
-        pointers = ["'/" + leg.replace("'", "''") + "'" for leg in legs]
-        listed = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
-        self._cursor.register("documents", pa.table({"document": metadata}))
-        # Extract all members in one call, because each call parses the document again.
-        extracted = f"json_extract_string(document, [{', '.join(pointers)}])"
-        sql = f"select {listed} from (select {extracted} as found from documents)"  # noqa: S608 - quoted above
-        found = self._cursor.sql(sql).to_arrow_table()
-        return [_single(column.combine_chunks()).dictionary_encode() for column in found.columns]
-
-
-def _single(column: pa.Array | pa.ChunkedArray) -> pa.Array:
-    return pa.concat_arrays(column.chunks) if isinstance(column, pa.ChunkedArray) else column
 
 
 def _merge_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

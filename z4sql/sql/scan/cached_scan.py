@@ -876,8 +876,7 @@ class CachedSource(TaskSource):
     def _members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
         if len(metadata) <= MAX_PYTHON_PARSED_DOCUMENTS:
             return extract_members(metadata, legs)
-        with self._extractors.members() as extractor:
-            return extractor.members(metadata, legs)
+        return self._extractors.extract_members(metadata, legs)
 
     def _find_speculative_members(self, metadata: pa.Array, members: Sequence[str]) -> list[str]:
         """Return the column names of additional metadata keys to cache along with the requested `members`.

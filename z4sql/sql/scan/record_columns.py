@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
 from operator import attrgetter
@@ -686,23 +685,13 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 class ExtractorSource(Protocol):
     """The functions of the query engine that scans need.
 
-    Scans call `members` to get an `Extractor`, which reads the values of given keys from the tasks' JSON
-    metadata. The search index calls `evaluate` to hash strings with a SQL query.
+    Scans call `extract_members` to read the values of given keys from the tasks' JSON metadata. The search
+    index calls `evaluate` to hash strings with a SQL query.
     """
 
-    def members(self) -> AbstractContextManager[Extractor]: ...
+    def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
 
     def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray: ...
-
-
-class Extractor(Protocol):
-    """An interface that extracts the values of given keys from task metadata, as one column per key.
-
-    The results match those of the query engine. Each item of `legs` is a metadata key, escaped as a JSON
-    Pointer segment.
-    """
-
-    def members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
 
 
 def stored_column(column: str) -> str:
@@ -729,7 +718,7 @@ MAX_PYTHON_PARSED_DOCUMENTS: Final = 1_000
 def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
     """Extract the values of the metadata keys `legs` by parsing each JSON document in Python.
 
-    Return one dictionary-encoded column per key. For small batches, this is faster than `Extractor.members`.
+    Return one dictionary-encoded column per key. For small batches, this is faster than calling the engine.
     Each key must be escaped as a JSON Pointer segment.
     """
     documents = list(map(json.loads, metadata.to_pylist()))

@@ -33,7 +33,7 @@ from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
 from z4sql.sql.executor.admission import Admission
 from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
 from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
-from z4sql.sql.executor.explanations import LiveRows, QueryExplanations, RowFetcher, encode_request
+from z4sql.sql.executor.explanations import LiveRows, QueryExplanations, encode_request
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
 from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
 from z4sql.sql.executor.result import ResultSet, build_batch
@@ -44,10 +44,11 @@ from z4sql.sql.planner.fold import NO_ENGINE, EngineNeeded, Evaluator
 from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, explain_plan
 from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
 from z4sql.sql.scan.archive_scan import ArchiveSource
-from z4sql.sql.scan.builder import QueryActivity, ReplicaSource, SegmentBuilder
+from z4sql.sql.scan.builder import SegmentBuilder
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.event_scan import EventSource
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.list_scan import FailureSource, StepSource
 from z4sql.sql.scan.nearest import NearestSource
@@ -105,21 +106,6 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 """A callback that returns the rows of a system table, such as a table in information_schema."""
 
 
-class QueryReplica(ReplicaSource, RowFetcher, Protocol):
-    """The interface through which queries access the task data.
-
-    The SQL process uses `SqlReplica` as the implementation.
-    """
-
-    activity: QueryActivity
-
-    async def wake(self, timeout_s: float) -> None: ...
-
-    async def wait_for(self, index: int, timeout_s: float) -> None: ...
-
-    async def read_index(self, timeout_s: float) -> int: ...
-
-
 @dataclass(slots=True, frozen=True)
 class QuerySettings:
     """The limits of a `QueryService`.
@@ -156,7 +142,7 @@ class QueryService:
 
     def __init__(
         self,
-        replica: QueryReplica,
+        replica: SqlReplica,
         engine: Engine,
         catalog: Catalog,
         settings: QuerySettings | None = None,

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import wait
 from contextvars import copy_context
-from typing import Final, Protocol
+from typing import Final
 
 import pyarrow as pa
 
@@ -16,6 +16,7 @@ from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import LimitExceeded, SqlError
 from z4sql.sql.executor.grants import select_patterns
 from z4sql.sql.lowering.explanations import explain_keys
+from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.tasks.keys import ID_CHARACTERS
 
@@ -29,12 +30,6 @@ LiveRows = tuple[list[dict[str, object]], bool]
 """The rows of a table that come from the peer, and whether the table's row limit has omitted any."""
 
 
-class RowFetcher(Protocol):
-    """The interface through which a query reads the tables that exist only in the peer process."""
-
-    async def fetch_rows(self, table: str, patterns: Sequence[str], timeout_s: float) -> LiveRows: ...
-
-
 def encode_request(tasks: Iterable[tuple[str, str]], context: StatementContext) -> tuple[str, ...]:
     """Return the arguments that request the rows of ``task_explanations`` for the readable ``tasks``."""
     patterns = context.grant.patterns
@@ -45,7 +40,7 @@ def encode_request(tasks: Iterable[tuple[str, str]], context: StatementContext) 
 class QueryExplanations:
     """The explanations of one query, in which a task always has the same text. Create it on the loop."""
 
-    def __init__(self, peer: RowFetcher, context: StatementContext, limits: QueryLimits) -> None:
+    def __init__(self, peer: SqlReplica, context: StatementContext, limits: QueryLimits) -> None:
         self._peer = peer
         self._context = context
         self._limits = limits

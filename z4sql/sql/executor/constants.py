@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 import pyarrow as pa
 from sqlglot import exp
@@ -86,14 +87,10 @@ class Evaluation:
         Raises:
             SqlError: If evaluation fails. The full query would fail with the same error.
         """
-        try:
-            lowered = lower(bind(query.copy(), _SingleTableCatalog(_PERIODS), context.database), context)
-        except _OF_ROWS:
+        lowered = _lower_alone(query.copy(), _PERIODS, context.database, context)
+        if lowered is None or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
             return None
-        if not lowered.steady or lowered.sources or lowered.columns[0].type.kind in _WITHOUT_VALUE:
-            return None
-        found = [value for batch in self._batches(lowered, {}) for value in batch.column(0).to_pylist()]
-        return [to_constant(value) for value in found]
+        return [to_constant(value) for value in self._evaluate(lowered, {})]
 
     def compile_period_test(
         self, condition: exp.Expression, context: StatementContext
@@ -106,11 +103,8 @@ class Evaluation:
         """
         not_false = exp.Not(this=exp.Is(this=exp.Paren(this=condition), expression=exp.false()))
         select = exp.select(not_false).from_(exp.to_table(PERIOD))
-        try:
-            lowered = lower(bind(select, _SingleTableCatalog(_PERIODS), context.database), context)
-        except _OF_ROWS:
-            return None
-        return (lambda periods: self._test_periods(lowered, periods)) if lowered.steady else None
+        lowered = _lower_alone(select, _PERIODS, context.database, context)
+        return None if lowered is None else partial(self._test_periods, lowered)
 
     def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
         """Return the names of the namespaces that the user may read and that satisfy ``condition``.
@@ -124,14 +118,10 @@ class Evaluation:
         if self._namespaces is None:
             raise NamespacesNeeded
         select = exp.select(exp.column("name")).from_(exp.to_table(NAMESPACES.name)).where(condition.copy())
-        try:
-            lowered = lower(bind(select, _SingleTableCatalog(NAMESPACES), NAMESPACES.database), context)
-        except _OF_ROWS:
+        lowered = _lower_alone(select, NAMESPACES, NAMESPACES.database, context)
+        if lowered is None:
             return None
-        if not lowered.steady:
-            return None
-        batches = self._batches(lowered, dict.fromkeys(lowered.sources, self._namespaces))
-        return [name for batch in batches for name in batch.column(0).to_pylist()]
+        return self._evaluate(lowered, dict.fromkeys(lowered.sources, self._namespaces))
 
     def stop(self, reason: SqlError) -> None:
         """Cancel the evaluation in progress, making it fail with ``reason``."""
@@ -142,20 +132,26 @@ class Evaluation:
     def _test_periods(self, lowered: Lowered, periods: Sequence[Period]) -> list[bool]:
         ends = {FIRST: [first for first, _ in periods], LAST: [end - 1 for _, end in periods]}
         table = pa.table({name: pa.array(times, pa.timestamp("us")) for name, times in ends.items()})
-        (source,) = lowered.sources or ("",)
-        found = [
-            value
-            for batch in self._batches(lowered, {source: table})
-            for value in batch.column(0).to_pylist()
-        ]
-        return [bool(value) for value in found]
+        return [bool(value) for value in self._evaluate(lowered, dict.fromkeys(lowered.sources, table))]
 
-    def _batches(self, lowered: Lowered, sources: Mapping[str, object]) -> list[pa.RecordBatch]:
+    def _evaluate(self, lowered: Lowered, sources: Mapping[str, object]) -> list[Any]:
+        """Run a query and return the values of its first column."""
         running = self._running = self._engine.run(lowered.sql, sources)
         try:
             with collect_warnings(Warnings()), cancellation_scope(lambda: self._limits.stopped):
-                return list(running.batches())
+                return [value for batch in running.batches() for value in batch.column(0).to_pylist()]
         except SqlError as error:
             raise self._limits.stopped or error from error
         finally:
             running.close()
+
+
+def _lower_alone(
+    query: exp.Expression, table: TableDefinition, database: str | None, context: StatementContext
+) -> Lowered | None:
+    """Translate a query that may read only ``table``. Return None if that fails or it is nondeterministic."""
+    try:
+        lowered = lower(bind(query, _SingleTableCatalog(table), database), context)
+    except _OF_ROWS:
+        return None
+    return lowered if lowered.steady else None

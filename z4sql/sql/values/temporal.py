@@ -6,6 +6,7 @@ Literals that MySQL rejects raise error 1525 here too. MySQL manual: Date and Ti
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
@@ -245,22 +246,15 @@ def transitions(zone: tzinfo) -> tuple[tuple[int, int], ...]:
     Each item is ``(utc_us, offset_us)``: the time from which an offset applies, and that offset. The first
     item starts in the distant past.
     """
-    found: list[tuple[int, int]] = []
-    step = 14 * 86_400_000_000
-    at, end = 0, (datetime(2038, 1, 1) - EPOCH) // MICROSECOND
-    offset = from_utc_us(at, zone) - at
-    found.append((-(1 << 62), offset))
-    while at < end:
-        after = from_utc_us(at + step, zone) - (at + step)
-        if after != offset:
-            low, high = at, at + step
-            while high - low > 1_000_000:
-                middle = (low + high) // 2
-                if from_utc_us(middle, zone) - middle == offset:
-                    low = middle
-                else:
-                    high = middle
-            found.append((high // 1_000_000 * 1_000_000, after))
-            offset = after
-        at += step
+
+    def get_offset_us(utc_s: int) -> int:
+        return from_utc_us(utc_s * 1_000_000, zone) - utc_s * 1_000_000
+
+    found = [(-(1 << 62), get_offset_us(0))]
+    step_s, end_s = 14 * 86_400, (datetime(2038, 1, 1) - EPOCH) // timedelta(seconds=1)
+    for start_s in range(0, end_s, step_s):
+        if (after_us := get_offset_us(start_s + step_s)) != found[-1][1]:
+            seconds = range(start_s, start_s + step_s)
+            unchanged_s = bisect_left(seconds, True, key=lambda at_s: get_offset_us(at_s) != found[-1][1])
+            found.append(((start_s + unchanged_s) * 1_000_000, after_us))
     return tuple(found)

@@ -5,6 +5,8 @@ MySQL manual: Supported Character Sets and Collations.
 
 from __future__ import annotations
 
+from z4sql.sql.errors import mysql_error
+
 CHARACTER_SETS: tuple[tuple[str, str, str, int], ...] = (
     ("ascii", "ascii_general_ci", "US ASCII", 1),
     ("binary", "binary", "Binary pseudo charset", 1),
@@ -38,10 +40,16 @@ COLLATIONS: tuple[tuple[str, str, int, str, str, int, str], ...] = (
 _SPELLINGS = {"utf8": "utf8mb3"}
 
 
-def character_set(name: str) -> str | None:
-    """Return the canonical name of the character set ``name``, or None if it is unknown."""
+def character_set(name: str) -> str:
+    """Return the canonical name of the character set ``name``.
+
+    Raises:
+        SqlError: If the character set is unknown (1115).
+    """
     wanted = _SPELLINGS.get(name.lower(), name.lower())
-    return wanted if any(wanted == known for known, *_ in CHARACTER_SETS) else None
+    if all(wanted != known for known, *_ in CHARACTER_SETS):
+        raise mysql_error(1115, name)
+    return wanted
 
 
 def default_collation(name: str) -> str:

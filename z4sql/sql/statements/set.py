@@ -13,17 +13,12 @@ from typing import Final
 
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.sql.catalog.charsets import default_collation
+from z4sql.sql.catalog.charsets import character_set, default_collation
 from z4sql.sql.catalog.system_variables import system_variable, unknown_variable
 from z4sql.sql.errors import ReadOnly, SqlSyntaxError, access_denied, mysql_error
 from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_error
 from z4sql.sql.statements.session import Session
-from z4sql.sql.statements.variables import (
-    clamp_warning,
-    resolve_character_set,
-    resolve_collation,
-    validate_variable,
-)
+from z4sql.sql.statements.variables import clamp_warning, resolve_collation, validate_variable
 from z4sql.sql.values.types import Scalar
 from z4sql.sql.values.warnings import RaisedCondition
 
@@ -241,7 +236,7 @@ class _Reader:
 
     def _character_set(self) -> str:
         wanted = self._text()
-        return "utf8mb4" if wanted == "default" else resolve_character_set(wanted)
+        return "utf8mb4" if wanted == "default" else character_set(wanted)
 
     def _keep(self, name: str, value: str) -> _Assignment:
         return _Assignment(lambda _: lambda: self._session.set_variable(name, value))

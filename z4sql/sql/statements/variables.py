@@ -152,18 +152,6 @@ def _time_zone(value: Scalar) -> Value:
     return "SYSTEM" if value.upper() == "SYSTEM" else value
 
 
-def resolve_character_set(value: Scalar) -> str:
-    """Return the canonical name of the character set called `value`.
-
-    Raises:
-        SqlError: If the character set is unknown (1115).
-    """
-    known = character_set(str(value))
-    if known is None:
-        raise mysql_error(1115, value)
-    return known
-
-
 def resolve_collation(value: Scalar) -> tuple[str, str]:
     """Return the canonical name of the collation called `value`, and the name of its character set.
 
@@ -181,7 +169,7 @@ def _character_set(name: str, value: Scalar) -> Value:
         return None
     if value is None:
         raise _wrong_value(name, value)
-    return resolve_character_set(value)
+    return character_set(str(value))
 
 
 def _collation(name: str, value: Scalar) -> Value:

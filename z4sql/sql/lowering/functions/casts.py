@@ -95,10 +95,7 @@ def _charset(target: exp.Expression) -> str:
         SqlError: If the character set is unknown (1115).
     """
     name = target.args["kind"].name if target.this is exp.DType.CHARACTER_SET else "utf8mb4"
-    known = character_set(name.lower())
-    if known is None:
-        raise mysql_error(1115, name)
-    return known
+    return character_set(name)
 
 
 def _to_charset(value: Typed, name: str) -> Node:

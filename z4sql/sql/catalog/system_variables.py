@@ -8,7 +8,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors import mysql_error
 from z4sql.sql.values.types import Kind, SqlType
 
 Value = str | int | float | None
@@ -98,15 +98,11 @@ class Variable:
             case VariableScope.GLOBAL:
                 raise mysql_error(1229, self.name)
             case VariableScope.GLOBAL_FIXED | VariableScope.SESSION_FIXED:
-                raise _incorrect(self.name, "read only")
+                raise mysql_error(1238, self.name, "read only")
             case VariableScope.BOTH_SET_GLOBALLY:
                 raise mysql_error(1621, self.name)
             case VariableScope.BOTH | VariableScope.SESSION:
                 pass
-
-
-def _incorrect(name: str, kind: str) -> SqlError:
-    return mysql_error(1238, name, kind)
 
 
 _SECTIONS: Final = tomllib.loads(_FILE.read_text())
@@ -148,16 +144,8 @@ def system_variable(name: str) -> Variable:
     wanted = name.lower()
     variable = VARIABLES.get(SYNONYMS.get(wanted, wanted))
     if variable is None:
-        raise unknown_variable(name)
+        raise mysql_error(1193, name)
     return variable
-
-
-def unknown_variable(name: str) -> SqlError:
-    """Return error 1193 for an unknown system variable.
-
-    Pass ``name`` as the client wrote it, including the scope prefix if the scope is the unknown part.
-    """
-    return mysql_error(1193, name)
 
 
 def variable_in(scope: str, name: str) -> Variable:
@@ -172,7 +160,7 @@ def variable_in(scope: str, name: str) -> Variable:
     """
     variable = system_variable(name)
     if scope in ("session", "local") and not variable.scope.of_session:
-        raise _incorrect(variable.name, "GLOBAL")
+        raise mysql_error(1238, variable.name, "GLOBAL")
     if scope == "global" and not variable.scope.of_server:
-        raise _incorrect(variable.name, "SESSION")
+        raise mysql_error(1238, variable.name, "SESSION")
     return variable

@@ -14,7 +14,7 @@ from typing import Final
 from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.catalog.charsets import character_set, default_collation
-from z4sql.sql.catalog.system_variables import system_variable, unknown_variable
+from z4sql.sql.catalog.system_variables import system_variable
 from z4sql.sql.errors import ReadOnly, SqlSyntaxError, access_denied, mysql_error
 from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_error
 from z4sql.sql.statements.session import Session
@@ -162,7 +162,7 @@ class _Reader:
     def _system(self, scope: str) -> _Assignment:
         name = self._name()
         if self._cursor.symbol("."):
-            raise unknown_variable(f"{name}.{self._name()}")
+            raise mysql_error(1193, f"{name}.{self._name()}")
         value = self._assigned()
         variable = system_variable(name)
         if scope in _GLOBAL_SCOPES:

@@ -13,7 +13,7 @@ import json
 import math
 import re
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -24,7 +24,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from raftcore import Keys, Scan, Store, StoreSnapshot, require
+from raftcore import Item, Keys, Scan, Store, StoreSnapshot, require
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
@@ -44,7 +44,7 @@ from z4sql.sql.scan.column_cache import (
     SegmentCache,
     SegmentSettings,
 )
-from z4sql.sql.scan.counted_rows import GroupCounts, Grouping, add
+from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import Part, TopNSelector
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
@@ -91,7 +91,6 @@ _UNITS: Final = frozenset({MINUTE, QUARTER_HOUR})
 _KEY: Final = itemgetter(0)
 _RECORD: Final = itemgetter(1)
 
-Item = tuple[bytes, bytes]
 Items = Iterator[bytes] | Iterator[Item]
 
 
@@ -207,7 +206,7 @@ class ScanState:
         counts = ROWS in request.columns and "deliver_at" not in request.columns and len(units) < 2
         self.grouping = Grouping(tuple(self.cacheable), *units) if counts and not self.is_selective else None
         """The GROUP BY key by which the scan counts rows, or None if it returns individual rows."""
-        self.tally: GroupCounts = {}
+        self.tally: Counter[tuple[object, ...]] = Counter()
         """The row counts per group that have been collected for the current range."""
         self.keys_only = not self.is_selective and not self.cacheable
         self.needed = self.filters if self.is_selective else self.cacheable
@@ -632,7 +631,7 @@ class CachedSource(TaskSource):
         self, scan_state: ScanState, opened: Iterable[OpenedRange]
     ) -> Generator[pa.RecordBatch, None, None]:
         for entry in opened:
-            scan_state.tally = entry.tally or {}
+            scan_state.tally = Counter(entry.tally)
             found: list[Item] = []
             for piece in entry.pieces:
                 if isinstance(piece, CachedPiece) and piece.selected is not None:
@@ -667,7 +666,7 @@ class CachedSource(TaskSource):
         if scan_state.grouping is not None and count == segment.rows:
             tally = segment.tally(scan_state.grouping)
             if tally is not None:
-                add(scan_state.tally, tally)
+                scan_state.tally.update(tally)
                 return
         suffixes = segment.suffixes[piece.first * SUFFIX_BYTES : piece.last * SUFFIX_BYTES]
         columns = {name: segment.columns[name].slice(piece.first, count) for name in scan_state.cacheable}
@@ -818,7 +817,7 @@ class CachedSource(TaskSource):
         if scan_state.grouping is not None:
             tally = scan_state.grouping.of(decode_timestamps(suffixes), columns)
             if tally is not None:
-                add(scan_state.tally, tally)
+                scan_state.tally.update(tally)
                 return
         rows = len(suffixes) // SUFFIX_BYTES
         arrays = []

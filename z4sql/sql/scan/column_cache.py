@@ -22,7 +22,7 @@ import weakref
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import takewhile
@@ -253,7 +253,6 @@ class SegmentCache:
     ) -> None:
         self.settings = settings or SegmentSettings()
         self.accesses = accesses or AccessStatistics()
-        self._max_bytes = self.settings.max_bytes
         self._lock = threading.RLock()
         self._spaces: dict[bytes, _NamespaceSegments] = {}
         self._used: OrderedDict[Segment, None] = OrderedDict()
@@ -283,12 +282,12 @@ class SegmentCache:
     @property
     def has_spare_capacity(self) -> bool:
         """Whether the cache has enough free memory for columns that no query has requested."""
-        return self.size_bytes < self._max_bytes // _SPARE_SHARE
+        return self.size_bytes < self.settings.max_bytes // _SPARE_SHARE
 
     @property
     def can_prefetch(self) -> bool:
         """Whether the cache has enough free memory to prefetch rows without evicting anything."""
-        return self.size_bytes < self._max_bytes // _PREFETCH_SHARE
+        return self.size_bytes < self.settings.max_bytes // _PREFETCH_SHARE
 
     @property
     def saves(self) -> bool:
@@ -301,14 +300,12 @@ class SegmentCache:
         with self._lock:
             return list(self._used)
 
-    @contextmanager
-    def reading(self) -> Iterator[None]:
+    def reading(self) -> AbstractContextManager[object]:
         """Block writes to the store for the duration of the `with` block.
 
         Segments found and store iterators opened inside the block all reflect the same point in time.
         """
-        with self._lock:
-            yield
+        return self._lock
 
     @contextmanager
     def changing(self, task_keys: Collection[bytes]) -> Iterator[None]:
@@ -643,7 +640,7 @@ class SegmentCache:
         self.size_bytes += segment.size_bytes
 
     def _evict(self) -> None:
-        while self.size_bytes > self._max_bytes:
+        while self.size_bytes > self.settings.max_bytes:
             self._drop(next(iter(self._used)))
 
     def _delete_saved_segment(self, segment: Segment) -> None:

@@ -112,9 +112,3 @@ def _counted(parts: Sequence[_Part], rows: int) -> GroupCounts | None:
         cells.append([values[code] for code in codes.tolist()])
     kinds = zip(*reversed(cells), strict=True) if cells else [()] * len(found)
     return dict(zip(kinds, counts[found].tolist(), strict=True))
-
-
-def add(total: GroupCounts, more: GroupCounts) -> None:
-    """Add the row counts in `more` to `total`, in place."""
-    for kind, rows in more.items():
-        total[kind] = total.get(kind, 0) + rows

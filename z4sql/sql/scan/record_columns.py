@@ -729,16 +729,15 @@ def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
     ]
 
 
-class MemberFilter:
+class MemberFilter(NamedTuple):
     """A filter on the value of one metadata key.
 
     The value must equal `text`, or start with `text` if `is_prefix` is True.
     """
 
-    __slots__ = ("column", "is_prefix", "text")
-
-    def __init__(self, column: str, text: str, *, is_prefix: bool) -> None:
-        self.column, self.text, self.is_prefix = column, text, is_prefix
+    column: str
+    text: str
+    is_prefix: bool
 
     @classmethod
     def of(cls, needle: bytes) -> MemberFilter:

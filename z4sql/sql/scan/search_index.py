@@ -41,7 +41,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from raftcore import Batch, Store, StoreCursor
+from raftcore import Batch, Item, Store, StoreCursor
 from z4sql.arguments import read_arguments, replace_surrogates
 from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
 from z4sql.sql.planner.search_terms import TERM
@@ -125,7 +125,6 @@ _AFTER_KEYS: Final = b"\xff" * (SUFFIX_BYTES + 256)
 _LO: Final = attrgetter("lo")
 _AS_BYTES: Final = methodcaller("as_py")
 
-_Item = tuple[bytes, bytes]
 _KeyRange = tuple[bytes, bytes]
 
 
@@ -191,7 +190,7 @@ class IndexSegment:
 
     @classmethod
     def build(
-        cls, lo: bytes, hi: bytes, items: Iterable[_Item], engine: ExtractorSource, payloads: Store | None
+        cls, lo: bytes, hi: bytes, items: Iterable[Item], engine: ExtractorSource, payloads: Store | None
     ) -> IndexSegment:
         """Build one index segment that starts at the key `lo` and extends at most to the key `hi`.
 
@@ -519,7 +518,7 @@ class Candidates(NamedTuple):
             means that the index excluded more tasks.
     """
 
-    items: Generator[_Item, None, None]
+    items: Generator[Item, None, None]
     share: float
 
 
@@ -592,13 +591,13 @@ class IndexSearch:
         ranges += [(key, key + b"\0") for key in keys]
         yield from sorted(ranges, key=itemgetter(int(self._descending)), reverse=self._descending)
 
-    def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[_Item, None, None]:
+    def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[Item, None, None]:
         """Yield the key and record of each task in the key ranges `ranges`.
 
         The ranges must be sorted in the direction of the scan. They may be empty or overlap, and no task is
         returned twice.
         """
-        item: _Item | None = (_AFTER_KEYS if self._descending else b"", b"")
+        item: Item | None = (_AFTER_KEYS if self._descending else b"", b"")
         # The cursor moves in one direction only, so the store never skips the same deleted tasks twice.
         step = cursor.previous if self._descending else cursor.next
         for lo, hi in ranges:

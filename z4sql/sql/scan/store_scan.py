@@ -15,7 +15,7 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from raftcore import Keys, RaftError, Scan, Store, StoreCursor, StoreSnapshot, require
+from raftcore import Item, Keys, RaftError, Scan, Store, StoreCursor, StoreSnapshot, require
 from z4sql.sql.catalog.z4_tables import MAX_CHANGES, MAX_LANES
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange, TopN
@@ -62,8 +62,6 @@ _COUNT_CHUNK_ROWS: Final = 65_536
 _NEXT_TIME_COUNT: Final = 5
 _NAME_OFFSET: Final = 2
 """The offset of the namespace name in a task key, after the type byte and the length byte."""
-
-_Item = tuple[bytes, bytes]
 
 
 class TaskSource:
@@ -249,7 +247,7 @@ class TaskSource:
     ) -> Generator[pa.RecordBatch, None, None]:
         """Yield the first task of each range that has any."""
         for start in range(0, len(request.ranges), _READ_CHUNK_ROWS):
-            found: list[_Item] = []
+            found: list[Item] = []
             for time_range in request.ranges[start : start + _READ_CHUNK_ROWS]:
                 lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
                 item = cursor.seek(lo)
@@ -278,7 +276,7 @@ class TaskSource:
 
         The values are negated for an ascending sort, so that the value that sorts last is always on top.
         """
-        found: list[_Item] = []
+        found: list[Item] = []
         for time_range in request.ranges:
             self._limits.check(0)
             lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
@@ -318,7 +316,7 @@ class TaskSource:
                 )
 
     def to_batches(
-        self, request: ScanRequest, found: Sequence[_Item], clock: ClockSteps, snapshot: StoreSnapshot
+        self, request: ScanRequest, found: Sequence[Item], clock: ClockSteps, snapshot: StoreSnapshot
     ) -> Generator[pa.RecordBatch, None, None]:
         """Convert the (key, record) pairs in `found` to Arrow batches, preserving their order.
 
@@ -337,7 +335,7 @@ class TaskSource:
         for start in range(0, len(found), MAX_BATCH_ROWS):
             yield from self._batches(request, None, found[start : start + MAX_BATCH_ROWS], clock, snapshot)
 
-    def _find(self, snapshot: StoreSnapshot, namespace: str, task_id: str) -> list[_Item]:
+    def _find(self, snapshot: StoreSnapshot, namespace: str, task_id: str) -> list[Item]:
         """Look up a task by its ID in `snapshot`.
 
         Return a list with one (key, record) pair, or an empty list if the task does not exist.
@@ -361,7 +359,7 @@ class TaskSource:
         self,
         request: ScanRequest,
         namespace: str | None,
-        found: Sequence[_Item],
+        found: Sequence[Item],
         clock: ClockSteps,
         snapshot: StoreSnapshot,
     ) -> Generator[pa.RecordBatch, None, None]:
@@ -411,7 +409,7 @@ class TaskSource:
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema(request.columns))
 
 
-def _rows(names: str | Sequence[str], found: Sequence[_Item], clock: ClockSteps) -> Rows:
+def _rows(names: str | Sequence[str], found: Sequence[Item], clock: ClockSteps) -> Rows:
     records = JoinedRecords.of([record for _, record in found])
     return Rows(names, join_key_suffixes([key for key, _ in found]), records, clock)
 

@@ -10,6 +10,7 @@ import json
 import sys
 import tarfile
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass, fields
 from hashlib import sha256
 from pathlib import Path
@@ -184,13 +185,9 @@ def _verify_checksums(info: BackupInfo | None, sums: dict[str, str], text: str) 
 def _copy_and_hash(content: IO[bytes], target: Path | None) -> str:
     """Return the hexadecimal SHA-256 digest of `content`, and copy it to `target` unless that is None."""
     digest = sha256()
-    written = None if target is None else target.open("xb")
-    try:
+    with nullcontext() if target is None else target.open("xb") as written:
         while data := content.read(_RECORD_BYTES):
             digest.update(data)
             if written is not None:
                 written.write(data)
-    finally:
-        if written is not None:
-            written.close()
     return digest.hexdigest()

@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import wraps
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final, ParamSpec, TypeVar
+from typing import BinaryIO, Final
 
 from h2rpc.certificates import fetch_certificate
 from h2rpc.grpc_client import Tls
@@ -147,25 +146,6 @@ def preserve_ownership(*directories: Path) -> Iterator[None]:
                         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
-
-def _with_remedy(work: Callable[P, T]) -> Callable[P, T]:
-    """Decorate `work` so that it raises `RecoveryError`, with advice for the user, instead of
-    `StorageError`.
-    """
-
-    @wraps(work)
-    def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
-        try:
-            return work(*args, **kwargs)
-        except StorageError as problem:
-            raise RecoveryError(f"{problem}{describe_remedy(problem)}") from problem
-
-    return wrapper
-
-
 @dataclass(slots=True, frozen=True)
 class RestoreResult:
     """The result of a restore.
@@ -294,11 +274,8 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
     """
     _check_empty(directory)
     try:
-        store = RocksLogStore(directory)
-        try:
+        with closing(RocksLogStore(directory)) as store:
             yield store
-        finally:
-            store.close()
     except BaseException:
         for path in directory.iterdir():
             if path.is_file():
@@ -377,7 +354,7 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
     """
     machine = TaskMachine(state, oldest_version=OLDEST_RESTORED)
     machine.open()
-    try:
+    with closing(machine):
         if machine.applied_index != info.applied_index:
             raise StorageError(
                 f"invalid backup: its state is at log index {machine.applied_index}, expected "
@@ -395,8 +372,6 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
         machine.sync()
         clusters = (info.cluster_id, *info.former_cluster_ids)
         return Seed(machine.applied_index, Term(machine.applied_term), clusters), due
-    finally:
-        machine.close()
 
 
 def _release_all_leases(machine: TaskMachine, builder: CommandBuilder, *, paused: bool) -> None:
@@ -444,17 +419,13 @@ def _namespaces(machine: TaskMachine) -> list[bytes]:
     return [name[1:] for name in namespaces_in(machine.store)]
 
 
-@_with_remedy
 def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
     """Inspect a stopped peer's directories, and summarize the data that a recovery would preserve.
 
     Raises:
         RecoveryError: If the peer is running or has no usable data.
     """
-    store, machine = _open_stores(state_dir, log_dir)
-    try:
-        identity = store.identity()
-        assert identity is not None
+    with _open_stores(state_dir, log_dir) as (store, machine, identity):
         node = dict(identity.replicas)[TASKS]
         log = store.recover(TASKS, node, machine.applied_index, _MAX_TAIL_BYTES)
         members = log.configs[-1][1].members if log.configs else ()
@@ -472,9 +443,6 @@ def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
             ),
             clock_us=machine.clock.to_wall_clock(max([machine.clock_us, *map(_stamp_us, log.tail)])),
         )
-    finally:
-        machine.close()
-        store.close()
 
 
 def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentity) -> dict[ShardId, str]:
@@ -485,14 +453,11 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
     node = dict(identity.replicas).get(REGISTRY)
     if node is None:
         return {}
-    registry = KvShard.machine(state_dir, REGISTRY, node, MemoryTable)
-    try:
+    with closing(KvShard.machine(state_dir, REGISTRY, node, MemoryTable)) as registry:
         applied = registry.open() or init_applied_index(registry, identity, REGISTRY)
         log = store.recover(REGISTRY, node, applied, _MAX_TAIL_BYTES)
         registry.apply([entry for entry in log.tail if entry.index > applied])
         return {shard: wanted.name for shard, wanted in shards_in(registry).items()}
-    finally:
-        registry.close()
 
 
 async def find_live_members(
@@ -530,7 +495,6 @@ async def find_live_members(
     return sorted({host.name for host in hosts if host.cluster_id == found.cluster_id and host.leader})
 
 
-@_with_remedy
 def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> None:
     """Turn a stopped peer into the only member of a new cluster, which the former members cannot rejoin.
 
@@ -542,25 +506,16 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
     Raises:
         RecoveryError: If the peer is running or its data is unusable.
     """
-    store, machine = _open_stores(state_dir, log_dir)
-    identity = store.identity()
-    assert identity is not None
 
     def applied(shard: ShardId, node: NodeId) -> Index:
         if shard == TASKS:
             return machine.applied_index
-        other = KvShard.machine(state_dir, shard, node)
-        try:
+        with closing(KvShard.machine(state_dir, shard, node)) as other:
             return other.open() or init_applied_index(other, identity, shard)
-        finally:
-            other.close()
 
-    try:
+    with _open_stores(state_dir, log_dir) as (store, machine, identity):
         force_new_cluster(store, applied, address)
         _skip_lost_indexes(store, machine, dict(identity.replicas)[TASKS])
-    finally:
-        machine.close()
-        store.close()
 
 
 def _skip_lost_indexes(store: RocksLogStore, machine: TaskMachine, node: NodeId) -> None:
@@ -585,26 +540,34 @@ def _skip_lost_indexes(store: RocksLogStore, machine: TaskMachine, node: NodeId)
     store.sync()
 
 
-def _open_stores(state_dir: Path, log_dir: Path) -> tuple[RocksLogStore, TaskMachine]:
-    recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
-    if not (log_dir / "CURRENT").exists() and not (recorded and any(map(Path.is_file, log_dir.glob("*")))):
-        raise StorageError(
-            f"no Raft log found in {log_dir}; check that the disk is mounted and that this is the "
-            "peer's log directory"
-        )
-    store = open_log_store(log_dir, recorded, accept_loss=True)
+@contextmanager
+def _open_stores(state_dir: Path, log_dir: Path) -> Iterator[tuple[RocksLogStore, TaskMachine, HostIdentity]]:
+    """Open the Raft log and the task store of a stopped peer for the duration of the ``with`` block.
+
+    Raises:
+        RecoveryError: If opening them or the block raises `StorageError`. The message includes advice.
+    """
     try:
-        identity = store.identity()
-        if identity is None:
-            raise StorageError(f"cannot recover from {log_dir}: this peer never joined a cluster")
-        node = dict(identity.replicas)[TASKS]
-        machine = TaskMachine(state_directory(state_dir, TASKS, node))
-        check_state(machine, store, identity, TASKS, node)
-        machine.open()
-    except BaseException:
-        store.close()
-        raise
-    return store, machine
+        recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
+        if not (log_dir / "CURRENT").exists() and not (
+            recorded and any(map(Path.is_file, log_dir.glob("*")))
+        ):
+            raise StorageError(
+                f"no Raft log found in {log_dir}; check that the disk is mounted and that this is the "
+                "peer's log directory"
+            )
+        with closing(open_log_store(log_dir, recorded, accept_loss=True)) as store:
+            identity = store.identity()
+            if identity is None:
+                raise StorageError(f"cannot recover from {log_dir}: this peer never joined a cluster")
+            node = dict(identity.replicas)[TASKS]
+            machine = TaskMachine(state_directory(state_dir, TASKS, node))
+            check_state(machine, store, identity, TASKS, node)
+            machine.open()
+            with closing(machine):
+                yield store, machine, identity
+    except StorageError as problem:
+        raise RecoveryError(f"{problem}{describe_remedy(problem)}") from problem
 
 
 def _stamp_us(entry: Entry) -> int:

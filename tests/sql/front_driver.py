@@ -134,8 +134,8 @@ class FixedConnections(ConnectionRegistry):
 
     def list(self) -> list[ConnectionInfo]:
         return [
-            ConnectionInfo(1, "root", "localhost:1", "z4", "Query", 0.0, "SELECT 1", {}),
-            ConnectionInfo(2, "ann", "localhost:2", None, "Sleep", 9.5, None, {}),
+            ConnectionInfo(1, "root", "localhost:1", "z4", "Query", 0.0, "SELECT 1"),
+            ConnectionInfo(2, "ann", "localhost:2", None, "Sleep", 9.5, None),
         ]
 
     def kill(self, connection_id: int, *, query_only: bool, by_user: str | None) -> None:

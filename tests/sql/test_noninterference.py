@@ -55,7 +55,7 @@ class HiddenConnections(ConnectionRegistry):
 
     def list(self) -> list[ConnectionInfo]:
         return [
-            ConnectionInfo(1, "ann", "localhost", "z4", "Query", 0.0, "SELECT 1", {}),
+            ConnectionInfo(1, "ann", "localhost", "z4", "Query", 0.0, "SELECT 1"),
             ConnectionInfo(
                 2,
                 f"user_{self._hidden}",
@@ -64,7 +64,6 @@ class HiddenConnections(ConnectionRegistry):
                 "Query" if self._hidden == "secret" else "Execute",
                 float(len(self._hidden)),
                 f"SELECT '{self._hidden}'",
-                {"program_name": self._hidden},
             ),
         ]
 

@@ -21,7 +21,7 @@ class View:
     user = "o'neil"
 
     def processes(self) -> Sequence[ConnectionInfo]:
-        return [ConnectionInfo(3, "root", "h:1", "z4", "Query", 2.5, "SELECT 1", {})]
+        return [ConnectionInfo(3, "root", "h:1", "z4", "Query", 2.5, "SELECT 1")]
 
     def variables(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
         return [("scope", "session" if of_session else "global")]

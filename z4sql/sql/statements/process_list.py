@@ -17,7 +17,6 @@ class ConnectionInfo:
     command: str
     time_s: float
     info: str | None
-    attributes: dict[str, str]
 
     @property
     def state(self) -> str:

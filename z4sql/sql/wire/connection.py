@@ -24,14 +24,13 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import (
     Accounts,
     LoginRequest,
-    OpenedStream,
     authenticate,
     open_stream,
     read_change_user,
     read_login,
 )
-from z4sql.sql.wire.packets import Capabilities, error_packet, frame
 from z4sql.sql.wire.packets import Commands as Command
+from z4sql.sql.wire.packets import error_packet, frame
 from z4sql.sql.wire.stream import ClientLost, PacketStream, WireSettings
 
 log = structlog.get_logger(__name__)
@@ -134,7 +133,6 @@ class Connection:
             command=self._command,
             time_s=time.monotonic() - self._since,
             info=commands.text if commands and self._command != _IDLE else None,
-            attributes=session.attributes if session else {},
         )
 
     def kill(self, *, query_only: bool) -> None:
@@ -223,7 +221,8 @@ class Connection:
         login = read_login(opened.login_packet, encrypted=opened.cipher is not None)
         if opened.cipher is None and self._settings.requires_tls(self.host):
             raise mysql_error(3159)
-        self._server_attributes = _server_attributes(opened, login)
+        if opened.cipher is not None:
+            self._server_attributes[SSL_CIPHER], self._server_attributes[SSL_VERSION] = opened.cipher
         user = await self._authenticate(stream, login)
         await self._start_session(stream, login, user)
         return stream
@@ -390,16 +389,6 @@ class Connection:
         else:
             self._accepted.close()
         await self._end_session()
-
-
-def _server_attributes(opened: OpenedStream, login: LoginRequest) -> dict[str, str]:
-    """Return the session attributes that the server sets: TLS cipher and version, and interactive mode."""
-    attributes = {}
-    if opened.cipher is not None:
-        attributes[SSL_CIPHER], attributes[SSL_VERSION] = opened.cipher
-    if login.capabilities & Capabilities.CLIENT_INTERACTIVE:
-        attributes[OWN_ATTRIBUTES + "interactive"] = "1"
-    return attributes
 
 
 async def _reject_raw(accepted: socket.socket, error: SqlError) -> None:

@@ -129,7 +129,7 @@ class _Query:
     def describe(self) -> ConnectionInfo:
         time_s = time.monotonic() - self._started_s
         return ConnectionInfo(
-            self.connection_id, self.user, self._host, DATABASE, "Query", time_s, self._text, {}
+            self.connection_id, self.user, self._host, DATABASE, "Query", time_s, self._text
         )
 
     def kill(self, *, query_only: bool) -> None:

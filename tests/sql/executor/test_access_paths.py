@@ -201,7 +201,7 @@ async def run(
     result = result or await service.run(parse(sql), sql, context, keep=True)
     assert isinstance(result.batches, QueryRun)
     rows = await rows_of(result)
-    return rows if "ORDER BY" in sql else sorted(rows, key=repr), result.batches.used_paths
+    return rows if "ORDER BY" in sql else sorted(rows, key=repr), result.batches.limits.used_paths
 
 
 # The tests of the archive compare its only path with the store.

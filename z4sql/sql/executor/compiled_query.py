@@ -27,8 +27,11 @@ from z4sql.sql.planner.plan import Plan, Planner
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.values.types import TableDefinition
 
-_SHORT: Final = 2 << 10
-"""The maximum length, in characters, of a statement that compiles in a few milliseconds."""
+MAX_SHORT_CHARACTERS: Final = 2 << 10
+"""The maximum length, in characters, of a statement that compiles in a few milliseconds.
+
+Such a statement is compiled on the event loop. Longer statements are compiled in a thread.
+"""
 _MIN_TIME_DIGITS: Final = 8
 """The minimum number of digits in a numeric literal that may vary between runs of a cached query.
 
@@ -99,7 +102,8 @@ class CompiledQuery:
         self._query = query
         # Using the scan's order depends on the data and may require lowering twice, so skip it for long
         # texts.
-        self._disabled = disabled_paths if len(text) <= _SHORT else disabled_paths | {AccessPath.KEY_ORDER}
+        is_short = len(text) <= MAX_SHORT_CHARACTERS
+        self._disabled = disabled_paths if is_short else disabled_paths | {AccessPath.KEY_ORDER}
         tracked = TrackedContext(context)
         self._bound = bind(query, catalog, tracked.as_context.database)
         self.mistakes = list(find_mistakes(query))

@@ -31,7 +31,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import Interrupted, LimitExceeded, ReplicaUnavailable, SqlError, TimedOut
 from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
 from z4sql.sql.executor.admission import Admission
-from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
+from z4sql.sql.executor.compiled_query import MAX_SHORT_CHARACTERS, CompiledQuery, PlannedRun
 from z4sql.sql.executor.constants import Evaluation, NamespacesNeeded
 from z4sql.sql.executor.explanations import LiveRows, QueryExplanations, encode_request
 from z4sql.sql.executor.grants import filter_granted_rows, require_granted, select_patterns
@@ -92,11 +92,6 @@ _EXCEEDED_MESSAGE: Final = (
     "The view '{view.name}' omits tasks that were due more than {view.window_hours} hours ago. To find "
     "them, query the table '{view.base.name}'"
 )
-_SHORT: Final = 2 << 10
-"""The maximum length, in characters, of a statement that is compiled on the event loop.
-
-Compiling such a statement takes a few milliseconds. Longer statements are compiled in a thread.
-"""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -248,7 +243,7 @@ class QueryService:
         compiled = await self._compile(query, text, context, limits)
         planned = compiled.first
         require_granted(planned.plan.ranges, context)
-        if len(text) > _SHORT:
+        if len(text) > MAX_SHORT_CHARACTERS:
             if planned.plan.stored:  # Lowering evaluates the replica's position.
                 with self._replica.activity.query():
                     await self._catch_up(context, limits)
@@ -289,9 +284,6 @@ class QueryService:
             for message in request.compiled.mistakes:
                 run.warnings.add_once(TRUNCATED, message)
             run.held = held.pop_all()
-        return await self._start(run)
-
-    async def _start(self, run: QueryRun) -> QueryRun:
         run.start(self._threads)
         try:
             await run.first()
@@ -324,9 +316,7 @@ class QueryService:
         runnable = await run_off_loop_if_long(text, limits, compiled.runnable, planned, context)
         assert runnable is not None, "a newly compiled query must be runnable"
         for name, scan in runnable.scans.items():
-            table = planned.references.get(name)
-            alias = runnable.lowered.sources[name].table.name if table is None else table.alias
-            steps.append((f"access {alias}", _format_paths(scan.paths)))
+            steps.append((f"access {planned.references[name].alias}", _format_paths(scan.paths)))
         if analyze:
             started_s = time.perf_counter()
             run, _ = await self._begin(query, text, context)
@@ -335,7 +325,10 @@ class QueryService:
                 rows += batch.num_rows
             elapsed_ms = (time.perf_counter() - started_s) * 1000
             if runnable.scans:
-                steps += [("used", _format_paths(run.used_paths)), ("scanned", f"{run.scanned_rows} rows")]
+                steps += [
+                    ("used", _format_paths(run.limits.used_paths)),
+                    ("scanned", f"{run.limits.scanned_rows} rows"),
+                ]
             steps.append(("result", f"{rows} rows in {elapsed_ms:.1f} ms"))
         return steps
 
@@ -352,7 +345,7 @@ class QueryService:
         If the text is long or planning needs the engine, the work runs in a thread so that the event loop is
         not blocked. The list of namespaces is read from the store only if the plan depends on it.
         """
-        if len(text) <= _SHORT:
+        if len(text) <= MAX_SHORT_CHARACTERS:
             with suppress(EngineNeeded):
                 return self._build_query(query, text, context, NO_ENGINE)
         with suppress(NamespacesNeeded):
@@ -570,7 +563,7 @@ def _format_paths(paths: Set[AccessPath]) -> str:
 
 
 def _to_result_set(run: QueryRun) -> ResultSet:
-    return ResultSet(run.columns, run, run.warnings, lambda: run.scanned_rows)
+    return ResultSet(run.columns, run, run.warnings, lambda: run.limits.scanned_rows)
 
 
 async def _run_in_thread(
@@ -604,7 +597,7 @@ async def run_off_loop_if_long(
     Raises:
         TimedOut: If the deadline of ``timed`` passes while waiting for the thread.
     """
-    if len(text) <= _SHORT:
+    if len(text) <= MAX_SHORT_CHARACTERS:
         return work(*arguments, **named)
     return await _run_in_thread(timed, work, *arguments, **named)
 

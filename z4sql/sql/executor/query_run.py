@@ -26,7 +26,7 @@ from z4sql.sql.engine.engine import RunningQuery
 from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut, mysql_error
 from z4sql.sql.executor.result import size_bytes
 from z4sql.sql.memory import cancellation_scope, reserve
-from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
+from z4sql.sql.planner.requests import ScanRequest, TableSource
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.values.types import Kind, ResultColumn
 from z4sql.sql.values.warnings import Warnings, collect_warnings
@@ -65,10 +65,9 @@ class QueryRun:
         self.columns = columns
         self._doubles = [at for at, column in enumerate(columns) if column.type.kind is Kind.DOUBLE]
         self.warnings = _warnings(context)
-        self.used_paths: set[AccessPath] = limits.used_paths
         self.held = ExitStack()
         """The resources to release when the query's thread finishes: the query slot and the store view."""
-        self._limits = limits
+        self.limits = limits
         self._max_result_bytes = context.limits.max_result_bytes
         self._batches = batches
         self._produced: Iterator[pa.RecordBatch] | None = None
@@ -106,11 +105,6 @@ class QueryRun:
             self._finish(None)
             raise mysql_error(1135) from error
         self._watch_deadline()
-
-    @property
-    def scanned_rows(self) -> int:
-        """The total number of rows that the query's scans have read so far."""
-        return self._limits.scanned_rows
 
     async def first(self) -> None:
         """Wait until the first batch is ready or the query has finished, without consuming the batch.
@@ -156,12 +150,12 @@ class QueryRun:
         return found
 
     def _cancel(self, reason: SqlError) -> None:
-        self._limits.stop(reason)
+        self.limits.stop(reason)
         if self._running is not None:
             self._running.cancel()
 
     def _watch_deadline(self) -> None:
-        remaining_s = self._limits.remaining_s
+        remaining_s = self.limits.remaining_s
         if remaining_s is None or self._ended.is_set():
             return
         if remaining_s <= 0:
@@ -202,7 +196,7 @@ class QueryRun:
         """
         batch_count = 0
         try:
-            with collect_warnings(self.warnings), cancellation_scope(lambda: self._limits.stopped):
+            with collect_warnings(self.warnings), cancellation_scope(lambda: self.limits.stopped):
                 if self._produced is None:
                     self._produced = chain.from_iterable(map(_split, self._batches()))
                 for batch in self._produced:
@@ -216,7 +210,7 @@ class QueryRun:
                     if batch_count == _MAX_QUEUED_BATCHES:
                         return False, None
         except SqlError as error:
-            return True, self._limits.stopped or (self._failures[0] if self._failures else error)
+            return True, self.limits.stopped or (self._failures[0] if self._failures else error)
         except Exception as error:
             _log.exception("query_failed")
             return True, SqlError(f"The query failed: {type(error).__name__}")
@@ -252,12 +246,12 @@ class QueryRun:
         has_capacity = self._capacity.acquire(blocking=False)
         while not has_capacity:
             # Extend the deadline in advance so that it cannot expire during the wait.
-            self._limits.extend(_POLL_S)
+            self.limits.extend(_POLL_S)
             started_s = time.monotonic()
             has_capacity = self._capacity.acquire(timeout=_POLL_S)
-            self._limits.extend(time.monotonic() - started_s - _POLL_S)
-            if self._limits.stopped is not None:
-                raise self._limits.stopped
+            self.limits.extend(time.monotonic() - started_s - _POLL_S)
+            if self.limits.stopped is not None:
+                raise self.limits.stopped
         self._loop.call_soon_threadsafe(self._queue.put_nowait, batch)
 
 

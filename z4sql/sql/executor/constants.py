@@ -57,9 +57,6 @@ class _SingleTableCatalog:
     def table(self, database: str, name: str) -> TableDefinition | None:
         return self.definition if name == self.definition.name else None
 
-    def tables(self, database: str) -> list[TableDefinition]:
-        return [self.definition]
-
 
 class Evaluation:
     """An evaluator that runs the constant expressions of one query in the engine during planning.

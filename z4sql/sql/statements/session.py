@@ -10,7 +10,6 @@ from typing import Final, Protocol
 from z4sql.access.users import EVERYTHING, Grant, User, anonymous_user
 from z4sql.sql.catalog.system_variables import (
     SELECT_LIMIT_NONE,
-    VARIABLES,
     Value,
     system_variable,
     variable_in,
@@ -256,10 +255,6 @@ class Session:
         """Replace the session's system variables with a snapshot that the `saved` method returned."""
         self._set = dict(saved)
         self._update_settings()
-
-    def format_variables(self) -> list[tuple[str, str]]:
-        """Return the name and display value of every system variable, sorted by name."""
-        return [(name, VARIABLES[name].format_value(self.variable(name))) for name in sorted(VARIABLES)]
 
     @property
     def autocommit(self) -> bool:

@@ -328,12 +328,11 @@ class ServerState:
 
     def variables(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
         """Return the (name, value) rows of SHOW SESSION VARIABLES or SHOW GLOBAL VARIABLES."""
-        if of_session:
-            return self.session.format_variables()
+        read = self.session.variable if of_session else self.session.server_variable
         return [
-            (name, known.format_value(self.session.server_variable(name)))
+            (name, known.format_value(read(name)))
             for name, known in sorted(VARIABLES.items())
-            if known.scope.of_server
+            if of_session or known.scope.of_server
         ]
 
     def status(self, *, of_session: bool) -> Sequence[tuple[str, str]]:

@@ -26,7 +26,7 @@ from z4sql.sql.lowering.computed_columns import compute_column
 from z4sql.sql.lowering.explanations import explain_key, has_explanation
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
 from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
-from z4sql.sql.lowering.typed import Typed, to_local, with_arguments_once
+from z4sql.sql.lowering.typed import Typed, to_datetime, to_local, with_arguments_once
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.values.types import Kind, SqlType, TableDefinition
 
@@ -239,12 +239,11 @@ class Lowering:
         """The value of NOW() in the session's time zone, in microseconds since 1970."""
         return from_utc_us(self.context.now_us, self.context.time_zone)
 
-    def get_implied_date(self, value: Typed) -> str:
-        """Return the current date as YYYY-MM-DD if ``value`` is a TIME, or an empty string otherwise.
-
-        Converting a TIME to a datetime needs the date. Other conversions do not depend on the clock.
-        """
-        return naive_text(self.now_local_us, 0)[:10] if value.kind is Kind.TIME else ""
+    def to_datetime(self, value: Typed, *, day: bool = False) -> Typed:
+        """Convert ``value`` as `typed.to_datetime` does, combining a TIME with the current date."""
+        # Other conversions must not read the clock, which would prevent the statement from being cached.
+        today = naive_text(self.now_local_us, 0)[:10] if value.kind is Kind.TIME else ""
+        return to_datetime(value, today, day=day)
 
     def expression(self, node: exp.Expression) -> Typed:
         """Translate one MySQL expression into a typed DuckDB expression.

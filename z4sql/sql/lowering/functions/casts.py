@@ -36,7 +36,6 @@ from z4sql.sql.lowering.typed import (
     engine_type,
     integer,
     number,
-    to_datetime,
     to_time,
     unrounded,
 )
@@ -167,7 +166,7 @@ def _to_decimal(value: Typed, sizes: list[int], target: exp.Expression) -> Node:
 
 
 def _to_datetime(lowering: Lowering, value: Typed, fsp: int) -> Node:
-    moment = to_datetime(value, lowering.get_implied_date(value))
+    moment = lowering.to_datetime(value)
     if fsp >= moment.type.scale:
         return moment.node
     unit = 10 ** (6 - fsp)
@@ -273,7 +272,7 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
             octets = as_bytes(value)
             return call("my_binary", octets, sizes[0]) if sizes else octets
         case "DATE":
-            return sql("{}::date", to_datetime(value, lowering.get_implied_date(value), day=True))
+            return sql("{}::date", lowering.to_datetime(value, day=True))
         case "DATETIME":
             return _to_datetime(lowering, value, type_.scale)
         case _:

@@ -19,7 +19,6 @@ from z4sql.sql.lowering.typed import (
     evaluate_once,
     number,
     to_condition,
-    to_datetime,
     unify_collations,
 )
 from z4sql.sql.values.types import Kind, SqlType
@@ -47,9 +46,7 @@ def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
     values = [lowering.expression(node) for node in nodes]
     if lowering.result_type.kind not in TIMESTAMP_KINDS:
         return values
-    return [
-        to_datetime(one, lowering.get_implied_date(one)) if one.kind is Kind.TIME else one for one in values
-    ]
+    return [lowering.to_datetime(one) if one.kind is Kind.TIME else one for one in values]
 
 
 def _combine_results(
@@ -169,7 +166,7 @@ def _format_as_dates(lowering: Lowering, values: list[Typed]) -> list[Typed]:
 
     An invalid date is replaced by the earliest supported date.
     """
-    moments = [to_datetime(value, lowering.get_implied_date(value)) for value in values]
+    moments = [lowering.to_datetime(value) for value in values]
     whole_days = all(value.kind is Kind.DATE for value in values if value.kind in _DATED)
     type_ = DATE if whole_days else datetime(max(moment.type.scale for moment in moments))
     texts = []

@@ -18,7 +18,7 @@ from z4sql.sql.lowering.functions.date_parsing import parse_partial_date
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, function
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, join_operands, sql
-from z4sql.sql.lowering.typed import Typed, as_text, constant_text, number, to_datetime, to_time
+from z4sql.sql.lowering.typed import Typed, as_text, constant_text, number, to_time
 from z4sql.sql.memory import cache_patterns
 from z4sql.sql.planner.fold import GET_FORMAT_STRINGS, ConstantFolder, Text
 from z4sql.sql.values.temporal import DAY_US, EPOCH, MICROSECOND
@@ -160,7 +160,7 @@ def with_zeros(
         of_zeros: A function that builds the result from the string form of a date with a zero field.
         day: Whether only the date is needed. See `to_datetime`.
     """
-    moment = to_datetime(value, lowering.get_implied_date(value), day=day)
+    moment = lowering.to_datetime(value, day=day)
     if value.kind is Kind.STRING and not isinstance(moment.node, Constant):
         plain = part(call("my_written_moment", value))
         return sql("coalesce({}, {}, {})", plain, of_zeros(value), part(moment))

@@ -83,7 +83,7 @@ def datetime_argument(lowering: Lowering, node: exp.Expression, *, day: bool = F
     Set ``day`` if the function uses only the date, which changes the warning for invalid values.
     """
     operand = lowering.expression(node)
-    return to_datetime(operand, lowering.get_implied_date(operand), day=day)
+    return lowering.to_datetime(operand, day=day)
 
 
 def _plain_text(value: Typed) -> Node:
@@ -398,7 +398,7 @@ def shift(
     if type_.kind is Kind.TIME:
         # DuckDB adds intervals only to timestamps, so treat the TIME as an offset from the epoch.
         return sql("my_clamped_time(epoch_us(make_timestamp({}) + {}))", value, change)
-    moved = sql("my_moved({} + {})", to_datetime(value, lowering.get_implied_date(value)), change)
+    moved = sql("my_moved({} + {})", lowering.to_datetime(value), change)
     if type_.kind is Kind.STRING:
         return call("my_moved_text", _plain_text(value), moved, constant(_is_whole_day_unit(name)))
     return sql("{}::date", moved) if type_.kind is Kind.DATE else moved
@@ -486,9 +486,7 @@ def _unix_timestamp(lowering: Lowering, arguments: Arguments) -> Node | Typed:
     argument = lowering.expression(node)
     is_stored = isinstance(node, (exp.Column, exp.AggFunc)) and argument.kind in TIMESTAMP_KINDS
     utc = argument.stored if is_stored else None
-    utc = utc or to_utc(
-        to_datetime(argument, lowering.get_implied_date(argument)).node, lowering.context.time_zone
-    )
+    utc = utc or to_utc(lowering.to_datetime(argument).node, lowering.context.time_zone)
     # An invalid or out-of-range datetime gives 0.
     utc_us = call("epoch_us", utc) if is_stored else sql("my_unix_us({} is null, {})", argument, utc)
     whole = sql("({} // 1000000)", utc_us)

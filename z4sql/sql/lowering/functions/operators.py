@@ -63,7 +63,6 @@ from z4sql.sql.lowering.typed import (
     quotient,
     to_bits,
     to_condition,
-    to_datetime,
     to_time,
     unify_collations,
     unrounded,
@@ -466,7 +465,7 @@ def _to_comparable_timestamp(lowering: Lowering, value: Typed) -> Node:
         return sql(
             "(case when {0} is not null then coalesce(my_datetime({0}), {1}) end)", value, MIN_DATETIME
         )
-    return to_datetime(value, lowering.get_implied_date(value)).node
+    return lowering.to_datetime(value).node
 
 
 MIN_DATETIME: Final = Constant(datetime_(1, 1, 1))

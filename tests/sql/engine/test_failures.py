@@ -13,6 +13,7 @@ from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import LimitExceeded, SqlError
 from z4sql.sql.executor.query_run import ScannedRelation
 from z4sql.sql.planner.requests import ScanRequest
+from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.store_scan import TaskSource
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
@@ -88,7 +89,7 @@ def test_batch_with_mismatched_type_is_rejected(tmp_path: Path) -> None:
     Without this check, the engine would return wrong rows, or crash the process on a text column.
     """
     engine, store = Engine(), Store.open(tmp_path / "store", wal=False)
-    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), [])
+    relation = ScannedRelation(_OtherNumbers(store), ScanRequest((), ("lateness_ms",)), QueryLimits())
     with pytest.raises(SqlError):
         run(engine, "select lateness_ms from tasks", tasks=relation)
     assert run(engine, "select 1") == 1

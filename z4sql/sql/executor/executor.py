@@ -504,7 +504,6 @@ class QueryService:
         held: ExitStack,
     ) -> QueryRun:
         context, limits = request.context, request.limits
-        failures: list[SqlError] = []
         relations: dict[str, object] = {}
         truncated: list[str] = []
         for name, use in query.lowered.sources.items():
@@ -533,13 +532,13 @@ class QueryService:
                     else self._source(scan, view, limits)
                 )
                 reads = tasks if use.table.name == "tasks" else _EXPANSIONS[use.table.name](tasks)
-            relation = relations[name] = ScannedRelation(reads, scan, failures)
+            relation = relations[name] = ScannedRelation(reads, scan, limits)
             held.callback(relation.close)
         has_payloads = any("payload" in scan.columns for scan in query.scans.values())
         running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
         columns = query.lowered.columns
         batches = partial(QueryExplanations(self._replica, context, limits).read_batches, running)
-        run = QueryRun(columns, limits, context, batches, running=running, failures=failures)
+        run = QueryRun(columns, limits, context, batches, running=running)
         for table in truncated:
             run.warnings.add_once(TRUNCATED, _TRUNCATED_MESSAGE.format(table))
         return run

@@ -55,7 +55,6 @@ class QueryRun:
         batches: Callable[[], Iterator[pa.RecordBatch]],
         *,
         running: RunningQuery | None = None,
-        failures: list[SqlError] | None = None,
         brief: bool = False,
     ) -> None:
         """Prepare the query without starting it.
@@ -74,7 +73,6 @@ class QueryRun:
         self._sent_bytes = 0
         self._running = running
         self._is_small = brief
-        self._failures = failures if failures is not None else []
         self._loop = asyncio.get_running_loop()
         self._queue: asyncio.Queue[pa.RecordBatch | SqlError | None] = asyncio.Queue()
         self._capacity = threading.Semaphore(_MAX_QUEUED_BATCHES)
@@ -210,7 +208,7 @@ class QueryRun:
                     if batch_count == _MAX_QUEUED_BATCHES:
                         return False, None
         except SqlError as error:
-            return True, self.limits.stopped or (self._failures[0] if self._failures else error)
+            return True, self.limits.stopped or error
         except Exception as error:
             _log.exception("query_failed")
             return True, SqlError(f"The query failed: {type(error).__name__}")
@@ -277,13 +275,13 @@ class ScannedRelation:
     """An Arrow stream source for one table reference, which is rescanned each time the engine reads it.
 
     The first scan starts in the constructor, so relations that are created together see the same state of the
-    store. A scan error is appended to ``failures``, because the engine reports only the error's message.
+    store. A scan error stops the query through ``limits``, because the engine reports only its message.
     """
 
-    def __init__(self, source: TableSource, request: ScanRequest, failures: list[SqlError]) -> None:
+    def __init__(self, source: TableSource, request: ScanRequest, limits: QueryLimits) -> None:
         self._source = source
         self._request = request
-        self._failures = failures
+        self._limits = limits
         self._schema = source.schema(request.columns)
         self._first: Iterator[pa.RecordBatch] | None = source.scan(request)
 
@@ -308,5 +306,5 @@ class ScannedRelation:
                 require(batch.schema.equals(self._schema), "a batch must match the schema of its relation")
                 yield batch
         except SqlError as error:
-            self._failures.append(error)
+            self._limits.stop(error)
             raise

@@ -72,8 +72,8 @@ def _to_printable(text: str) -> str:
 def is_automatic(context: CallHeaders) -> bool:
     """Return True if the call's reason marks it as the bookkeeping of a framework such as Celery."""
     headers = dict(context.invocation_metadata() or ())
-    reason = unquote(headers.get(REASON_HEADER, ""))
-    return classify(ReasonKind, reason, str(headers.get(REASON_KIND_HEADER, ""))) in AUTOMATIC_KINDS
+    reason, kind = headers.get(REASON_HEADER, ""), str(headers.get(REASON_KIND_HEADER, ""))
+    return bool(reason or kind) and classify(ReasonKind, unquote(reason), kind) in AUTOMATIC_KINDS
 
 
 def encode_author(author: pb.Author) -> Metadata:

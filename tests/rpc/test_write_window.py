@@ -30,11 +30,11 @@ _SMALL_WRITES = (
         *((rpc, pb.SetKeyRequest(), 1, WINDOW_ITEMS) for rpc in _SMALL_WRITES),
         (Rpc.SET_KEY, pb.SetKeyRequest(), 8, WINDOW_ITEMS),
         (Rpc.SET_KEY, pb.SetKeyRequest(), 50, 50 * MIN_CLIENT_ITEMS),
-        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(100_000)), 1, WINDOW_ITEMS // 4),
+        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(50_000)), 1, WINDOW_ITEMS // 4),
         (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 64), 1, 2),
         (Rpc.END_LEASE, pb.EndLeaseRequest(), 1, 1),
         (Rpc.WRITE_KEYS, pb.WriteKeysRequest(operations=[{}] * 1_000), 40, 1),
-        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(1 << 20)), 100, 4),
+        (Rpc.SET_KEY, pb.SetKeyRequest(value=bytes(1 << 20)), 100, 2),
     ],
 )
 def test_write_overtakes_the_flood_of_another_client(

@@ -22,7 +22,8 @@ WINDOW_ITEMS: Final = 128
 MIN_CLIENT_ITEMS: Final = 4
 LARGE_ITEMS: Final = 16
 """The weight from which a write also waits for the large writes of other clients."""
-_ITEM_BYTES: Final = 32 << 10
+_ITEM_BYTES: Final = 16 << 10
+"""The size that counts as one write. A window then holds one full log entry and the next one."""
 _MAX_WAIT_S: Final = 10.0
 _ABANDONED_S: Final = 0.25
 """How long a canceled write still counts, in seconds. Canceling a call does not withdraw its command."""

@@ -344,7 +344,7 @@ async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: 
         while len(finished) < 15:
             leader.commit()
             await asyncio.sleep(0)
-    assert finished == [*range(4), 14, *range(4, 14)]
+    assert finished == [*range(2), 14, *range(2, 14)]
     leader.machine.close()
 
 

@@ -20,8 +20,8 @@ _SMALL_BYTES: Final = 64 << 10
 """The size up to which a batch of `_SMALL_TASKS` tasks waits only if its connection has others in flight."""
 FREE_BYTES: Final = 4 << 10
 """The size up to which a request's bytes are not counted, because its call costs more than they do."""
-BYTES_PER_US: Final = 64
-"""The estimated speed of replication."""
+BYTES_PER_US: Final = 40
+"""The estimated speed of replication. `MAX_COST_US` then admits one full log entry and the next one."""
 _OVERLOAD_US: Final = 3 * MAX_COST_US
 """The cost in flight from which each connection gets one batch above `FREE_BYTES`, in microseconds."""
 _MAX_WAITING_BYTES: Final = 256 << 20

@@ -30,7 +30,7 @@ from z4sql.services.creation import admission, forwarder
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
-from z4sql.services.creation.stream_order import StreamOrder
+from z4sql.services.creation.stream_order import Position, StreamOrder
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.keys import parse_id
@@ -345,6 +345,28 @@ async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: 
             leader.commit()
             await asyncio.sleep(0)
     assert finished == [*range(2), 14, *range(2, 14)]
+    leader.machine.close()
+
+
+async def test_large_streamed_creates_finish_when_their_follower_becomes_the_leader(tmp_path: Path) -> None:
+    """They follow the forwarded request before them, and so pass admission twice on the same peer."""
+    leader, order, results = Leader(tmp_path), StreamOrder(), list[object]()
+    forwarding: Any = leader.creator._forwarding
+    forwarding.is_ready_leader, forwarding.call_leader = False, lambda *_, **__: asyncio.sleep(0)
+    for task in [TASKS[0], *[Task(namespace="a", payload=bytes(1 << 20))] * 6]:
+        position = order.append()
+
+        def done(result: object, position: Position = position) -> None:
+            results.append(result)
+            position.finish()
+
+        leader.creator.create(task.SerializeToString(), task, done, "@a", position)
+        forwarding.is_ready_leader = True
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(results) < 7:
+            leader.commit()
+            await asyncio.sleep(0)
+    assert [type(result) for result in results] == [CreateResult] * 7
     leader.machine.close()
 
 

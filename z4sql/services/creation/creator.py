@@ -95,6 +95,7 @@ class _PendingTask:
     client: str
     position: Position | None
     creators: Sequence[str]
+    charged_us: int = 0
     batch_id: ClassVar[str] = ""
     with_etags: ClassVar[bool] = True
     is_single: ClassVar[bool] = True
@@ -134,6 +135,7 @@ class _PendingBatch:
     position: Position | None
     creators: Sequence[str]
     """The creator of all tasks, or of each task. See `z4sql.tasks.events`."""
+    charged_us: int = 0
 
     def encode(self) -> bytes:
         return self.data
@@ -267,15 +269,21 @@ class Creator:
         self._admission.submit(client, partial(self._admit, batch), len(tasks), len(data))
 
     def _charge_bytes(self, pending: _Pending) -> None:
-        """Count the time to replicate a request against its client until the request completes."""
-        client, done, cost_us = pending.client, pending.done, len(pending.data) // BYTES_PER_US
+        """Count the time to replicate a request against its client until it completes or is forwarded."""
+        done = pending.done
 
         def release(result: Any) -> None:
-            self._admission.on_completed(client, cost_us)
+            self._release_bytes(pending)
             done(result)
 
-        self._admission.on_proposed(client, cost_us)
+        pending.charged_us = len(pending.data) // BYTES_PER_US
+        self._admission.on_proposed(pending.client, pending.charged_us)
         pending.done = release
+
+    def _release_bytes(self, pending: _Pending) -> None:
+        if cost_us := pending.charged_us:
+            pending.charged_us = 0
+            self._admission.on_completed(pending.client, cost_us)
 
     def _admit(self, pending: _Pending, *, pipelined: bool = False) -> None:
         if len(pending.data) > FREE_BYTES:
@@ -392,6 +400,8 @@ class Creator:
 
     def _divert(self, pending: _Pending, *, was_attempted: bool) -> None:
         """Forward a request to the leader, after the earlier requests of its stream."""
+        # If this peer is the leader by then, the request is admitted again, and must not wait for itself.
+        self._release_bytes(pending)
         if isinstance(pending, _PendingBatch):
             forward = partial(self._forward_batch, pending, was_attempted=was_attempted)
         else:

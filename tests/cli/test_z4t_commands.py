@@ -498,7 +498,7 @@ def test_namespaces_are_set_paused_and_shown(run: Run, client: Client) -> None:
     [
         (("namespace", "set", "wide", "--max-attempts", "99999999999"), "max_attempts"),
         (("namespace", "set", "wide", "--retention", "99999999999"), "retention"),
-        (("consume", "wide", "--lease", "999d"), "lease"),
+        (("consume", "wide", "--lease", "999d"), "ack_deadline"),
     ],
 )
 def test_out_of_range_option_error_names_the_field(run: Run, words: tuple[str, ...], field: str) -> None:

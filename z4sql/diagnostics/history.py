@@ -290,7 +290,7 @@ def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
     length = format_duration(waited)
     if task.attempts > 1 and not is_celery(task):
         yield (
-            f"Its last attempt started after a wait of {length}. {task.attempts - 1} earlier "
+            f"Its last attempt started {length} after the task became due. {task.attempts - 1} earlier "
             f"{'attempt' if task.attempts == 2 else 'attempts'} failed, and each retry had a backoff."
         )
     sleeps = {step.finished_at for step in task.steps}

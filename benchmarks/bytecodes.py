@@ -5,7 +5,8 @@ advances by a fixed time per task, so the counts do not depend on the speed or t
 disabled. This benchmark needs Linux and a C compiler.
 
 Each count is compared with the one in ``bytecodes.json`` for the same version of Python, with or without the
-C accelerator. After a change that is meant to alter the counts, record them with ``--update``.
+C accelerator. A difference is reported, but is no failure. Find the cause of an increase, or, after a change
+that is meant to alter the counts, record them with ``--update``.
 """
 
 from __future__ import annotations

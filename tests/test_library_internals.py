@@ -104,6 +104,19 @@ DJANGO_INTERNALS = {
 DJANGO_REQUIREMENTS = ["django>=5.2,<6.2", "django-tasks>=0.12,<0.13; python_version < '3.12'"]
 """The tested versions. CI has Django 5.2 and the backport on Python 3.11, and otherwise Django 6.1."""
 STANDARD_INTERNALS = {
+    # `command_line.py` reads back the arguments that z4's own commands have declared.
+    "argparse": ("_SubParsersAction",),
+    "argparse:ArgumentParser": (
+        "_action_groups",
+        "_actions",
+        "_get_optional_actions",
+        "_get_positional_actions",
+        "_negative_number_matcher",
+        "_option_string_actions",
+        "_positionals",
+    ),
+    "argparse:_ArgumentGroup": ("_group_actions",),
+    "argparse:_SubParsersAction": ("_choices_actions",),
     "asyncio:Handle": ("_context", "_run"),
     # `attempt_logs.py` wraps these two methods.
     "logging:Logger": ("callHandlers",),

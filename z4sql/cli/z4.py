@@ -80,7 +80,9 @@ def make_parser() -> argparse.ArgumentParser:
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_server(_add_command(commands, "server", "run a peer", "--peer-id peer1 --bootstrap-cluster"))
-    dev = _add_command(commands, "dev", "run one local peer for development", "--data-dir .z4")
+    dev = _add_command(
+        commands, "dev", "run one local peer for development, ignoring Z4_* settings", "--data-dir .z4"
+    )
     dev.add_argument(
         "--data-dir", type=Path, metavar="DIR", help="directory for the data (default: a temporary directory)"
     )

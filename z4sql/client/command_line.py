@@ -19,6 +19,7 @@ class Parser(argparse.ArgumentParser):
     """An argument parser with a one-line usage and one-line errors.
 
     It reports an unknown flag or command before any other mistake, and suggests a similar name.
+    It uses private attributes, because argparse has no public way to list the declared arguments.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -117,5 +118,5 @@ def format_value(action: argparse.Action) -> str:
 
 
 def _describe_unknown(kind: str, value: str, known: Iterable[str]) -> str:
-    matches = get_close_matches(value, known, n=1)
+    matches = get_close_matches(value, known, n=1, cutoff=0.75)
     return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")

@@ -501,12 +501,7 @@ class Host:
         return Members(self._context, self._loop, self._snapshots.outgoing, shard)
 
     async def add_member(
-        self,
-        name: str,
-        address: str,
-        timeout_s: float,
-        based_on: Index | None = None,
-        shard: ShardId = FIRST_SHARD,
+        self, name: str, address: str, timeout_s: float, shard: ShardId = FIRST_SHARD
     ) -> Member:
         """Add a host as a learner, and promote it to a voter once it has caught up.
 
@@ -517,7 +512,6 @@ class Host:
             name: The name of the new host.
             address: The ``host:port`` of the new host.
             timeout_s: How long to wait without progress, in seconds.
-            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
             shard: The shard to change.
 
         Returns:
@@ -525,20 +519,15 @@ class Host:
 
         Raises:
             NotLeader: If this host is not the leader.
-            MembershipError: If the host is unreachable, incompatible or already a member, if it makes no
-                progress, or if ``based_on`` is outdated. The membership is unchanged.
+            MembershipError: If the host is unreachable, incompatible or already a member, or if it makes no
+                progress. The membership is unchanged.
             OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
                 membership.
         """
-        return await self._members(shard).add(name, address, timeout_s, based_on, voter=True)
+        return await self._members(shard).add(name, address, timeout_s, voter=True)
 
     async def add_learner(
-        self,
-        name: str,
-        address: str,
-        timeout_s: float,
-        based_on: Index | None = None,
-        shard: ShardId = FIRST_SHARD,
+        self, name: str, address: str, timeout_s: float, shard: ShardId = FIRST_SHARD
     ) -> Member:
         """Add a host as a learner (a non-voting member), without waiting for it to catch up.
 
@@ -546,7 +535,6 @@ class Host:
             name: The name of the new host.
             address: The ``host:port`` of the new host.
             timeout_s: How long to wait, in seconds.
-            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
             shard: The shard to change.
 
         Returns:
@@ -554,31 +542,28 @@ class Host:
 
         Raises:
             NotLeader: If this host is not the leader.
-            MembershipError: If the host is unreachable, incompatible or already a member, or if ``based_on``
-                is outdated. The membership is unchanged.
+            MembershipError: If the host is unreachable, incompatible or already a member. The membership is
+                unchanged.
             OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
                 membership.
         """
-        return await self._members(shard).add(name, address, timeout_s, based_on, voter=False)
+        return await self._members(shard).add(name, address, timeout_s, voter=False)
 
-    async def promote_member(
-        self, name: str, timeout_s: float, based_on: Index | None = None, shard: ShardId = FIRST_SHARD
-    ) -> None:
+    async def promote_member(self, name: str, timeout_s: float, shard: ShardId = FIRST_SHARD) -> None:
         """Wait until a learner has caught up, and promote it to a voter. Do nothing if it already votes.
 
         Args:
             name: The name of the learner.
             timeout_s: How long to wait, in seconds.
-            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
             shard: The shard to change.
 
         Raises:
             NotLeader: If this host is not the leader.
             UnknownMember: If there is no member with that name.
-            MembershipError: If the learner is unreachable or a reader, or if ``based_on`` is outdated.
+            MembershipError: If the learner is unreachable or a reader.
             OutcomeUnknown: If the change was not committed in time.
         """
-        await self._members(shard).promote(name, timeout_s, based_on)
+        await self._members(shard).promote(name, timeout_s)
 
     async def demote_member(self, name: str, timeout_s: float, shard: ShardId = FIRST_SHARD) -> None:
         """Demote a voter to a learner.
@@ -597,31 +582,23 @@ class Host:
         await self._members(shard).demote(name, timeout_s)
 
     async def remove_member(
-        self,
-        name: str,
-        timeout_s: float,
-        based_on: Index | None = None,
-        shard: ShardId = FIRST_SHARD,
-        *,
-        force: bool = False,
+        self, name: str, timeout_s: float, shard: ShardId = FIRST_SHARD, *, force: bool = False
     ) -> None:
         """Remove a member from a shard, and wait until the change is committed.
 
         Args:
             name: The name of the member.
             timeout_s: How long to wait for the change to be committed, in seconds.
-            based_on: If given, the call fails unless `ReplicaStatus.membership_index` has this value.
             shard: The shard to change.
             force: Whether to skip the quorum check of `check_removal`.
 
         Raises:
             NotLeader: If this host is not the leader.
             UnknownMember: If there is no member with that name.
-            MembershipError: If the remaining voters would have no reachable quorum, or if ``based_on`` is
-                outdated.
+            MembershipError: If the remaining voters would have no reachable quorum.
             OutcomeUnknown: If the change was not committed in time.
         """
-        await self._members(shard).remove(name, timeout_s, based_on, force=force)
+        await self._members(shard).remove(name, timeout_s, force=force)
 
     async def check_removal(self, name: str, shard: ShardId = FIRST_SHARD) -> None:
         """Verify that a shard would still have a reachable quorum without one of its members.

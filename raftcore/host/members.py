@@ -57,12 +57,7 @@ In each round, the member replicates the entries that the leader had when the ro
 
 
 class Members:
-    """The leader's operations on the membership and the leadership of one shard.
-
-    The ``based_on`` argument of a change is the `ReplicaStatus.membership_index` that the caller has seen. If
-    the membership has changed since, the change is rejected, so that two operators cannot undo each other's
-    work. If it is None, the change applies to the current membership.
-    """
+    """The leader's operations on the membership and the leadership of one shard."""
 
     def __init__(
         self, context: HostContext, loop: HostLoop, snapshots: OutgoingSnapshots, shard: ShardId
@@ -72,9 +67,7 @@ class Members:
         self._snapshots = snapshots
         self._shard = shard
 
-    async def add(
-        self, name: str, address: str, timeout_s: float, based_on: Index | None = None, *, voter: bool
-    ) -> Member:
+    async def add(self, name: str, address: str, timeout_s: float, *, voter: bool) -> Member:
         """Add a host as a learner and return it. If ``voter`` is true, also wait for its promotion.
 
         The leader verifies the name of the host at ``address``, commits the change, and sends the host its
@@ -102,7 +95,7 @@ class Members:
         voter = voter and not found.is_reader
         try:
             async with asyncio.timeout_at(deadline_s):
-                node = NodeId(await self._change(AddLearner(name, address), based_on))
+                node = NodeId(await self._change(AddLearner(name, address)))
         except TimeoutError:
             raise OutcomeUnknown(
                 f"adding {name} timed out after {timeout_s} s; the change may still be committed"
@@ -124,13 +117,13 @@ class Members:
         log.info("member_added", member=name, address=address, node=node, voter=voter)
         return Member(node, name, address)
 
-    async def promote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
+    async def promote(self, name: str, timeout_s: float) -> None:
         """Wait until the learner ``name`` has caught up, and promote it. Do nothing if it already votes.
 
         Raises:
             NotLeader: If this host is not the leader.
             UnknownMember: If there is no member with that name.
-            MembershipError: If the learner is unreachable or a reader, or if ``based_on`` is outdated.
+            MembershipError: If the learner is unreachable or a reader.
             OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         status = self._leader_status()
@@ -141,15 +134,15 @@ class Members:
         if (await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))).is_reader:
             raise MembershipError(f"cannot promote {name}: it is a reader, and readers never vote")
         async with _within(timeout_s, f"promoting {name}"):
-            await self._promote(member.id, based_on=based_on)
+            await self._promote(member.id)
         log.info("member_promoted", member=name, node=member.id)
 
-    async def demote(self, name: str, timeout_s: float, based_on: Index | None = None) -> None:
+    async def demote(self, name: str, timeout_s: float) -> None:
         """Demote the voter ``name`` to a learner. This method raises the same errors as `remove`."""
         member = _find_member(self._leader_status(), name)
         await self.check_removal(name)
         async with self._prepare_departure(member.id), _within(timeout_s, f"demoting {name}"):
-            await self._change(Demote(member.id), based_on)
+            await self._change(Demote(member.id))
         log.info("member_demoted", member=name, node=member.id)
 
     async def relocate(self, node: NodeId, address: str, timeout_s: float) -> None:
@@ -164,9 +157,7 @@ class Members:
             await self._change(Relocate(node, address))
         log.info("member_relocated", node=node, address=address)
 
-    async def remove(
-        self, name: str, timeout_s: float, based_on: Index | None = None, *, force: bool = False
-    ) -> None:
+    async def remove(self, name: str, timeout_s: float, *, force: bool = False) -> None:
         """Remove the member ``name``, and wait until the change is committed.
 
         Unless ``force`` is true, the removal must first pass `check_removal`.
@@ -181,7 +172,7 @@ class Members:
         if not force:
             await self.check_removal(name)
         async with self._prepare_departure(member.id), _within(timeout_s, f"removing {name}"):
-            await self._change(Remove(member.id), based_on)
+            await self._change(Remove(member.id))
         log.info("member_removed", member=name, node=member.id)
 
     async def check_removal(self, name: str) -> None:
@@ -393,20 +384,11 @@ class Members:
             )
         return hello
 
-    async def _change(self, change: ConfigChange, based_on: Index | None = None) -> Index:
-        """Commit a membership change and return its index. Retry while another change is in progress.
-
-        Raises:
-            StaleMembership: If the index of the current membership differs from ``based_on``.
-        """
+    async def _change(self, change: ConfigChange) -> Index:
+        """Commit a membership change and return its index. Retry while another change is in progress."""
         while True:
             async with self._context.runner(self._shard).changing_members:
                 status = self._leader_status()
-                if based_on not in (None, status.membership_index):
-                    raise StaleMembership(
-                        f"the membership changed at index {status.membership_index}, but the request is "
-                        f"based on index {based_on}. Review the current membership and retry"
-                    )
                 changed: asyncio.Future[Index] = asyncio.get_running_loop().create_future()
                 try:
                     self._replica().change_membership(change, status.membership_index, resolver(changed))
@@ -428,12 +410,7 @@ class Members:
                 log.info("invitation_failed", member=name, address=address, error=str(error))
                 await asyncio.sleep(_RETRY_S)
 
-    async def _promote(
-        self,
-        node: NodeId,
-        waiting: Callable[[], None] = lambda: None,
-        based_on: Index | None = None,
-    ) -> None:
+    async def _promote(self, node: NodeId, waiting: Callable[[], None] = lambda: None) -> None:
         """Wait until the learner ``node`` has nearly caught up with the leader, and then promote it.
 
         ``waiting`` is called on every poll during the wait.
@@ -447,7 +424,7 @@ class Members:
             waiting()
             await asyncio.sleep(_RETRY_S)
         try:
-            await self._change(Promote(node), based_on)
+            await self._change(Promote(node))
         except UnknownMember:
             # A concurrent call may have promoted it already.
             if node not in self._leader_status().membership.voters:

@@ -13,7 +13,7 @@ from raftcore.core.errors import NotLeader
 from raftcore.core.types import NO_NODE, Instant, ShardId
 from raftcore.host.cluster_time import ClusterTime
 from raftcore.host.config import DefaultHandover, DefaultPolicy, Handover, HostConfig, MemberPolicy
-from raftcore.host.metrics import Saturation
+from raftcore.host.metrics import HostUtilization
 from raftcore.host.runner import ReplicaRunner
 from raftcore.replica import ReplicaStatus
 from raftcore.storage.base import HostIdentity
@@ -50,7 +50,7 @@ class HostContext:
         self.handover: Handover = DefaultHandover()
         self.stall = ""
         """The reason why this host is stalled, or an empty string if it makes progress."""
-        self.saturation = Saturation()
+        self.utilization = HostUtilization()
         self.transport = GrpcTransport(
             GrpcTransportConfig(
                 name=config.name,

@@ -191,7 +191,7 @@ class Host:
                 raise NotLeader
             runner.replica.propose(command, done, runner.estimate_cost_us(command))
         except NotAccepted as error:
-            self._context.saturation.rejected[type(error).__name__] += 1
+            self._context.utilization.rejected[type(error).__name__] += 1
             raise
         self._loop.wake(runner)
 
@@ -908,7 +908,9 @@ class Host:
 
     def shares(self) -> HostUtilization:
         """Return the host's utilization and event counts since the previous call, and reset them."""
-        return self._context.saturation.shares(self._loop.writer.take_syncs_s())
+        finished = self._context.utilization
+        self._context.utilization = finished.finish(self._loop.writer.take_syncs_s())
+        return finished
 
     @property
     def cached_log_bytes(self) -> int:

@@ -206,7 +206,7 @@ class HostLoop:
             self._run_replicas()
         except Exception as error:
             self._context.fail(error)
-        self._context.saturation.raft_loop_s += time.perf_counter() - started_s
+        self._context.utilization.raft_loop_s += time.perf_counter() - started_s
 
     def _run_replicas(self) -> None:
         time_us = now()
@@ -219,7 +219,7 @@ class HostLoop:
                 runner.replica.observe(time_us)
                 if runner.shard == FIRST_SHARD and not runner.suspended:
                     # Measure only one shard, because an unreachable host is unreachable in all of them.
-                    context.saturation.record_contact_gap(runner.replica.state)
+                    context.utilization.record_contact_gap(runner.replica.state)
         if self._inbox:
             self._step_inbox()
         if self._lost:
@@ -372,7 +372,7 @@ class HostLoop:
         late_us = time_us - self._timer_at
         config = self._context.config
         if late_us > config.core.heartbeat_interval_us:
-            self._context.saturation.stalls += 1
+            self._context.utilization.stalls += 1
             log.warning("loop_stalled", name=config.name, late_ms=late_us // 1000)
         self._align_heartbeats(time_us)
         if not self._iteration_pending:
@@ -436,7 +436,7 @@ class HostLoop:
         except Exception as error:
             context.fail(error)
             return
-        context.saturation.applying_s += time.perf_counter() - started_s
+        context.utilization.applying_s += time.perf_counter() - started_s
 
     def _notify_applied(self, runner: ReplicaRunner, entries: Sequence[Entry]) -> None:
         try:

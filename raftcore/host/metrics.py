@@ -7,14 +7,15 @@ which component is the bottleneck.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter, deque
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 from raftcore.core.progress import ProgressState
 from raftcore.core.state import RaftState
-from raftcore.core.types import NO_NODE, Index, Instant, NodeId, Role
+from raftcore.core.types import NO_NODE, Index, NodeId, Role
 from raftcore.host.config import HostConfig
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.directory import directory_bytes
@@ -22,35 +23,83 @@ from raftcore.storage.directory import directory_bytes
 _MAX_SNAPSHOT_SAMPLES = 1_000
 
 
-@dataclass(slots=True, frozen=True)
+@dataclass(slots=True)
 class HostUtilization:
     """Statistics on how busy a host was, and on the events that occurred, during one measurement period.
 
     `Host.shares` returns these statistics. Each period starts at the previous call of that method.
-
-    Attributes:
-        raft_loop: The fraction of the period (0 to 1) spent processing Raft messages and timers.
-        applying: The fraction of the period spent applying log entries to state machines.
-        flushing: The fraction of the period spent syncing the log to disk.
     """
 
-    raft_loop: float
-    applying: float
-    flushing: float
-    stalls: int
+    started_s: float = field(default_factory=time.perf_counter)
+    """The start of the period, as a value of `time.perf_counter`."""
+    duration_s: float = math.inf
+    """The length of the period in seconds, which `finish` sets."""
+    raft_loop_s: float = 0.0
+    """The time spent processing Raft messages and timers, in seconds."""
+    applying_s: float = 0.0
+    """The time spent applying log entries to state machines, in seconds."""
+    stalls: int = 0
     """The number of times that the host's timer fired more than one heartbeat interval late."""
-    contact_gaps: int
+    contact_gaps: int = 0
     """The number of times that this follower had no contact with its leader for over two heartbeats."""
-    contact_gap_us: int
+    contact_gap_us: int = 0
     """The longest time without contact with the leader, in microseconds."""
-    syncs_s: tuple[float, ...]
+    syncs_s: tuple[float, ...] = ()
     """The duration of each fsync of the log, in seconds."""
-    snapshots_s: tuple[float, ...]
+    snapshots_s: deque[float] = field(default_factory=lambda: deque(maxlen=_MAX_SNAPSHOT_SAMPLES))
     """The time that it took to create each outgoing snapshot, in seconds."""
-    rejected: Mapping[str, int]
+    rejected: Counter[str] = field(default_factory=Counter)
     """The number of rejected commands, by the class name of the error."""
     restores: int = 0
     """The number of times that a corrupt state machine was restored from another replica."""
+    _missed_since: int = 0
+    """The start time of the last recorded loss of contact with the leader.
+
+    It prevents the same loss from being counted twice.
+    """
+
+    @property
+    def raft_loop(self) -> float:
+        """The fraction of the period (0 to 1) spent processing Raft messages and timers."""
+        return self.raft_loop_s / self.duration_s
+
+    @property
+    def applying(self) -> float:
+        """The fraction of the period spent applying log entries to state machines."""
+        return self.applying_s / self.duration_s
+
+    @property
+    def flushing(self) -> float:
+        """The fraction of the period spent syncing the log to disk."""
+        return sum(self.syncs_s) / self.duration_s
+
+    def record_contact_gap(self, raft: RaftState) -> None:
+        """Update the metrics with the time since this follower last had contact with its leader.
+
+        Call this before new messages are delivered, because they reset that time.
+        """
+        if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
+            return
+        contact_gap_us = raft.now - raft.leader_contact
+        self.contact_gap_us = max(self.contact_gap_us, contact_gap_us)
+        if contact_gap_us > 2 * raft.config.heartbeat_interval_us and (
+            self._missed_since != raft.leader_contact
+        ):
+            self._missed_since = raft.leader_contact
+            self.contact_gaps += 1
+
+    def finish(self, syncs_s: tuple[float, ...]) -> HostUtilization:
+        """Finish this period, and start the next one.
+
+        Args:
+            syncs_s: The duration of each log sync in this period, in seconds.
+
+        Returns:
+            The empty statistics of the next period.
+        """
+        self.duration_s = max(time.perf_counter() - self.started_s, 1e-9)
+        self.syncs_s = syncs_s
+        return HostUtilization(_missed_since=self._missed_since)
 
 
 @dataclass(slots=True, frozen=True)
@@ -145,78 +194,3 @@ def _follower_lags(raft: RaftState) -> tuple[FollowerLag, ...]:
         )
         for node, progress in raft.progress.items()
     )
-
-
-class Saturation:
-    """An accumulator of a host's busy time and event counts. `shares` reads and resets it."""
-
-    __slots__ = (
-        "_missed_since",
-        "_since_s",
-        "applying_s",
-        "contact_gap_us",
-        "contact_gaps",
-        "raft_loop_s",
-        "rejected",
-        "restores",
-        "snapshots_s",
-        "stalls",
-    )
-
-    def __init__(self) -> None:
-        self.raft_loop_s = 0.0
-        self.applying_s = 0.0
-        self.stalls = 0
-        self.contact_gaps = 0
-        self.restores = 0
-        self.rejected: Counter[str] = Counter()
-        self.snapshots_s: deque[float] = deque(maxlen=_MAX_SNAPSHOT_SAMPLES)
-        self.contact_gap_us = 0
-        self._missed_since = Instant(0)
-        """The start time of the last recorded loss of contact with the leader.
-
-        It prevents the same loss from being counted twice.
-        """
-        self._since_s = time.perf_counter()
-
-    def record_contact_gap(self, raft: RaftState) -> None:
-        """Update the metrics with the time since this follower last had contact with its leader.
-
-        Call this before new messages are delivered, because they reset that time.
-        """
-        if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
-            return
-        contact_gap_us = raft.now - raft.leader_contact
-        self.contact_gap_us = max(self.contact_gap_us, contact_gap_us)
-        if contact_gap_us > 2 * raft.config.heartbeat_interval_us and (
-            self._missed_since != raft.leader_contact
-        ):
-            self._missed_since = raft.leader_contact
-            self.contact_gaps += 1
-
-    def shares(self, syncs_s: tuple[float, ...]) -> HostUtilization:
-        """Return the metrics since the previous call, and reset them.
-
-        Args:
-            syncs_s: The duration of each log sync in that period, in seconds.
-        """
-        now_s = time.perf_counter()
-        wall_s = max(now_s - self._since_s, 1e-9)
-        shares = HostUtilization(
-            raft_loop=self.raft_loop_s / wall_s,
-            applying=self.applying_s / wall_s,
-            flushing=sum(syncs_s) / wall_s,
-            stalls=self.stalls,
-            contact_gaps=self.contact_gaps,
-            contact_gap_us=self.contact_gap_us,
-            syncs_s=syncs_s,
-            snapshots_s=tuple(self.snapshots_s),
-            rejected=self.rejected,
-            restores=self.restores,
-        )
-        self.rejected = Counter()
-        self.snapshots_s.clear()
-        self.raft_loop_s = self.applying_s = 0.0
-        self.stalls = self.contact_gaps = self.contact_gap_us = self.restores = 0
-        self._since_s = now_s
-        return shares

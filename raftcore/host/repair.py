@@ -156,7 +156,7 @@ class Repairer:
             retry_s = _TICK_S if is_urgent else min(2 * retry_s, _MAX_RETRY_S)
             await asyncio.sleep(retry_s)
         if not runner.stopped:
-            self._context.saturation.restores += 1
+            self._context.utilization.restores += 1
 
     async def _restore(self, runner: ReplicaRunner, source: Member) -> None:
         await self._call(runner, source, _CHECK_METHOD)

@@ -404,7 +404,7 @@ class OutgoingSnapshots:
             manifest = await asyncio.to_thread(Manifest.of, directory)
             await runner.verify(directory)
             checkpoint = _Checkpoint(runner, meta, directory, manifest, time.monotonic())
-            self._context.saturation.snapshots_s.append(time.monotonic() - started_s)
+            self._context.utilization.snapshots_s.append(time.monotonic() - started_s)
             self._checkpoints.append(checkpoint)
             log.info("snapshot_created", id=id, index=index, bytes=manifest.size_bytes)
         except (OSError, DiskFull, Stalled) as error:

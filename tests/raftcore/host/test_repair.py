@@ -75,7 +75,7 @@ class Cluster:
         return next((self._directory / self.hosts[number].config.name).glob("state-1-*")) / "store"
 
     async def wait_restored(self, host: Host) -> None:
-        await until(lambda: host._context.saturation.restores)
+        await until(lambda: host._context.utilization.restores)
         await add_up_to(1000, self.hosts, FIRST)
         assert await total(host, FIRST) == b"1000"
         assert rows_of(await caught_up(host)) == ROWS

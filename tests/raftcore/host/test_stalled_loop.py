@@ -18,7 +18,7 @@ async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path:
     host = Host(config_of(tmp_path), lambda shard, node: DictMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
     await led(host)
-    before = host._context.saturation.stalls
+    before = host._context.utilization.stalls
     with structlog.testing.capture_logs() as events:
         async with asyncio.timeout(HANG_TIMEOUT_S):
             while not any(event["event"] == "loop_stalled" for event in events):
@@ -26,7 +26,7 @@ async def test_loop_stall_is_counted_and_logged_and_the_host_continues(tmp_path:
                 time.sleep(0.06)  # noqa: ASYNC251
                 await asyncio.sleep(0.005)
     sent = next(event for event in events if event["event"] == "loop_stalled")
-    assert host._context.saturation.stalls > before
+    assert host._context.utilization.stalls > before
     assert sent["late_ms"] >= 20 and sent["log_level"] == "warning"
     assert await command(host, "add", "a", 1) == 1
     await host.stop()

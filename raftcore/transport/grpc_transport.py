@@ -19,10 +19,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import cache, partial
 from socket import gaierror
 from ssl import SSLCertVerificationError, SSLContext
-from typing import Any
+from types import EllipsisType
+from typing import Any, TypeVar, get_args, get_type_hints
 
 import grpc
 import structlog
@@ -38,7 +39,6 @@ from h2rpc.listener import Listener, ListenerConfig
 from raftcore.core.codec import ENTRY_HEADER_BYTES
 from raftcore.core.errors import BadFrame, OutcomeUnknown
 from raftcore.core.messages import Append, AppendReply, Message, Snapshot
-from raftcore.core.types import NodeId, ShardId
 from raftcore.transport.authentication import (
     AUTHENTICATE_PATH,
     AuthenticatedChannel,
@@ -60,6 +60,9 @@ from raftcore.transport.frames import VERSION, decode_frame, encode_frame
 from raftcore.transport.snapshot_stream import SnapshotPull, SnapshotService, SnapshotSource
 
 log = structlog.get_logger()
+
+_Record = TypeVar("_Record")
+_get_field_types: Callable[[type], dict[str, Any]] = cache(get_type_hints)
 
 SERVICE = "raftcore.Peer"
 
@@ -256,8 +259,8 @@ class GrpcTransport:
         own_metadata = () if self._listener is None else self.metadata(address)
         reply = await self._request(address, "Hello", b"{}", timeout_s, own_metadata)
         try:
-            return _host_info(json.loads(reply))
-        except (ValueError, KeyError, TypeError) as error:
+            return _decode_json(HostInfo, reply)
+        except (ValueError, TypeError) as error:
             raise Unreachable(f"the server at {address} is not a peer: {error}") from error
 
     async def invite(self, address: str, invitation: Invitation, timeout_s: float) -> None:
@@ -534,16 +537,8 @@ class GrpcTransport:
 
     async def _serve_invitation(self, _requests: Any, context: Any) -> bytes:
         try:
-            fields = json.loads(await self._read_request(context))
-            invitation = Invitation(
-                str(fields["cluster_id"]),
-                ShardId(int(fields["shard"])),
-                NodeId(int(fields["node"])),
-                str(fields["name"]),
-                tuple(map(str, fields.get("former_cluster_ids", ()))),
-                tuple(map(str, fields.get("replaced_cluster_ids", ()))),
-            )
-        except (ValueError, KeyError, TypeError) as error:
+            invitation = _decode_json(Invitation, await self._read_request(context))
+        except (ValueError, TypeError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid invitation: {error}")
         try:
             await self._receiver.invited(invitation)
@@ -553,15 +548,8 @@ class GrpcTransport:
 
     async def _serve_join_request(self, _requests: Any, context: Any) -> bytes:
         try:
-            fields = json.loads(await self._read_request(context))
-            request = JoinRequest(
-                str(fields["name"]),
-                str(fields["address"]),
-                str(fields["process"]),
-                NodeId(int(fields["node"])),
-                str(fields["proof"]),
-            )
-        except (ValueError, KeyError, TypeError) as error:
+            request = _decode_json(JoinRequest, await self._read_request(context))
+        except (ValueError, TypeError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid join request: {error}")
         try:
             await self._receiver.on_join_request(request)
@@ -614,37 +602,28 @@ def _metadata_strings(handshake: dict[str, Any], *keys: str) -> tuple[str, ...]:
     return tuple(bytes(handshake.get(key, b"")).decode(errors="replace") for key in keys)
 
 
-def _host_info(fields: Any) -> HostInfo:
-    """Build a `HostInfo` from decoded JSON.
+def _decode_json(kind: type[_Record], data: bytes) -> _Record:
+    """Decode a JSON object into the dataclass ``kind``, and convert each value to its declared type.
+
+    Unknown fields are ignored and missing fields get their defaults, so that a release can add fields.
 
     Raises:
-        KeyError: If a required field is missing.
-        TypeError: If a field has the wrong type.
-        ValueError: If a field has an invalid value.
+        ValueError: If the data is not JSON, or a value cannot be converted.
+        TypeError: If a required field is missing, or a value has the wrong structure.
     """
-    return HostInfo(
-        name=str(fields["name"]),
-        cluster_id=str(fields["cluster_id"]),
-        address=str(fields.get("address", "")),
-        process=str(fields.get("process", "")),
-        version=int(fields.get("version", 0)),
-        join=tuple(map(str, fields.get("join", ()))),
-        has_seed=bool(fields.get("has_seed", False)),
-        leader=str(fields.get("leader", "")),
-        former_cluster_ids=tuple(map(str, fields.get("former_cluster_ids", ()))),
-        replaced_cluster_ids=tuple(map(str, fields.get("replaced_cluster_ids", ()))),
-        is_removed=bool(fields.get("is_removed", False)),
-        commit=int(fields.get("commit", 0)),
-        replica=NodeId(int(fields.get("replica", 0))),
-        members=tuple(NodeId(int(node)) for node in fields.get("members", ())),
-        members_index=int(fields.get("members_index", 0)),
-        found=tuple((NodeId(int(node)), str(address)) for node, address in fields.get("found", ())),
-        replicas=tuple(
-            (ShardId(int(shard)), NodeId(int(node))) for shard, node in fields.get("replicas", ())
-        ),
-        is_reader=bool(fields.get("is_reader", False)),
-        has_namesake=bool(fields.get("has_namesake", False)),
-    )
+    fields, types = json.loads(data), _get_field_types(kind)
+    return kind(**{name: _convert(types[name], fields[name]) for name in types if name in fields})
+
+
+def _convert(kind: Any, value: Any) -> Any:
+    """Convert a JSON value to ``kind``, which is a scalar type, a `NewType` of one, or a tuple type."""
+    match get_args(kind):
+        case ():
+            return getattr(kind, "__supertype__", kind)(value)
+        case (item_kind, EllipsisType()):
+            return tuple(_convert(item_kind, item) for item in value)
+        case kinds:
+            return tuple(_convert(*pair) for pair in zip(kinds, value, strict=True))
 
 
 class Reminders:

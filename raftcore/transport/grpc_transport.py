@@ -16,8 +16,8 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from socket import gaierror
@@ -240,11 +240,11 @@ class GrpcTransport:
         retained = set(addresses)
         loop = asyncio.get_running_loop()
         for address in self._peers:
-            closing = self._closing.get(address)
+            timer = self._closing.get(address)
             if address in retained:
-                if closing is not None:
+                if timer is not None:
                     self._closing.pop(address).cancel()
-            elif closing is None:
+            elif timer is None:
                 self._closing[address] = loop.call_later(self._config.retain_s, self._disconnect, address)
 
     async def hello(self, address: str, timeout_s: float) -> HostInfo:
@@ -341,14 +341,11 @@ class GrpcTransport:
         """Serve the snapshots of ``source`` to the other hosts of the cluster."""
         self._snapshots.source = source
 
-    def pull(self, address: str) -> SnapshotPull:
-        """Return a client that downloads a snapshot from ``address``. Use it with ``async with``.
-
-        The client connects on first use.
-        """
-        return SnapshotPull(
-            address, self.client(address), SERVICE, self.metadata(address), self._config.stall_timeout_s
-        )
+    @asynccontextmanager
+    async def pull(self, address: str) -> AsyncIterator[SnapshotPull]:
+        """Provide a client that downloads a snapshot from ``address``. It connects on first use."""
+        with closing(self.client(address)) as client:
+            yield SnapshotPull(address, client, SERVICE, self.metadata(address), self._config.stall_timeout_s)
 
     async def stop(self) -> None:
         """Close every connection and stop listening."""

@@ -12,7 +12,6 @@ import json
 import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from types import TracebackType
 from typing import Any, Protocol
 from zlib import crc32
 
@@ -122,14 +121,6 @@ class SnapshotPull:
         self._service = service
         self._metadata = metadata
         self._stall_timeout_s = stall_timeout_s
-
-    async def __aenter__(self) -> SnapshotPull:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self._client.close()
 
     async def manifest(self, id: str, node: NodeId) -> bytes:
         """Fetch the encoded list of files in the snapshot ``id``, on behalf of the replica ``node``.

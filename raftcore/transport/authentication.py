@@ -16,8 +16,8 @@ import hmac
 import json
 import ssl
 import time
-from collections.abc import Collection
-from typing import Final, Protocol
+from collections.abc import Callable, Collection
+from typing import Final
 from weakref import WeakKeyDictionary
 
 import structlog
@@ -41,12 +41,8 @@ _LOG_INTERVAL_S: Final = 10.0
 log = structlog.get_logger()
 
 
-class SecretSource(Protocol):
-    """A function that returns the current secrets. Empty strings are ignored."""
-
-    def __call__(self) -> Collection[str]:
-        """Return the secrets that are currently valid."""
-        ...
+SecretSource = Callable[[], Collection[str]]
+"""A function that returns the current secrets. Empty strings are ignored."""
 
 
 class PeerAuthenticator:

@@ -499,34 +499,21 @@ class IncomingSnapshots:
         """Start downloading and installing a snapshot. Failures are retried while the replica still needs
         it.
         """
-        previous = self._pulls.get(runner.shard)
-        self._pulls[runner.shard] = _Pull(
-            self._context,
-            self._loop,
-            runner,
-            request,
-            self._replica_directory(runner.shard, runner.node),
-            previous=previous,
-        )
+        self._start_pull(_Pull, runner, request)
 
-    def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Restore:
+    def restore(self, runner: ReplicaRunner, source: NodeId, meta: SnapshotMeta) -> _Pull:
         """Start replacing a damaged state with a snapshot from the replica ``source``.
 
         The log is not changed.
         """
-        previous, replica_directory = (
-            self._pulls.get(runner.shard),
-            self._replica_directory(runner.shard, runner.node),
-        )
-        self._pulls[runner.shard] = restore = _Restore(
-            self._context,
-            self._loop,
-            runner,
-            InstallSnapshot(source, meta),
-            replica_directory,
-            previous=previous,
-        )
-        return restore
+        return self._start_pull(_Restore, runner, InstallSnapshot(source, meta))
+
+    def _start_pull(self, kind: type[_Pull], runner: ReplicaRunner, request: InstallSnapshot) -> _Pull:
+        previous = self._pulls.get(runner.shard)
+        directory = self._replica_directory(runner.shard, runner.node)
+        pull = kind(self._context, self._loop, runner, request, directory, previous=previous)
+        self._pulls[runner.shard] = pull
+        return pull
 
     async def abandon(self, shard: ShardId) -> None:
         """Cancel the snapshot download of ``shard``. If the installation has started, wait for it instead."""
@@ -751,13 +738,7 @@ class _Pull:
             try:
                 if wanted := self._is_needed:
                     retained = runner.replica.state.keeps_log(meta)
-                    applied = await asyncio.to_thread(runner.machine.install, self._files)
-                    require(
-                        applied == meta.index,
-                        "the installed state must match the snapshot index",
-                        applied=applied,
-                        meta=meta,
-                    )
+                    await self._replace_state()
                     store_retained = await self._write(lambda: store.install(runner.shard, runner.node, meta))
                     require(
                         retained == store_retained,
@@ -775,6 +756,16 @@ class _Pull:
         if wanted:
             self._loop.state_replaced(runner)
             await self._report_installed()
+
+    async def _replace_state(self) -> None:
+        """Replace the state of the suspended replica with the received files."""
+        applied = await asyncio.to_thread(self._runner.machine.install, self._files)
+        require(
+            applied == self._meta.index,
+            "the installed state must match the snapshot index",
+            applied=applied,
+            meta=self._meta,
+        )
 
     async def _report_installed(self) -> None:
         """Notify the sender that the snapshot is installed, so that the sender can delete its copy sooner.
@@ -838,14 +829,8 @@ class _Restore(_Pull):
             try:
                 if not (self._is_needed and self._can_install):
                     return
-                applied = await asyncio.to_thread(runner.machine.install, self._files)
-                require(
-                    applied == meta.index,
-                    "the installed state must match the snapshot index",
-                    applied=applied,
-                    meta=meta,
-                )
-                runner.restored(applied)
+                await self._replace_state()
+                runner.restored(meta.index)
             finally:
                 self._loop.resume(runner)
         self._loop.state_replaced(runner)

@@ -455,11 +455,7 @@ class ReplicaRunner:
         if self.is_halted:
             raise self._damage_error()
         applied_bytes = self.applied_bytes
-        try:
-            index = await self._in_thread(self.machine.sync)
-        except (Corrupt, DataLost) as error:
-            self.record_damage(error, halt=True)
-            raise self._damage_error() from error
+        index = await self._in_thread(self.machine.sync)
         self.applied_bytes -= applied_bytes
         return index
 
@@ -492,13 +488,10 @@ class ReplicaRunner:
     async def _compact_files(self, work: Callable[[], T]) -> T:
         # A compaction that reads a damaged block makes the store reject all further writes.
         self.require_intact()
-        try:
-            return await self._in_thread(work)
-        except (Corrupt, DataLost) as error:
-            self.record_damage(error, halt=True)
-            raise self._damage_error() from error
+        return await self._in_thread(work)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
+        """Run ``work`` in the state machine's thread. If it finds damaged data, halt the replica."""
         working = asyncio.get_running_loop().run_in_executor(self._thread, work)
         try:
             return await asyncio.shield(working)
@@ -506,6 +499,9 @@ class ReplicaRunner:
             # Cancellation does not stop the thread, and nothing may be applied until it has finished.
             await asyncio.wait([working])
             raise
+        except (Corrupt, DataLost) as error:
+            self.record_damage(error, halt=True)
+            raise self._damage_error() from error
 
     def installed(self, meta: SnapshotMeta) -> None:
         """Reset the runner and notify the replica after a snapshot has replaced the state and the log."""

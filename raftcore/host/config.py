@@ -145,8 +145,6 @@ class HostConfig:
 
     The wait gives an existing cluster time to contact the host.
     """
-    stop_timeout_s: float = 2.0
-    """How long a graceful shutdown waits for the transfer of leadership, in seconds."""
     write_retry_ms: float = 20.0
     """The delay before retrying an operation that a stalled store has rejected, in milliseconds."""
     snapshot_dir: Path | None = None
@@ -259,7 +257,6 @@ class HostConfig:
                 "trailing_entries",
                 "trailing_bytes",
                 "max_held_bytes",
-                "stop_timeout_s",
                 "formation_wait_s",
                 "scrub_interval_s",
                 "rewrite_interval_s",

@@ -40,6 +40,8 @@ __all__ = ["Host", "HostConfig"]
 
 log = structlog.get_logger()
 
+_HANDOVER_TIMEOUT_S = 2.0
+"""How long a graceful shutdown waits for the transfer of leadership, in seconds."""
 _STRAGGLER_WAIT_S = 0.25
 """How long to wait for the clock readings of slow voters once a majority has responded, in seconds."""
 _URGENT_WAIT_S = 0.1
@@ -120,7 +122,8 @@ class Host:
             self._snapshots.start()
             await self._replicas.recover()
             context.running = True
-            await context.transport.start(self._receiver())
+            receiver = _Receiver(context, self._loop, self._replicas, self._joining, self._admission)
+            await context.transport.start(receiver)
         except BaseException:
             context.running = False
             await self._close()
@@ -149,9 +152,6 @@ class Host:
         await self._close()
         log.info("host_stopped", name=self.config.name)
 
-    def _receiver(self) -> _Receiver:
-        return _Receiver(self._context, self._loop, self._replicas, self._joining, self._admission)
-
     async def _close(self) -> None:
         await self._snapshots.stop()
         await self._context.transport.stop()
@@ -162,12 +162,12 @@ class Host:
     async def hand_over(self) -> None:
         """Transfer the leadership of every shard to another voter, in preparation for a shutdown.
 
-        This is a best effort that takes at most ``config.stop_timeout_s`` seconds, in addition to
+        This is a best effort that takes at most two seconds, in addition to
         `Handover.prepare`. `stop` calls it too.
         """
         if self._context.is_live:
             members = [self._members(shard) for shard in self._context.runners]
-            await asyncio.gather(*(each.hand_over(self.config.stop_timeout_s) for each in members))
+            await asyncio.gather(*(each.hand_over(_HANDOVER_TIMEOUT_S) for each in members))
 
     # -- commands and reads
 
@@ -749,24 +749,24 @@ class Host:
         """This host's view of the monotonic cluster time."""
         return self._context.time
 
-    def hold_commands(self, shard: ShardId = FIRST_SHARD) -> None:
-        """Keep queued and new commands out of the log until `release_commands` is called.
+    def hold_commands(self) -> None:
+        """Keep queued and new commands out of the log of `FIRST_SHARD` until `release_commands` is called.
 
         The commands still fail if this host stops being the leader.
         """
-        if (runner := self._context.runners.get(shard)) is not None:
+        if (runner := self._context.runners.get(FIRST_SHARD)) is not None:
             runner.replica.hold_commands()
 
-    def release_commands(self, shard: ShardId = FIRST_SHARD, *, discard: bool = False) -> None:
+    def release_commands(self, *, discard: bool = False) -> None:
         """End `hold_commands`. If ``discard`` is true, the held commands fail with `NotLeader`."""
-        if (runner := self._context.runners.get(shard)) is not None:
+        if (runner := self._context.runners.get(FIRST_SHARD)) is not None:
             runner.replica.release_commands(discard=discard)
             self._loop.wake(runner)
 
     async def request_clocks(
-        self, timeout_s: float, *, send_time: Callable[[], bool], urgent: bool, shard: ShardId = FIRST_SHARD
+        self, timeout_s: float, *, send_time: Callable[[], bool], urgent: bool
     ) -> dict[str, ClockReading]:
-        """Request the clock readings of all other voters.
+        """Request the clock readings of all other voters of `FIRST_SHARD`.
 
         Once a majority has responded and one of the responses has a synchronized time, the method waits only
         briefly for the remaining voters.
@@ -776,13 +776,12 @@ class Host:
             send_time: Returns whether to also send this host's cluster time for the voters to adopt. It is
                 called when a request is sent, after the clock has been checked for a jump.
             urgent: Whether writes are waiting for the result, which shortens the wait for slow voters.
-            shard: The shard whose voters are queried.
 
         Returns:
             The readings of the voters that responded in time, by name. The result is empty if this host has
             no replica of the shard.
         """
-        status = self.status(shard)
+        status = self.status(FIRST_SHARD)
         if status is None:
             return {}
         voters = status.membership.voters

@@ -204,28 +204,9 @@ class Bus:
     async def _on_request(self, request: bytes) -> bytes:
         kind, number, timeout_s = _HEAD.unpack_from(request)
         shard, data = ShardId(number), request[_HEAD.size :]
-        if shard in self._closed:
-            return _encode_response(
-                _Outcome.REJECTED, f"shard {shard} does not accept requests from the bus".encode()
-            )
-        served = self._served.get(shard)
         try:
-            if served is not None:
-                if kind == _RequestKind.COMMAND:
-                    return _encode_response(_Outcome.DONE, await served.propose(data, timeout_s))
-                linearizable = kind == _RequestKind.QUERY
-                return _encode_response(
-                    _Outcome.DONE, await served.query(data, timeout_s, linearizable=linearizable)
-                )
-            if kind == _RequestKind.COMMAND:
-                return _encode_response(_Outcome.DONE, await self._host.apply(data, timeout_s, shard))
-            if kind == _RequestKind.QUERY:
-                await self._host.barrier(timeout_s, shard)
-            machine = self._host.machine(shard)
-            if not isinstance(machine, QueriedMachine):
-                return _encode_response(_Outcome.REJECTED, f"shard {shard} does not support queries".encode())
-            return _encode_response(_Outcome.DONE, machine.query(data))
-        except PayloadTooLarge as error:
+            return _encode_response(_Outcome.DONE, await self._execute(kind, shard, data, timeout_s))
+        except (CommandRejected, PayloadTooLarge) as error:
             return _encode_response(_Outcome.REJECTED, str(error).encode())
         except (NotAccepted, ReadFailed):
             leader = self._host.leader(shard)
@@ -237,6 +218,23 @@ class Bus:
             return _encode_response(_Outcome.UNKNOWN, str(error).encode())
         except RaftError as error:
             return _encode_response(_Outcome.REJECTED, str(error).encode())
+
+    async def _execute(self, kind: _RequestKind, shard: ShardId, data: bytes, timeout_s: float) -> bytes:
+        """Execute a request on this host's replica, through the shard's handler if it has one."""
+        if shard in self._closed:
+            raise CommandRejected(f"shard {shard} does not accept requests from the bus")
+        if (served := self._served.get(shard)) is not None:
+            if kind == _RequestKind.COMMAND:
+                return await served.propose(data, timeout_s)
+            return await served.query(data, timeout_s, linearizable=kind == _RequestKind.QUERY)
+        if kind == _RequestKind.COMMAND:
+            return await self._host.apply(data, timeout_s, shard)
+        if kind == _RequestKind.QUERY:
+            await self._host.barrier(timeout_s, shard)
+        machine = self._host.machine(shard)
+        if not isinstance(machine, QueriedMachine):
+            raise CommandRejected(f"shard {shard} does not support queries")
+        return machine.query(data)
 
 
 def _encode_response(outcome: _Outcome, payload: bytes) -> bytes:

@@ -220,7 +220,7 @@ class Watches:
         last_sent_key: bytes | None = None
         """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
-            async with self._read_slot():
+            async with hold_slot(self._read_slots, _READ_SLOT_TIMEOUT_S):
                 message, index, last_sent_key = self._read_next(prefix, index, last_sent_key)
                 if message is not None:
                     if message.changes:
@@ -274,24 +274,6 @@ class Watches:
             return None, index, last_sent_key
         return pb.Changes(index=index if last_sent_key is None else 0, changes=changes), index, last_sent_key
 
-    @asynccontextmanager
-    async def _read_slot(self) -> AsyncIterator[None]:
-        """Limit the number of watchers that run the ``async with`` block to `MAX_CONCURRENT_READS`.
-
-        A watcher's slot is released in the event loop iteration after the block exits, or after
-        `_READ_SLOT_TIMEOUT_S` seconds.
-        """
-        await self._read_slots.acquire()
-        loop = asyncio.get_running_loop()
-        reading = loop.create_future()
-        reading.add_done_callback(lambda _: self._read_slots.release())
-        timer = loop.call_later(_READ_SLOT_TIMEOUT_S, reading.cancel)
-        try:
-            yield
-        finally:
-            timer.cancel()
-            reading.cancel()
-
     @contextmanager
     def _register_inbox(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
         """Provide a queue that receives new changes to keys with ``prefix`` during the ``with`` block.
@@ -312,3 +294,21 @@ class Watches:
             self._lengths[len(prefix)] -= 1
             if not self._lengths[len(prefix)]:
                 del self._lengths[len(prefix)]
+
+
+@asynccontextmanager
+async def hold_slot(slots: asyncio.Semaphore, timeout_s: float) -> AsyncIterator[None]:
+    """Acquire one of ``slots`` for an ``async with`` block, which a slow watcher may block for a long time.
+
+    The slot is released in the event loop iteration after the block exits, or after ``timeout_s`` seconds.
+    """
+    await slots.acquire()
+    loop = asyncio.get_running_loop()
+    holding = loop.create_future()
+    holding.add_done_callback(lambda _: slots.release())
+    timer = loop.call_later(timeout_s, holding.cancel)
+    try:
+        yield
+    finally:
+        timer.cancel()
+        holding.cancel()

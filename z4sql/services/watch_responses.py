@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 from grpc import StatusCode
 
 from raftcore.kv._pb import kv_pb2 as kv
+from raftcore.kv.watches import hold_slot
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context
@@ -68,18 +69,11 @@ class WatchResponses:
             await context.write(response)
             return
         slots = self._slots.setdefault(context.peer(), asyncio.Semaphore(MAX_CONCURRENT_WRITES))
-        await slots.acquire()
-        writing = asyncio.get_running_loop().create_future()
-        writing.add_done_callback(lambda _: slots.release())
-        timer = asyncio.get_running_loop().call_later(_SLOT_TIMEOUT_S, writing.cancel)
-        try:
+        async with hold_slot(slots, _SLOT_TIMEOUT_S):
             with self._memory.holder() as holder:
                 async with holder.evictable(_slow_watcher()):
                     holder.hold(len(response))
                     await context.write(response)
-        finally:
-            timer.cancel()
-            writing.cancel()
 
 
 def _slow_watcher() -> CallError:

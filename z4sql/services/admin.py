@@ -6,14 +6,12 @@ Any peer accepts these calls, and forwards changes to the leader.
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final
+from typing import Final, TypeVar
 
-import structlog
 from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from raftcore import (
-    Member,
     MembershipError,
     OutcomeUnknown,
     PeerRejected,
@@ -45,7 +43,7 @@ A transfer fails anyway if the new leader does not catch up within one election 
 """
 _MAX_NAME_BYTES: Final = 255
 
-_log = structlog.get_logger()
+T = TypeVar("T")
 
 
 class Admin:
@@ -203,14 +201,10 @@ class Admin:
                 f"cannot move leadership to {request.member_id} because it is draining. Run `z4t drain "
                 f"{request.member_id} --undo` first",
             )
-        moved: list[Member] = []
-
-        async def move() -> None:
-            timeout_s = min(_time_left(context), _TRANSFER_TIMEOUT_S)
-            moved.append(await self._host.transfer_leadership(request.member_id or None, timeout_s))
-
-        await self._change(move(), "move leadership")
-        return pb.MoveLeaderResponse(leader_id=moved[0].name)
+        timeout_s = min(_time_left(context), _TRANSFER_TIMEOUT_S)
+        moving = self._host.transfer_leadership(request.member_id or None, timeout_s)
+        leader = await self._change(moving, "move leadership")
+        return pb.MoveLeaderResponse(leader_id=leader.name)
 
     async def register_member(self, request: pb.MemberAddresses, context: Context) -> Empty:
         """Write a peer's addresses to the replicated state, unless they are already stored there."""
@@ -229,9 +223,9 @@ class Admin:
         await self._forwarding.execute(lambda: self._builder.register_member(member), time_left_s(context))
         return Empty()
 
-    async def _change(self, change: Awaitable[object], description: str) -> None:
+    async def _change(self, change: Awaitable[T], description: str) -> T:
         try:
-            await change
+            return await change
         except UnknownMember as error:
             raise CallError(StatusCode.NOT_FOUND, f"member_id: {error}", reason="UNKNOWN_MEMBER") from None
         except (Unreachable, PeerRejected) as error:

@@ -354,7 +354,7 @@ class EvidenceReader:
             times_us = [
                 one.first_failures_us[cause] for one in found.values() if cause in one.first_failures_us
             ]
-            facts.first_failure_at = min(map(_to_datetime, times_us), default=None)
+            facts.first_failure_at = min(map(to_datetime, times_us), default=None)
             facts.last_success = self._find_last_success(task)
             facts.is_last_success_known = (
                 facts.last_success is not None
@@ -378,9 +378,7 @@ class EvidenceReader:
             task = SampledTask(key[1:], data)
             events, arguments = decode_events(task.record.events), task.record.payload
             outcomes = [
-                Outcome(
-                    _to_datetime(self.clock.to_wall_clock(one.at_us)), worker, one.kind == EventKind.ACKED
-                )
+                Outcome(to_datetime(self.clock.to_wall_clock(one.at_us)), worker, one.kind == EventKind.ACKED)
                 for one, worker in zip(events, list_workers(events), strict=True)
                 if worker and one.kind in OUTCOME_KINDS
             ]
@@ -399,7 +397,7 @@ class EvidenceReader:
         (latest, found), name = self._last_successes[task.namespace], get_name(task)
         while name not in found and (one := next(latest, None)):
             if one.record.state == State.DONE and one.name not in found:
-                at = _to_datetime(self.clock.to_wall_clock(one.record.finished_at_us))
+                at = to_datetime(self.clock.to_wall_clock(one.record.finished_at_us))
                 workers = list_workers(decode_events(one.record.events))
                 found[one.name] = Outcome(at, next(filter(None, reversed(workers)), ""), is_success=True)
         return found.get(name)
@@ -662,7 +660,7 @@ def _select_nearest(rows: list[tuple[bytes, bytes]], task: Task, limit: int) -> 
 
 
 def _build_window(rows: Sequence[tuple[bytes, bytes]]) -> Window:
-    start, end = (_to_datetime(decode_suffix(key[-SUFFIX_BYTES:])[0]) for key, _ in (rows[0], rows[-1]))
+    start, end = (to_datetime(decode_suffix(key[-SUFFIX_BYTES:])[0]) for key, _ in (rows[0], rows[-1]))
     return Window(len(rows), start, end)
 
 
@@ -686,7 +684,7 @@ def _to_us(at: datetime) -> int:
     return (at - _EPOCH) // _MICROSECOND
 
 
-def _to_datetime(time_us: int) -> datetime:
+def to_datetime(time_us: int) -> datetime:
     return _EPOCH + time_us * _MICROSECOND
 
 

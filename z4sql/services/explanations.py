@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable, Sequence
-from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import Final
 
@@ -17,7 +16,7 @@ from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message
 from z4sql.rpc.methods import LocalCall, require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.evidence import EvidenceReader
+from z4sql.services.evidence import EvidenceReader, to_datetime
 from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.errors import InvalidTask
@@ -27,7 +26,6 @@ from z4sql.tasks.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVE
 from z4sql.tasks.reader import TaskReader
 
 _CATCH_UP_TIMEOUT_S: Final = 2.0
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _NO_LEADER: Final = (
     "This peer cannot reach a leader, so its data may be out of date. Without a leader, the cluster delivers "
     "no tasks. The table alerts names the unreachable peers."
@@ -117,7 +115,7 @@ def _explain_all(
             continue
         related = list(select_related(stored, due_us, sequence))
         if (task := source.read(name, task_id)) is None:
-            due_at = _to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
+            due_at = to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
             history = _convert((one for one in related if one.row.index >= sequence >> SEQUENCE_BITS), clock)
             lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
             explained.append((None, Explanation(lines)))
@@ -152,8 +150,4 @@ def _read_namespace(reader: TaskReader, name: str) -> tuple[Namespace | None, li
 
 def _convert(changes: Iterable[StoredChange], clock: ClockSteps) -> list[Change]:
     rows = (change.to_columns(clock) for change in changes)
-    return [Change(**{**row, "at": _to_datetime(row["at"])}) for row in rows]
-
-
-def _to_datetime(time_us: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=time_us)
+    return [Change(**{**row, "at": to_datetime(row["at"])}) for row in rows]

@@ -28,7 +28,6 @@ class HostSample:
     shares: HostUtilization
     status: ReplicaStatus
     report: HostReport
-    max_queued_commands: int
     sync_s: float
     """The 99th percentile of the log's fsync time in the last minute, or 0 if there were no fsyncs."""
 
@@ -132,18 +131,12 @@ class HostMonitor:
             return
         syncs_s = sorted(duration_s for samples in self._syncs_s for duration_s in samples)
         sync_s = syncs_s[len(syncs_s) * 99 // 100] if syncs_s else 0.0
-        self.latest = HostSample(
-            shares,
-            status,
-            report,
-            host.config.limits.max_queued_commands,
-            sync_s,
-        )
+        self.latest = HostSample(shares, status, report, sync_s)
         self._export(self.latest)
 
     def _export(self, reading: HostSample) -> None:
         status, report = reading.status, reading.report
-        self._max_queued.set(reading.max_queued_commands)
+        self._max_queued.set(self._host.config.limits.max_queued_commands)
         self._pending.set(status.pending_commands)
         self._reads.set(status.pending_reads)
         self._unapplied.set(report.unapplied)

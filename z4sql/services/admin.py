@@ -126,6 +126,7 @@ class Admin:
         reading = self._host_watch.latest
         if reading is not None:
             info.host.CopyFrom(_host_status(reading))
+            info.host.max_queued_commands = self._host.config.limits.max_queued_commands
         hosts, draining = self._registry.hosts(), self._registry.draining()
         lags = {lag.node: lag for lag in reading.report.followers} if reading is not None else {}
         for member in sorted(status.membership.members, key=lambda item: item.name):
@@ -252,7 +253,6 @@ def _host_status(reading: HostSample) -> pb.HostStatus:
         applying_ratio=shares.applying,
         flushing_ratio=shares.flushing,
         queued_commands=status.queued_commands,
-        max_queued_commands=reading.max_queued_commands,
         pending_commands=status.pending_commands,
         pending_reads=status.pending_reads,
         unapplied_entries=report.unapplied,

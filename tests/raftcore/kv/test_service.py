@@ -221,7 +221,7 @@ async def test_node_without_a_cluster_is_unavailable(
     nodes: list[NodeProcess], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Leave no time for retries. A write whose last attempt is cut off by the deadline has an unknown outcome.
-    monkeypatch.setattr("raftcore.kv.client._PAUSE_S", 60)
+    monkeypatch.setattr("raftcore.kv.client._PAUSE_S", HANG_TIMEOUT_S)
     await nodes[0].start()
     async with KvClient([nodes[0].address], timeout_s=HANG_TIMEOUT_S, attempt_s=60) as client:
         for call in (client.get(b"k", stale=True), client.get(b"k"), client.set(b"k", b"v")):

@@ -10,7 +10,6 @@ import ssl
 import time
 from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -54,13 +53,10 @@ _NAME_MISMATCHES: Final = (62, 64)
 _report_once = cache(report)
 
 
-@contextmanager
-def connect(
-    options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD
-) -> Iterator[Client]:
-    """Yield the command's connected client. See `order_endpoints` for the arguments and errors."""
+def connect(options: argparse.Namespace, *, needs_leader: bool = False, shard: str = TASK_SHARD) -> Client:
+    """Return the command's connected client. See `order_endpoints` for the arguments and errors."""
     order_endpoints(options, needs_leader=needs_leader, shard=shard)
-    yield get_client(options)
+    return get_client(options)
 
 
 def get_client(options: argparse.Namespace) -> Client:

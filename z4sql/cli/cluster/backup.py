@@ -124,11 +124,11 @@ def _record(options: argparse.Namespace, info: BackupInfo) -> None:
     from z4sql.backup.record import RECORD_KEY
     from z4sql.client import Z4Error
 
-    with connect(options) as client:
-        try:
-            client.keys.set(RECORD_KEY, f"{datetime.fromisoformat(info.taken_at).timestamp():.0f}")
-        except Z4Error as error:
-            raise CommandError(f"the backup is valid, but its time was not recorded: {error}") from None
+    client = connect(options)
+    try:
+        client.keys.set(RECORD_KEY, f"{datetime.fromisoformat(info.taken_at).timestamp():.0f}")
+    except Z4Error as error:
+        raise CommandError(f"the backup is valid, but its time was not recorded: {error}") from None
 
 
 def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo, int]:

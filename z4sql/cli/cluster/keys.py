@@ -5,8 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
 from z4sql.cli.base.connection import connect
@@ -100,45 +98,44 @@ def add(commands: Commands) -> None:
     add_kv_raft_commands(verbs, "z4t kv")
 
 
-@contextmanager
-def _open_store(options: argparse.Namespace) -> Iterator[Keys]:
-    with connect(options, needs_leader=True, shard=options.shard) as client:
-        yield client.keys if options.shard == _SHARD else client.keys.in_shard(options.shard)
+def _open_store(options: argparse.Namespace) -> Keys:
+    client = connect(options, needs_leader=True, shard=options.shard)
+    return client.keys if options.shard == _SHARD else client.keys.in_shard(options.shard)
 
 
 def _set(options: argparse.Namespace) -> None:
     value = sys.stdin.buffer.read() if options.value == "-" else os.fsencode(options.value)
-    with _open_store(options) as keys:
-        version = keys.set(
-            options.key,
-            value,
-            ttl=options.ttl,
-            lease=options.lease,
-            expected_version=options.if_version,
-        )
+    keys = _open_store(options)
+    version = keys.set(
+        options.key,
+        value,
+        ttl=options.ttl,
+        lease=options.lease,
+        expected_version=options.if_version,
+    )
     if options.output == "json":
         print_json({"key": options.key, "version": version})
 
 
 def _get(options: argparse.Namespace) -> int:
-    with _open_store(options) as keys:
-        return _print(options, keys.get(options.key))
+    keys = _open_store(options)
+    return _print(options, keys.get(options.key))
 
 
 def _delete(options: argparse.Namespace) -> int:
     from z4sql.client import AccessDenied, PreconditionFailed
 
-    with _open_store(options) as keys:
-        while True:
-            try:
-                if (found := keys.get(options.key)) is not None:
-                    keys.delete(options.key, expected_version=found.version)
-            except PreconditionFailed:
-                continue  # The key changed concurrently. Retry, so that the deleted value is printed.
-            except AccessDenied:
-                # A user with write-only permission may delete the key but not see its value.
-                return OK if keys.delete(options.key) else FAILED
-            return _print(options, found)
+    keys = _open_store(options)
+    while True:
+        try:
+            if (found := keys.get(options.key)) is not None:
+                keys.delete(options.key, expected_version=found.version)
+        except PreconditionFailed:
+            continue  # The key changed concurrently. Retry, so that the deleted value is printed.
+        except AccessDenied:
+            # A user with write-only permission may delete the key but not see its value.
+            return OK if keys.delete(options.key) else FAILED
+        return _print(options, found)
 
 
 def _print(options: argparse.Namespace, found: Key | None) -> int:
@@ -153,29 +150,29 @@ def _print(options: argparse.Namespace, found: Key | None) -> int:
 
 
 def _list(options: argparse.Namespace) -> None:
-    with _open_store(options) as keys:
-        for number, found in enumerate(keys.list(options.prefix), 1):
-            if options.output == "json":
-                print_json(_key_json(found), lines=True)
-            else:
-                print(clean(found.key))
-            if number == options.limit:
-                return
+    keys = _open_store(options)
+    for number, found in enumerate(keys.list(options.prefix), 1):
+        if options.output == "json":
+            print_json(_key_json(found), lines=True)
+        else:
+            print(clean(found.key))
+        if number == options.limit:
+            return
 
 
 def _watch(options: argparse.Namespace) -> None:
     remaining = options.count
-    with _open_store(options) as keys:
-        for change in keys.watch(options.prefix):
-            if options.output == "json":
-                print_json(_change_json(change), lines=True)
-            elif change.key:
-                print(change.kind, clean(change.key), clean(change.value.decode(errors="replace")))
-            sys.stdout.flush()
-            if remaining is not None and change.key:
-                remaining -= 1
-                if not remaining:
-                    return
+    keys = _open_store(options)
+    for change in keys.watch(options.prefix):
+        if options.output == "json":
+            print_json(_change_json(change), lines=True)
+        elif change.key:
+            print(change.kind, clean(change.key), clean(change.value.decode(errors="replace")))
+        sys.stdout.flush()
+        if remaining is not None and change.key:
+            remaining -= 1
+            if not remaining:
+                return
 
 
 def _key_json(found: Key) -> dict[str, object]:

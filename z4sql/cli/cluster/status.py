@@ -45,17 +45,17 @@ def add(commands: Commands) -> None:
 def _status(options: argparse.Namespace) -> int:
     from z4sql.client import Z4Error
 
-    with connect(options) as client:
-        info = _fetch_cluster_info(options)
-        # A peer that is waiting for a repair may have no state to list namespaces from.
-        is_waiting = not info.leader_id and bool(_find_repairing_members(info))
-        try:
-            namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency_key)
-        except Z4Error:
-            # A damaged or stalled peer may be unable to list the namespaces, and must still be shown.
-            if not any(member.report.state_damage or member.report.stall for member in info.members):
-                raise
-            namespaces = []
+    client = connect(options)
+    info = _fetch_cluster_info(options)
+    # A peer that is waiting for a repair may have no state to list namespaces from.
+    is_waiting = not info.leader_id and bool(_find_repairing_members(info))
+    try:
+        namespaces = [] if is_waiting else sorted(client.namespaces.list(), key=_urgency_key)
+    except Z4Error:
+        # A damaged or stalled peer may be unable to list the namespaces, and must still be shown.
+        if not any(member.report.state_damage or member.report.stall for member in info.members):
+            raise
+        namespaces = []
     unhealthy = [
         member.id
         for member in info.members
@@ -87,8 +87,8 @@ def _status(options: argparse.Namespace) -> int:
 
 
 def _members(options: argparse.Namespace) -> None:
-    with connect(options):
-        info = _fetch_cluster_info(options)
+    connect(options)
+    info = _fetch_cluster_info(options)
     if options.output == "json":
         for member in info.members:
             print_json(_member_json(info, member), lines=True)

@@ -83,22 +83,22 @@ def _export(options: argparse.Namespace) -> None:
     suffix = Path(options.file).suffix.removeprefix(".")
     kind = options.format or (suffix if suffix in _WRITERS else "jsonl")
     count = 0
-    with connect(options, needs_leader=options.linearizable) as client:
-        client.namespaces.get(namespace)
-        tasks = client.list(
-            namespace,
-            **read_range_flags(options),
-            states=options.states or "all",
-            with_payload=True,
-            page_size=_BATCH_SIZE,
-            linearizable=options.linearizable,
-        )
-        with open_output(options.file, "Parquet" if kind == "parquet" else "") as file:
-            writer = _WRITERS[kind](file)
-            while batch := list(islice(tasks, _BATCH_SIZE)):
-                writer.write(batch)
-                count += len(batch)
-            writer.close()
+    client = connect(options, needs_leader=options.linearizable)
+    client.namespaces.get(namespace)
+    tasks = client.list(
+        namespace,
+        **read_range_flags(options),
+        states=options.states or "all",
+        with_payload=True,
+        page_size=_BATCH_SIZE,
+        linearizable=options.linearizable,
+    )
+    with open_output(options.file, "Parquet" if kind == "parquet" else "") as file:
+        writer = _WRITERS[kind](file)
+        while batch := list(islice(tasks, _BATCH_SIZE)):
+            writer.write(batch)
+            count += len(batch)
+        writer.close()
     print(f"{format_count(count, 'task')} exported", file=sys.stderr)
 
 

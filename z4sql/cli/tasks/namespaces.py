@@ -222,48 +222,48 @@ def _parse_rate(text: str) -> float | None:
 
 def _list(options: argparse.Namespace) -> None:
     now = datetime.now(UTC)
-    with connect(options, needs_leader=options.linearizable) as client:
-        found = client.namespaces.list(linearizable=options.linearizable)
-        if options.output == "json":
-            for namespace in found:
-                print_json(namespace_json(namespace), lines=True)
-        else:
-            print_table(NAMESPACE_TITLES, (namespace_row(namespace, now) for namespace in found))
+    client = connect(options, needs_leader=options.linearizable)
+    found = client.namespaces.list(linearizable=options.linearizable)
+    if options.output == "json":
+        for namespace in found:
+            print_json(namespace_json(namespace), lines=True)
+    else:
+        print_table(NAMESPACE_TITLES, (namespace_row(namespace, now) for namespace in found))
 
 
 def _get(options: argparse.Namespace) -> None:
-    with connect(options, needs_leader=options.linearizable) as client:
-        _print(
-            options,
-            client.namespaces.get(read_namespace(options, options.name), linearizable=options.linearizable),
-        )
+    client = connect(options, needs_leader=options.linearizable)
+    _print(
+        options,
+        client.namespaces.get(read_namespace(options, options.name), linearizable=options.linearizable),
+    )
 
 
 def _set(options: argparse.Namespace) -> None:
     changes = read_field_flags(options, SETTINGS)
     if not changes:
         raise CommandError("specify at least one setting, such as --max-attempts 5", USAGE)
-    with connect(options, needs_leader=True) as client:
-        changed = _change(options, client, lambda name: client.namespaces.set(name, **changes))
-        warn_if_declared(client, changed.name, {name: getattr(changed, name) for name in changes})
+    client = connect(options, needs_leader=True)
+    changed = _change(options, client, lambda name: client.namespaces.set(name, **changes))
+    warn_if_declared(client, changed.name, {name: getattr(changed, name) for name in changes})
 
 
 def _list_limits(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, needs_leader=options.linearizable) as client:
-        client.namespaces.get(name)
-        found = client.namespaces.limits(name, linearizable=options.linearizable)
-        if options.output == "json":
-            for limit in found:
-                print_json(limit_json(limit), lines=True)
-        else:
-            print_table(LIMIT_TITLES, (limit_row(limit) for limit in found))
+    client = connect(options, needs_leader=options.linearizable)
+    client.namespaces.get(name)
+    found = client.namespaces.limits(name, linearizable=options.linearizable)
+    if options.output == "json":
+        for limit in found:
+            print_json(limit_json(limit), lines=True)
+    else:
+        print_table(LIMIT_TITLES, (limit_row(limit) for limit in found))
 
 
 def _get_limit(options: argparse.Namespace) -> None:
     name, key = _read_limit_key(options)
-    with connect(options, needs_leader=options.linearizable) as client:
-        _print_limit(options, client.namespaces.limit(name, key, linearizable=options.linearizable))
+    client = connect(options, needs_leader=options.linearizable)
+    _print_limit(options, client.namespaces.limit(name, key, linearizable=options.linearizable))
 
 
 def _set_limit(options: argparse.Namespace) -> None:
@@ -279,7 +279,8 @@ def _delete_limit(options: argparse.Namespace) -> None:
 
 def _change_limit(options: argparse.Namespace, limits: dict[str, Any]) -> None:
     name, key = _read_limit_key(options)
-    with connect(options, needs_leader=True) as client, _warn_if_created(client, name):
+    client = connect(options, needs_leader=True)
+    with _warn_if_created(client, name):
         _print_limit(options, client.namespaces.set_limit(name, key, **limits))
 
 
@@ -315,15 +316,15 @@ def _pause(options: argparse.Namespace) -> None:
     if until is not None and until <= datetime.now(UTC):
         flag = "--until" if options.length is None else "--for"
         raise CommandError(f"{flag}: the pause must end in the future", USAGE)
-    with connect(options, needs_leader=True) as client:
-        _change(options, client, lambda name: client.namespaces.pause(name, until=until))
+    client = connect(options, needs_leader=True)
+    _change(options, client, lambda name: client.namespaces.pause(name, until=until))
 
 
 def _resume(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, needs_leader=True) as client:
-        client.namespaces.get(name)
-        _print(options, client.namespaces.resume(name))
+    client = connect(options, needs_leader=True)
+    client.namespaces.get(name)
+    _print(options, client.namespaces.resume(name))
 
 
 def _change(options: argparse.Namespace, client: Client, change: Callable[[str], Namespace]) -> Namespace:
@@ -351,8 +352,8 @@ def _warn_if_created(client: Client, name: str) -> Iterator[None]:
 
 def _purge(options: argparse.Namespace) -> int:
     namespace = read_namespace(options, options.name)
-    with connect(options, needs_leader=not options.dry_run) as client:
-        count = change_range(options, client, namespace, "purge", states=options.states, force=options.force)
+    client = connect(options, needs_leader=not options.dry_run)
+    count = change_range(options, client, namespace, "purge", states=options.states, force=options.force)
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:
@@ -362,12 +363,12 @@ def _purge(options: argparse.Namespace) -> int:
 
 def _delete(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, needs_leader=True) as client:
-        tasks = sum(client.namespaces.get(name, linearizable=True).tasks.values())
-        confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
-        count = client.namespaces.delete(name, force=options.force, timeout=options.timeout_s or _DAY_S)
-        if not name.endswith("*"):
-            warn_if_declared(client, name)
+    client = connect(options, needs_leader=True)
+    tasks = sum(client.namespaces.get(name, linearizable=True).tasks.values())
+    confirm(f"delete {name!r} with {format_count(tasks, 'task')}?", yes=options.yes)
+    count = client.namespaces.delete(name, force=options.force, timeout=options.timeout_s or _DAY_S)
+    if not name.endswith("*"):
+        warn_if_declared(client, name)
     if options.output == "json":
         print_json({"deleted": name, "tasks": count})
     elif name.endswith("*") and not count:

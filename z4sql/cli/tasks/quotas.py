@@ -95,14 +95,14 @@ def _parse_size(text: str) -> int | None:
 
 
 def _list(options: argparse.Namespace) -> None:
-    with connect(options, needs_leader=options.linearizable) as client:
-        _print(options, client.quotas.list(linearizable=options.linearizable))
+    client = connect(options, needs_leader=options.linearizable)
+    _print(options, client.quotas.list(linearizable=options.linearizable))
 
 
 def _get(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, needs_leader=options.linearizable) as client:
-        quotas = list(client.quotas.list(name, linearizable=options.linearizable))
+    client = connect(options, needs_leader=options.linearizable)
+    quotas = list(client.quotas.list(name, linearizable=options.linearizable))
     if not quotas:
         raise CommandError(f"no quota applies to {name!r}", NOT_FOUND)
     _print(options, quotas)
@@ -113,17 +113,17 @@ def _set(options: argparse.Namespace) -> None:
     limits = {f"max_{unit}": getattr(options, f"max_{unit}") for unit in _LIMITS}
     if all(limit is ... for limit in limits.values()):
         raise CommandError("specify at least one limit, such as --max-tasks or --max-bytes", USAGE)
-    with connect(options, needs_leader=True) as client:
-        _print(options, [client.quotas.set(name, **limits)])
+    client = connect(options, needs_leader=True)
+    _print(options, [client.quotas.set(name, **limits)])
 
 
 def _delete(options: argparse.Namespace) -> None:
     name = read_namespace(options, options.name)
-    with connect(options, needs_leader=True) as client:
-        quotas = list(client.quotas.list(name, linearizable=True))
-        if not any(quota.namespace == name for quota in quotas):
-            raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
-        client.quotas.delete(name)
+    client = connect(options, needs_leader=True)
+    quotas = list(client.quotas.list(name, linearizable=True))
+    if not any(quota.namespace == name for quota in quotas):
+        raise CommandError(f"quota not found: {name!r}", NOT_FOUND)
+    client.quotas.delete(name)
 
 
 def _print(options: argparse.Namespace, quotas: Iterable[Quota]) -> None:

@@ -174,43 +174,43 @@ def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
 
 def _create(options: argparse.Namespace) -> None:
     namespace, name = _read_reference(options)
-    with connect(options, needs_leader=True) as client:
-        schedule = client.schedules.set(
-            namespace,
-            name=name,
-            cron=options.cron,
-            every=options.every,
-            time_zone=options.time_zone,
-            first_day=options.first_day,
-            last_day=options.last_day,
-            jitter=options.jitter or timedelta(0),
-            overlap=options.overlap,
-            catch_up=options.catch_up,
-            catch_up_within=options.catch_up_within,
-            metadata=parse_metadata_arguments(options.metadata),
-            payload=read_payload_argument(options),
-            expire_after=options.expire_after,
-            **read_field_flags(options, SCHEDULE_OPTIONS),
-        )
-        _print(options, schedule)
-        if name in ("", namespace):
-            warn_if_declared(client, namespace, {"schedule": schedule})
+    client = connect(options, needs_leader=True)
+    schedule = client.schedules.set(
+        namespace,
+        name=name,
+        cron=options.cron,
+        every=options.every,
+        time_zone=options.time_zone,
+        first_day=options.first_day,
+        last_day=options.last_day,
+        jitter=options.jitter or timedelta(0),
+        overlap=options.overlap,
+        catch_up=options.catch_up,
+        catch_up_within=options.catch_up_within,
+        metadata=parse_metadata_arguments(options.metadata),
+        payload=read_payload_argument(options),
+        expire_after=options.expire_after,
+        **read_field_flags(options, SCHEDULE_OPTIONS),
+    )
+    _print(options, schedule)
+    if name in ("", namespace):
+        warn_if_declared(client, namespace, {"schedule": schedule})
 
 
 def _list(options: argparse.Namespace) -> None:
     namespace = options.name or options.namespace or options.queue or ""
-    with connect(options, needs_leader=options.linearizable) as client:
-        found = client.schedules.list(namespace, linearizable=options.linearizable)
-        if options.output == "json":
-            for schedule in found:
-                print_json(_schedule_json(schedule), lines=True)
-        else:
-            print_table(_TITLES, map(_format_row, found))
+    client = connect(options, needs_leader=options.linearizable)
+    found = client.schedules.list(namespace, linearizable=options.linearizable)
+    if options.output == "json":
+        for schedule in found:
+            print_json(_schedule_json(schedule), lines=True)
+    else:
+        print_table(_TITLES, map(_format_row, found))
 
 
 def _get(options: argparse.Namespace) -> None:
-    with connect(options, needs_leader=True) as client:
-        _print(options, client.schedules.get(*_read_reference(options), linearizable=options.linearizable))
+    client = connect(options, needs_leader=True)
+    _print(options, client.schedules.get(*_read_reference(options), linearizable=options.linearizable))
 
 
 def _pause(options: argparse.Namespace) -> None:
@@ -222,14 +222,14 @@ def _resume(options: argparse.Namespace) -> None:
 
 
 def _change(options: argparse.Namespace, change: Callable[..., Schedule]) -> None:
-    with connect(options, needs_leader=True) as client:
-        _print(options, change(client, *_read_reference(options)))
+    client = connect(options, needs_leader=True)
+    _print(options, change(client, *_read_reference(options)))
 
 
 def _run_now(options: argparse.Namespace) -> None:
     namespace, name = _read_reference(options)
-    with connect(options, needs_leader=True) as client:
-        task_id = client.schedules.run_now(namespace, name)
+    client = connect(options, needs_leader=True)
+    task_id = client.schedules.run_now(namespace, name)
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})
     else:
@@ -238,10 +238,10 @@ def _run_now(options: argparse.Namespace) -> None:
 
 def _delete(options: argparse.Namespace) -> None:
     namespace, name = _read_reference(options)
-    with connect(options, needs_leader=True) as client:
-        client.schedules.delete(namespace, name)
-        if name in ("", namespace):
-            warn_if_declared(client, namespace, {"schedule": "deleted"})
+    client = connect(options, needs_leader=True)
+    client.schedules.delete(namespace, name)
+    if name in ("", namespace):
+        warn_if_declared(client, namespace, {"schedule": "deleted"})
 
 
 def _format_recurrence(schedule: Schedule) -> str:

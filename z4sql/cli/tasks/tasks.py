@@ -292,8 +292,8 @@ def _select_tasks(options: argparse.Namespace) -> tuple[str, list[str]]:
     if len(options.references) > 1:
         raise CommandError("--unique-key cannot be combined with task IDs", USAGE)
     namespace = read_namespace(options, next(iter(options.references), None))
-    with connect(options, needs_leader=True) as client:
-        return namespace, [client.get(namespace, unique_key=options.unique_key).id]
+    client = connect(options, needs_leader=True)
+    return namespace, [client.get(namespace, unique_key=options.unique_key).id]
 
 
 def _add_references(parser: argparse.ArgumentParser) -> None:
@@ -309,19 +309,19 @@ def _create(options: argparse.Namespace) -> None:
     payload = read_payload_argument(options)
     if options.expire is not None and options.expire <= datetime.now(UTC):
         raise CommandError("--expire: must be in the future", USAGE)
-    with connect(options, needs_leader=True) as client:
-        task_id = client.create(
-            namespace,
-            deliver_at=options.at,
-            delay=options.delay,
-            metadata=metadata,
-            payload=payload,
-            request_id=options.request_id,
-            expire_at=options.expire,
-            unique_for=options.unique_for,
-            on_existing=options.on_existing,
-            **read_field_flags(options, TASK_OPTIONS),
-        )
+    client = connect(options, needs_leader=True)
+    task_id = client.create(
+        namespace,
+        deliver_at=options.at,
+        delay=options.delay,
+        metadata=metadata,
+        payload=payload,
+        request_id=options.request_id,
+        expire_at=options.expire,
+        unique_for=options.unique_for,
+        on_existing=options.on_existing,
+        **read_field_flags(options, TASK_OPTIONS),
+    )
     if options.output == "json":
         print_json({"id": task_id, "namespace": namespace})
     else:
@@ -361,22 +361,22 @@ def read_payload_argument(options: argparse.Namespace) -> bytes:
 
 def _get(options: argparse.Namespace) -> None:
     namespace, ids = _select_tasks(options)
-    with connect(options, needs_leader=True) as client:
-        for at, task_id in enumerate(ids):
-            task = client.get(namespace, task_id, linearizable=True)
-            if options.output == "json":
-                print_json(task_json(task, with_events=True))
-                continue
-            now = datetime.now(UTC)
-            if at:
-                print()
-            print_pairs(task_pairs(task, now))
+    client = connect(options, needs_leader=True)
+    for at, task_id in enumerate(ids):
+        task = client.get(namespace, task_id, linearizable=True)
+        if options.output == "json":
+            print_json(task_json(task, with_events=True))
+            continue
+        now = datetime.now(UTC)
+        if at:
             print()
-            _print_failures(task)
-            if task.steps:
-                print_table(STEP_TITLES, step_rows(task))
-                print()
-            print_table(EVENT_TITLES, event_rows(task, now))
+        print_pairs(task_pairs(task, now))
+        print()
+        _print_failures(task)
+        if task.steps:
+            print_table(STEP_TITLES, step_rows(task))
+            print()
+        print_table(EVENT_TITLES, event_rows(task, now))
 
 
 def _print_failures(task: Task) -> None:
@@ -388,41 +388,41 @@ def _print_failures(task: Task) -> None:
 
 def _wait(options: argparse.Namespace) -> None:
     namespace, ids = _select_tasks(options)
-    with connect(options) as client:
-        for task_id in ids:
-            result = client.wait(namespace, task_id, timeout=options.timeout_s)
-            if options.output == "json":
-                print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
-            elif result:
-                data_stdout().write(result.removesuffix(b"\n") + b"\n")
-                sys.stdout.flush()
+    client = connect(options)
+    for task_id in ids:
+        result = client.wait(namespace, task_id, timeout=options.timeout_s)
+        if options.output == "json":
+            print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
+        elif result:
+            data_stdout().write(result.removesuffix(b"\n") + b"\n")
+            sys.stdout.flush()
 
 
 def _explain(options: argparse.Namespace) -> int:
     from z4sql.client import NotFound, Unavailable
 
     (namespace, ids), code = _select_tasks(options), OK
-    with connect(options) as client:
-        for at, task_id in enumerate(ids):
-            path = f"/v1/explain?{urlencode({'namespace': namespace, 'task_id': task_id})}"
-            explained = get_connection(options).get_json(path, options.timeout_s or TIMEOUT_S)
-            lines, task = [*explained["lines"], *filter(None, [explained["remedy"]])], None
-            if explained["exists"]:
-                with suppress(NotFound, Unavailable):
-                    task = client.get(namespace, task_id)
-            else:
-                code = NOT_FOUND
-            if options.output == "json":
-                print_json({"task": task and task_json(task, with_events=True), "explanation": lines})
-                continue
-            if at:
-                print()
-            for line in lines:
-                print(" ".join(line.split()))
-            if task is not None:
-                print()
-                _print_failures(task)
-                print_table(EVENT_TITLES, event_rows(task, datetime.now(UTC)))
+    client = connect(options)
+    for at, task_id in enumerate(ids):
+        path = f"/v1/explain?{urlencode({'namespace': namespace, 'task_id': task_id})}"
+        explained = get_connection(options).get_json(path, options.timeout_s or TIMEOUT_S)
+        lines, task = [*explained["lines"], *filter(None, [explained["remedy"]])], None
+        if explained["exists"]:
+            with suppress(NotFound, Unavailable):
+                task = client.get(namespace, task_id)
+        else:
+            code = NOT_FOUND
+        if options.output == "json":
+            print_json({"task": task and task_json(task, with_events=True), "explanation": lines})
+            continue
+        if at:
+            print()
+        for line in lines:
+            print(" ".join(line.split()))
+        if task is not None:
+            print()
+            _print_failures(task)
+            print_table(EVENT_TITLES, event_rows(task, datetime.now(UTC)))
     return code
 
 
@@ -436,12 +436,12 @@ def _dead_list(options: argparse.Namespace) -> None:
 
 def _dead_groups(options: argparse.Namespace) -> None:
     namespace, counts, examples = read_namespace(options, options.name), Counter[str](), dict[str, str]()
-    with connect(options, needs_leader=options.linearizable) as client:
-        client.namespaces.get(namespace)
-        selection = read_range_flags(options)
-        for task in client.list(namespace, states=["dead"], linearizable=options.linearizable, **selection):
-            counts[task.error_fingerprint] += 1
-            examples.setdefault(task.error_fingerprint, task.last_error)
+    client = connect(options, needs_leader=options.linearizable)
+    client.namespaces.get(namespace)
+    selection = read_range_flags(options)
+    for task in client.list(namespace, states=["dead"], linearizable=options.linearizable, **selection):
+        counts[task.error_fingerprint] += 1
+        examples.setdefault(task.error_fingerprint, task.last_error)
     if options.output == "json":
         for fingerprint, count in counts.most_common():
             print_json(
@@ -459,28 +459,28 @@ def _dead_groups(options: argparse.Namespace) -> None:
 def _print_list(options: argparse.Namespace, states: tuple[TaskState, ...]) -> None:
     namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
-    with connect(options, needs_leader=options.linearizable) as client:
-        tasks = client.list(
-            namespace,
-            **read_range_flags(options),
-            states=states or "all",
-            with_payload=options.with_payload,
-            page_size=min(500, limit + 1) if limit else 500,
-            linearizable=options.linearizable,
-        )
-        selected = tasks if limit is None else islice(tasks, limit)
-        if options.output == "json":
-            count = 0
-            for count, task in enumerate(selected, start=1):  # noqa: B007 - counted while they come
-                print_json(task_json(task, with_payload=options.with_payload), lines=True)
-        else:
-            now = datetime.now(UTC)
-            count = print_table(LIST_TITLES, (task_row(task, now) for task in selected))
-        if not count:
-            client.namespaces.get(namespace)
-            print(f"no matching tasks in {namespace!r}", file=sys.stderr)
-        if limit is not None and next(tasks, None) is not None:
-            print(f"showing only the first {limit} tasks; pass --all or --limit N for more", file=sys.stderr)
+    client = connect(options, needs_leader=options.linearizable)
+    tasks = client.list(
+        namespace,
+        **read_range_flags(options),
+        states=states or "all",
+        with_payload=options.with_payload,
+        page_size=min(500, limit + 1) if limit else 500,
+        linearizable=options.linearizable,
+    )
+    selected = tasks if limit is None else islice(tasks, limit)
+    if options.output == "json":
+        count = 0
+        for count, task in enumerate(selected, start=1):  # noqa: B007 - counted while they come
+            print_json(task_json(task, with_payload=options.with_payload), lines=True)
+    else:
+        now = datetime.now(UTC)
+        count = print_table(LIST_TITLES, (task_row(task, now) for task in selected))
+    if not count:
+        client.namespaces.get(namespace)
+        print(f"no matching tasks in {namespace!r}", file=sys.stderr)
+    if limit is not None and next(tasks, None) is not None:
+        print(f"showing only the first {limit} tasks; pass --all or --limit N for more", file=sys.stderr)
 
 
 def _cancel(options: argparse.Namespace) -> int:
@@ -508,8 +508,8 @@ def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Ta
     If a task is invalid, missing or in the wrong state, the remaining tasks are still changed.
     """
     namespace, ids = _select_tasks(options)
-    with connect(options, needs_leader=True) as client:
-        return _change_each(client, options, change, namespace, ids)
+    client = connect(options, needs_leader=True)
+    return _change_each(client, options, change, namespace, ids)
 
 
 def _change_each(
@@ -553,13 +553,13 @@ def _format_state(task: Task) -> str:
 
 
 def _cancel_batch(options: argparse.Namespace) -> None:
-    with connect(options, needs_leader=True) as client:
-        count = client.cancel_batch(
-            read_namespace(options, options.name),
-            options.batch,
-            cancel_callbacks=options.cancel_callbacks,
-            timeout=options.timeout_s or _DAY.total_seconds(),
-        )
+    client = connect(options, needs_leader=True)
+    count = client.cancel_batch(
+        read_namespace(options, options.name),
+        options.batch,
+        cancel_callbacks=options.cancel_callbacks,
+        timeout=options.timeout_s or _DAY.total_seconds(),
+    )
     if options.output == "json":
         print_json({"canceled": count})
     else:
@@ -580,10 +580,10 @@ def _redrive(options: argparse.Namespace) -> int:
         )
     namespace = read_namespace(options, next(iter(options.references), None))
     states: tuple[TaskState, ...] = options.states or ("dead",)
-    with connect(options, needs_leader=not options.dry_run) as client:
-        count = change_range(
-            options, client, namespace, "redrive", states=states, discard_steps=options.discard_steps
-        )
+    client = connect(options, needs_leader=not options.dry_run)
+    count = change_range(
+        options, client, namespace, "redrive", states=states, discard_steps=options.discard_steps
+    )
     if options.output == "json":
         print_json({"changed": count, "dry_run": options.dry_run})
     else:

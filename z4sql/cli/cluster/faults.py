@@ -97,4 +97,4 @@ def _set(options: argparse.Namespace, **fault: object) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request: pb.SetFaultsRequest = pb.SetFaultsRequest(member_id=options.peer, **fault)  # type: ignore[arg-type]
-    call_admin(options, Rpc.SET_FAULTS, request, Empty())
+    call_admin(options, Rpc.SET_FAULTS, request, Empty)

@@ -66,6 +66,11 @@ def _transfer_leadership(options: argparse.Namespace, peer: str) -> str:
     """
     from z4sql.proto import z4_pb2 as pb
 
-    response = pb.MoveLeaderResponse()
-    call_admin(options, Rpc.MOVE_LEADER, pb.MoveLeaderRequest(member_id=peer), response, needs_leader=True)
+    response = call_admin(
+        options,
+        Rpc.MOVE_LEADER,
+        pb.MoveLeaderRequest(member_id=peer),
+        pb.MoveLeaderResponse,
+        needs_leader=True,
+    )
     return response.leader_id

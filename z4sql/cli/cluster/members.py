@@ -172,8 +172,7 @@ def list_shards(options: argparse.Namespace) -> None:
     """
     from z4sql.proto import z4_pb2 as pb
 
-    info = pb.ClusterInfo()
-    call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info)
+    info = call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo)
     if not info.shards:
         raise CommandError(
             f"{info.server_id} has no shard information yet because it has only just joined. "
@@ -241,7 +240,7 @@ def _ping(options: argparse.Namespace) -> None:
 def _check_health(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    call_admin(options, Rpc.CHECK_HEALTH, pb.CheckHealthRequest(), pb.Status())
+    call_admin(options, Rpc.CHECK_HEALTH, pb.CheckHealthRequest(), pb.Status)
 
 
 def _add_peer(options: argparse.Namespace) -> None:
@@ -260,7 +259,7 @@ def _add_member(options: argparse.Namespace, member_id: str, address: str) -> No
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.AddClusterMemberRequest(member_address=address, member_id=member_id)
-    call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty(), timeout_s=None, needs_leader=True)
+    call_admin(options, Rpc.ADD_CLUSTER_MEMBER, request, Empty, timeout_s=None, needs_leader=True)
     print("peer added")
 
 
@@ -275,7 +274,7 @@ def _remove_member(options: argparse.Namespace, member_id: str) -> None:
     from z4sql.proto import z4_pb2 as pb
 
     request = pb.RemoveClusterMemberRequest(member_id=member_id, force=options.force)
-    call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty(), needs_leader=True)
+    call_admin(options, Rpc.REMOVE_CLUSTER_MEMBER, request, Empty, needs_leader=True)
     print("peer removed")
 
 
@@ -293,19 +292,19 @@ def call_admin(
     options: argparse.Namespace,
     rpc: Rpc,
     request: Message,
-    response: Message,
+    response: type[R],
     timeout_s: float | None = _TIMEOUT_S,
     *,
     needs_leader: bool = False,
     retry_s: float = _RETRY_PERIOD_S,
-) -> None:
-    """Call a unary Admin method through the connection of the command's client.
+) -> R:
+    """Call a unary Admin method through the connection of the command's client, and return the response.
 
     Args:
         options: The parsed command line.
         rpc: The method to call.
         request: The request message.
-        response: The message into which the response is parsed.
+        response: The class of the response message.
         timeout_s: The timeout in seconds, or None for none. ``--timeout`` overrides it.
         needs_leader: Whether to wait for a leader and call it. By default, the best endpoint is called.
         retry_s: The part of the timeout that may be spent on retries if a peer or the leader fails.
@@ -323,10 +322,10 @@ def call_admin(
     timeout_s = options.timeout_s or timeout_s or math.inf
     retry_s = min(retry_s, timeout_s)
     call = get_connection(options).call(
-        rpc, request, type(response), retry_s, wait_s=timeout_s - retry_s, address=address
+        rpc, request, response, retry_s, wait_s=timeout_s - retry_s, address=address
     )
     try:
-        response.CopyFrom(run_blocking(call))
+        return run_blocking(call)
     except OutcomeUnknown as error:
         cause = f" ({error.__cause__})" if error.__cause__ else ""
         raise CommandError(

@@ -136,7 +136,7 @@ def submit_placement_change(options: argparse.Namespace, rpc: Rpc, request: Mess
     """
     from google.protobuf.empty_pb2 import Empty
 
-    call_admin(options, rpc, request, Empty(), _TIMEOUT_S, needs_leader=True, retry_s=_TIMEOUT_S)
+    call_admin(options, rpc, request, Empty, _TIMEOUT_S, needs_leader=True, retry_s=_TIMEOUT_S)
 
 
 def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
@@ -154,6 +154,4 @@ def fetch_plan(options: argparse.Namespace) -> pb.Plan:
     """Fetch the cluster's pending changes to voters and replicas, and the reasons why any are blocked."""
     from z4sql.proto import z4_pb2 as pb
 
-    plan = pb.Plan()
-    call_admin(options, Rpc.GET_PLAN, pb.GetPlanRequest(), plan, needs_leader=True)
-    return plan
+    return call_admin(options, Rpc.GET_PLAN, pb.GetPlanRequest(), pb.Plan, needs_leader=True)

@@ -187,8 +187,7 @@ def _wait_for_replicas(options: argparse.Namespace) -> pb.Shard | None:
     now_s = time.monotonic()
     deadline_s, stable_since_s = now_s + _PLACEMENT_TIMEOUT_S, now_s
     while now_s < deadline_s:
-        info = pb.ClusterInfo()
-        call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), info)
+        info = call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo)
         found = next(
             (shard for shard in info.shards if shard.name == options.shard and shard.leader_id), None
         )
@@ -238,8 +237,7 @@ def _propose(options: argparse.Namespace) -> None:
     _parse_json(command, options.command_text)
     if not (command.request_id or command.HasField("lease") or command.HasField("end_lease")):
         command.request_id = secrets.token_hex(8).encode()
-    result = kv.WriteResult()
-    _call(options, Rpc.PROPOSE_TO_SHARD, command, result)
+    result = kv.WriteResult.FromString(_call(options, Rpc.PROPOSE_TO_SHARD, command))
     print_json({"done": result.done} | _message_json(result), lines=True)
 
 
@@ -248,20 +246,15 @@ def _query(options: argparse.Namespace) -> None:
 
     query = kv.Request()
     _parse_json(query, options.question)
-    found = kv.Items()
-    _call(options, Rpc.QUERY_SHARD, query, found, stale=not options.linearizable)
+    found = kv.Items.FromString(_call(options, Rpc.QUERY_SHARD, query, stale=not options.linearizable))
     print_json(_message_json(found), lines=True)
 
 
-def _call(
-    options: argparse.Namespace, rpc: Rpc, request: Message, response: Message, *, stale: bool = False
-) -> None:
+def _call(options: argparse.Namespace, rpc: Rpc, request: Message, *, stale: bool = False) -> bytes:
     from z4sql.proto import z4_pb2 as pb
 
     call = pb.ShardRequest(shard=options.shard, data=request.SerializeToString(), stale=stale)
-    envelope = pb.ShardResponse()
-    call_admin(options, rpc, call, envelope)
-    response.ParseFromString(envelope.data)
+    return call_admin(options, rpc, call, pb.ShardResponse).data
 
 
 def _parse_json(message: Message, text: str) -> None:

@@ -131,13 +131,12 @@ def _fetch_leader_view(options: argparse.Namespace, info: pb.ClusterInfo) -> pb.
     """
     from z4sql.proto import z4_pb2 as pb
 
-    view, request = pb.ClusterInfo(), pb.GetClusterInfoRequest(from_leader=True)
+    request = pb.GetClusterInfoRequest(from_leader=True)
     try:
-        call_admin(options, Rpc.GET_CLUSTER_INFO, request, view, RESPONSE_TIMEOUT_S)
+        return call_admin(options, Rpc.GET_CLUSTER_INFO, request, pb.ClusterInfo, RESPONSE_TIMEOUT_S)
     except CommandError:
         info.leader_id = ""
         return info
-    return view
 
 
 def _probe_unreachable_members(options: argparse.Namespace, info: pb.ClusterInfo) -> None:

@@ -6,12 +6,10 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from z4sql.client import errors
 from z4sql.urls import Redactor
-
-if TYPE_CHECKING:
-    from z4sql.client import Z4Error
 
 OK: Final = 0
 FAILED: Final = 1
@@ -46,12 +44,7 @@ def report(message: str) -> None:
 
 def report_error(error: Exception) -> int:
     """Report an exception that stopped a command, and return the exit code for it."""
-    if isinstance(error, CommandError):
-        report(str(error))
-        return error.code
-    from z4sql.client import Z4Error
-
-    if isinstance(error, Z4Error):
+    if isinstance(error, CommandError | errors.Z4Error):
         report(str(error))
         return choose_exit_code(error)
     if isinstance(error, OSError):  # This comes second, because `WaitTimeout` is also an `OSError`.
@@ -62,42 +55,29 @@ def report_error(error: Exception) -> int:
 
 
 def choose_exit_code(error: Exception) -> int:
-    """Return the exit code for an error that the client library raised."""
-    from z4sql.client import (
-        AccessDenied,
-        ClusterMismatch,
-        Conflict,
-        InvalidArgument,
-        NotFound,
-        OutcomeUnknown,
-        Overloaded,
-        PreconditionFailed,
-        Unavailable,
-        WaitTimeout,
-    )
-
+    """Return the exit code for an error that a command or the client library raised."""
     match error:
-        case InvalidArgument() | ClusterMismatch():
+        case CommandError():
+            return error.code
+        case errors.InvalidArgument() | errors.ClusterMismatch():
             return USAGE
-        case NotFound():
+        case errors.NotFound():
             return NOT_FOUND
-        case Unavailable() | Overloaded() | OutcomeUnknown() | WaitTimeout():
+        case errors.Unavailable() | errors.Overloaded() | errors.OutcomeUnknown() | errors.WaitTimeout():
             return UNAVAILABLE
-        case AccessDenied():
+        case errors.AccessDenied():
             return DENIED
-        case PreconditionFailed() | Conflict():
+        case errors.PreconditionFailed() | errors.Conflict():
             return PRECONDITION
         case _:
             return FAILED
 
 
-def to_command_error(error: Z4Error) -> CommandError:
+def to_command_error(error: errors.Z4Error) -> CommandError:
     """Convert the error of an administrative call. A rejection by the cluster has the general exit code."""
-    from z4sql.client import Overloaded
-
     code = choose_exit_code(error)
     if str(error).endswith(_NO_LEADER):
         code = UNAVAILABLE
-    elif code == PRECONDITION or isinstance(error, Overloaded):
+    elif code == PRECONDITION or isinstance(error, errors.Overloaded):
         code = FAILED
     return CommandError(str(error), code)

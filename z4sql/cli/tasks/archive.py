@@ -19,6 +19,7 @@ from z4sql.cli.base.connection import order_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code
 from z4sql.cli.base.output import format_count
 from z4sql.cli.base.parser import parse_duration_argument
+from z4sql.client.errors import NotFound, Z4Error
 from z4sql.times import format_duration
 from z4sql.urls import strip_credentials
 
@@ -87,7 +88,6 @@ def run(options: argparse.Namespace) -> int:
     By default it runs until it receives a signal. The next run archives any remaining tasks.
     """
     from z4sql.archive.destination import ArchiveError
-    from z4sql.client import Z4Error
 
     try:
         if options.erase is not None:
@@ -231,8 +231,6 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
         Z4Error: If the namespaces cannot be listed.
         ArchiveError: If compaction fails.
     """
-    from z4sql.client import NotFound, Z4Error
-
     code = OK
     next_round_s = math.inf if options.once else time.monotonic() + options.every.total_seconds()
     waiting = deque(options.names or await archiver.namespaces())
@@ -246,7 +244,7 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
             if isinstance(problem, NotFound) and not options.names:
                 continue  # The namespace was deleted after it was listed.
             print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
-            code = code or (choose_exit_code(problem) if isinstance(problem, Z4Error) else FAILED)
+            code = code or choose_exit_code(problem)
     if not stopping.is_set():
         for day in await asyncio.to_thread(archiver.destination.compact):
             _report(f"compacted the archive files for {day}")
@@ -260,7 +258,6 @@ async def _archive_periodically(options: argparse.Namespace, connection: GrpcCon
     """
     from z4sql.archive.archiver import Archiver
     from z4sql.archive.destination import ArchiveError
-    from z4sql.client import Z4Error
 
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):

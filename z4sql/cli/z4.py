@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -31,13 +31,13 @@ with ImportBlocker("rich"):
         token_hash,
     )
 from z4sql.cli.base.connection import read_endpoints
-from z4sql.cli.base.errors import CommandError, redact_stderr
+from z4sql.cli.base.errors import OK, USAGE, CommandError, choose_exit_code, redact_stderr
 from z4sql.cli.base.parser import Commands, create_common_flags, format_example
-from z4sql.cli.base.terminal import escaped_output
+from z4sql.cli.base.terminal import escape_controls
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
-from z4sql.client.access import change_reason
 from z4sql.client.command_line import Parser
+from z4sql.client.errors import Z4Error
 from z4sql.versions import RELEASE
 
 _TOPICS: Final = {
@@ -61,7 +61,12 @@ class _PrintServerVersion(argparse.Action):
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code: 0 for success, 1 for failure, 2 for invalid usage."""
     with redact_stderr(arguments):
-        return _run(arguments)
+        options = make_parser().parse_args(arguments)
+        try:
+            return options.run(options) or OK
+        except (CommandError, Z4Error) as problem:
+            print(escape_controls(f"{options.parser.prog}: {problem}"), file=sys.stderr)
+            return choose_exit_code(problem)
 
 
 def make_parser() -> argparse.ArgumentParser:
@@ -79,9 +84,11 @@ def make_parser() -> argparse.ArgumentParser:
         help="print the version, and whether the C accelerator is in use",
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    _add_server(_add_command(commands, "server", "run a peer", "--peer-id peer1 --bootstrap-cluster"))
+    _add_server(
+        _add_command(commands, "server", _server, "run a peer", "--peer-id peer1 --bootstrap-cluster")
+    )
     dev = _add_command(
-        commands, "dev", "run one local peer for development, ignoring Z4_* settings", "--data-dir .z4"
+        commands, "dev", _dev, "run one local peer for development, ignoring Z4_* settings", "--data-dir .z4"
     )
     dev.add_argument(
         "--data-dir", type=Path, metavar="DIR", help="directory for the data (default: a temporary directory)"
@@ -98,18 +105,27 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="PORT",
         help="port for MySQL clients (default: 3306, or a free port if that is in use)",
     )
-    _add_demo(_add_command(commands, "demo", "run a local three-peer cluster with sample data", "--once"))
-    up = _add_command(commands, "up", "run a local cluster defined in a YAML file", "examples/cluster.yaml")
+    _add_demo(
+        _add_command(commands, "demo", _demo, "run a local three-peer cluster with sample data", "--once")
+    )
+    up = _add_command(
+        commands, "up", _up, "run a local cluster defined in a YAML file", "examples/cluster.yaml"
+    )
     up.add_argument("file", type=Path, metavar="FILE", help="cluster definition; see examples/cluster.yaml")
     backup.add_restore_flags(
         _add_command(
-            commands, "restore", "restore a backup into empty data directories", "z4-monday.backup --paused"
+            commands,
+            "restore",
+            backup.restore,
+            "restore a backup into empty data directories",
+            "z4-monday.backup --paused",
         )
     )
     backup.add_recover_flags(
         _add_command(
             commands,
             "recover",
+            backup.recover,
             "turn a stopped peer into a one-peer cluster after permanent loss of quorum",
             "--peer-id peer1",
         )
@@ -118,6 +134,7 @@ def make_parser() -> argparse.ArgumentParser:
         _add_command(
             commands,
             "push",
+            push.run,
             "post each due task of a namespace to an HTTP endpoint",
             "webhooks --to https://example.com/hooks --secret-file push.secret",
             is_client=True,
@@ -127,28 +144,40 @@ def make_parser() -> argparse.ArgumentParser:
         _add_command(
             commands,
             "archive",
+            archive.run,
             "archive finished tasks as Parquet files or a Delta Lake table",
             "--to s3://bucket/tasks --every 10m",
             is_client=True,
         )
     )
-    user = _add_command(commands, "user", "manage the users in the access file", "add grafana --password")
+    user = _add_command(
+        commands, "user", None, "manage the users in the access file", "add grafana --password"
+    )
     verbs = user.add_subparsers(dest="subcommand", required=True, metavar="COMMAND")
     _add_user_flags(
         _add_command(
             verbs,
             "add",
+            _add_user,
             "add a user, or add a credential to an existing user",
             "mailer --role produce --namespace 'mail_*' --token --file access.toml",
         )
     )
-    _add_certs(_add_command(commands, "certs", "create TLS certificates for development", "certificates"))
+    _add_certs(
+        _add_command(commands, "certs", _certs, "create TLS certificates for development", "certificates")
+    )
     parser.group_commands(_TOPICS)
     return parser
 
 
 def _add_command(
-    commands: Commands, name: str, summary: str, example_arguments: str, *, is_client: bool = False
+    commands: Commands,
+    name: str,
+    run: Callable[[argparse.Namespace], int | None] | None,
+    summary: str,
+    example_arguments: str,
+    *,
+    is_client: bool = False,
 ) -> argparse.ArgumentParser:
     """Add a command and return its parser. If `is_client` is true, it accepts the connection flags."""
     parser: argparse.ArgumentParser = commands.add_parser(
@@ -159,7 +188,7 @@ def _add_command(
         allow_abbrev=False,
     )
     parser.epilog = format_example(f"{parser.prog} {example_arguments}")
-    parser.set_defaults(parser=parser)
+    parser.set_defaults(run=run, parser=parser)
     return parser
 
 
@@ -176,33 +205,6 @@ def _add_demo(demo: argparse.ArgumentParser) -> None:
         metavar="HOST:PORT[,...]",
         help="existing cluster without authentication to send demo traffic to (default: start three peers)",
     )
-
-
-def _run(arguments: Sequence[str] | None) -> int:
-    options = make_parser().parse_args(arguments)
-    match options.command:
-        case "server":
-            return _server(options)
-        case "dev":
-            return _dev(options)
-        case "demo":
-            return _demo(options)
-        case "up":
-            return _up(options)
-        case "restore":
-            return backup.restore(options)
-        case "recover":
-            return backup.recover(options)
-        case "push":
-            with escaped_output():
-                return push.run(options)
-        case "archive":
-            with escaped_output(), change_reason(options.reason):
-                return archive.run(options)
-        case "user":
-            return _add_user(options)
-        case _:
-            return _certs(options)
 
 
 def _parse_port(text: str) -> int:
@@ -245,8 +247,7 @@ def _server(options: argparse.Namespace) -> int:
     try:
         settings = read_settings()
     except ConfigError as problem:
-        print(f"z4 server: {problem}", file=sys.stderr)
-        return 2
+        raise CommandError(str(problem), USAGE) from None
     with pause_garbage_collection():
         from z4sql.server.main import run
     if options.exit_on_stdin_close:
@@ -322,8 +323,8 @@ def _add_user_flags(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _add_user(options: argparse.Namespace) -> int:
-    """Print a [users.NAME] table or write it to ``--file``, and return the exit code.
+def _add_user(options: argparse.Namespace) -> None:
+    """Print a [users.NAME] table or write it to ``--file``.
 
     A new token is written to ``--token-file``, or else to standard error.
     """
@@ -333,11 +334,9 @@ def _add_user(options: argparse.Namespace) -> int:
         command = (
             f"z4 user add {name} --file {existing_file} {'--password' if options.password else '--token'}"
         )
-        print(
-            f"z4 user add: user {name} already exists in {existing_file}; to update it, run: {command}",
-            file=sys.stderr,
+        raise CommandError(
+            f"user {name} already exists in {existing_file}; to update it, run: {command}", USAGE
         )
-        return 2
     entry: dict[str, str | list[str]] = {}
     if options.role or not options.file:
         entry["roles"] = options.role or [str(UserRole.READ)]
@@ -348,8 +347,7 @@ def _add_user(options: argparse.Namespace) -> int:
         try:
             entry["passwords"] = [format_password_hashes(password_hashes(password))]
         except ValueError as problem:
-            print(f"z4 user add: {problem}", file=sys.stderr)
-            return 2
+            raise CommandError(str(problem), USAGE) from None
     token = new_token() if options.token or options.token_file else ""
     if token:
         entry["tokens"] = [token_hash(token).hex()]
@@ -359,16 +357,14 @@ def _add_user(options: argparse.Namespace) -> int:
             with open(options.token_file, "x", opener=partial(os.open, mode=0o600)) as file:
                 print(token, file=file)
         except OSError as problem:
-            print(f"z4 user add: cannot create --token-file: {problem}; nothing was changed", file=sys.stderr)
-            return 1
+            raise CommandError(f"cannot create --token-file: {problem}; nothing was changed") from None
     if options.file:
         try:
             is_new = add_to_file(options.file, name, entry)
         except AccessFileError as problem:
             if options.token_file:
                 options.token_file.unlink()
-            print(f"z4 user add: {problem}; nothing was changed", file=sys.stderr)
-            return 1
+            raise CommandError(f"{problem}; nothing was changed") from None
         if is_new and not options.role:
             where = " and ".join(options.namespace) or "all namespaces"
             print(f"added user {name} to {options.file} with read permission on {where}", file=sys.stderr)
@@ -380,7 +376,6 @@ def _add_user(options: argparse.Namespace) -> int:
         )
     if token and not options.token_file:
         print(f"token for {name} (shown only once): {token}", file=sys.stderr)
-    return 0
 
 
 def _find_redirected_access_file(name: str) -> str:
@@ -420,7 +415,7 @@ def _add_certs(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _certs(options: argparse.Namespace) -> int:
+def _certs(options: argparse.Namespace) -> None:
     from z4sql.access.certificates import create_certificates
 
     names = options.names or (["client"] if options.client else ["peer1", "peer2", "peer3"])
@@ -429,9 +424,7 @@ def _certs(options: argparse.Namespace) -> int:
         for path in create_certificates(options.directory, names, hosts, for_clients=options.client):
             print(path)
     except OSError as problem:
-        print(f"z4 certs: {problem.filename or options.directory}: {problem.strerror}", file=sys.stderr)
-        return 1
-    return 0
+        raise CommandError(f"{problem.filename or options.directory}: {problem.strerror}") from None
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -13,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from z4sql.cli.base.connection import connect, get_connection, probe_endpoints, read_access
-from z4sql.cli.base.errors import FAILED, INTERRUPTED, USAGE, CommandError, report, to_command_error
+from z4sql.cli.base.errors import INTERRUPTED, USAGE, CommandError, report, to_command_error
 from z4sql.cli.base.output import confirm, format_count, open_output, print_json
 from z4sql.cli.base.parser import Commands, add_command
 from z4sql.proto.rpcs import Rpc
@@ -231,8 +230,8 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
         )
 
 
-def restore(options: argparse.Namespace) -> int:
-    """Run ``z4 restore`` and return its exit code."""
+def restore(options: argparse.Namespace) -> None:
+    """Run ``z4 restore``, which fills empty data directories from a backup."""
     from z4sql.backup.format import InvalidBackup
     from z4sql.backup.restore import RecoveryError, preserve_ownership
     from z4sql.backup.restore import restore as restored
@@ -241,7 +240,7 @@ def restore(options: argparse.Namespace) -> int:
     try:
         state_dir, log_dir = config.data_directories(vars(options), os.environ)
     except config.ConfigError as problem:
-        return _report_failure("restore", problem, USAGE)
+        raise CommandError(str(problem), USAGE) from None
     try:
         now_us = time.time_ns() // 1000
         with preserve_ownership(state_dir, log_dir):
@@ -249,14 +248,14 @@ def restore(options: argparse.Namespace) -> int:
                 _input_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused
             )
     except KeyboardInterrupt:
-        return _report_failure("restore", "interrupted; nothing was restored", INTERRUPTED)
+        raise CommandError("interrupted; nothing was restored", INTERRUPTED) from None
     except InvalidBackup as problem:
-        return _report_failure("restore", f"{options.file} {problem}; nothing was written")
+        raise CommandError(f"{options.file} {problem}; nothing was written") from None
     except OSError as problem:
         path = problem.filename or state_dir
-        return _report_failure("restore", f"{path}: {problem.strerror}; nothing was restored")
+        raise CommandError(f"{path}: {problem.strerror}; nothing was restored") from None
     except RecoveryError as problem:
-        return _report_failure("restore", problem)
+        raise CommandError(str(problem)) from None
     due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
     wait = ", but all namespaces are paused" if options.paused else " and will be delivered immediately"
     print(
@@ -264,7 +263,6 @@ def restore(options: argparse.Namespace) -> int:
         f"{found.info.taken_at}: {due}{wait if found.due else ''}\nstart `z4 server` with {state_dir} "
         f"and {log_dir} and any peer ID to form a new cluster that other peers can join"
     )
-    return 0
 
 
 def add_recover_flags(parser: argparse.ArgumentParser) -> None:
@@ -278,8 +276,8 @@ def add_recover_flags(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def recover(options: argparse.Namespace) -> int:
-    """Run ``z4 recover``, which turns a surviving peer into a one-peer cluster. Return the exit code."""
+def recover(options: argparse.Namespace) -> None:
+    """Run ``z4 recover``, which turns a surviving peer into a one-peer cluster."""
     import asyncio
 
     from z4sql.access.users import AccessFileError
@@ -303,14 +301,13 @@ def recover(options: argparse.Namespace) -> int:
             print(
                 f"{found.name} is the only member of cluster {found.cluster_id}: there is nothing to recover"
             )
-            return 0
+            return
         security = Security(settings)
         probe = find_live_members(found, settings.join, security.peer_client_tls, security.peer_tokens())
         if alive := asyncio.run(probe):
-            return _report_failure(
-                "recover",
+            raise CommandError(
                 f"cluster {found.cluster_id} still has a quorum: {' and '.join(alive)} reported a leader. "
-                f"Restart {found.name}{' and add it to the cluster' if found.is_removed else ''}",
+                f"Restart {found.name}{' and add it to the cluster' if found.is_removed else ''}"
             )
         others = ", ".join(found.others) or "any other peers"
         stores = " and ".join(found.lacking)
@@ -326,20 +323,12 @@ def recover(options: argparse.Namespace) -> int:
             f"directories of {others} aside before you restart them."
         )
         if options.dry_run:
-            return 0
+            return
         confirm("Continue?", yes=options.yes)
         with preserve_ownership(state_dir, log_dir):
             create_single_peer_cluster(state_dir, log_dir, settings.peer_advertise_addr)
     except config.ConfigError as problem:
-        return _report_failure("recover", problem, USAGE)
-    except CommandError as problem:
-        return _report_failure("recover", problem, problem.code)
+        raise CommandError(str(problem), USAGE) from None
     except (AccessFileError, RecoveryError, OSError) as problem:
-        return _report_failure("recover", problem)
+        raise CommandError(str(problem)) from None
     print(f"recovery complete: start {found.name}, then add peers to it")
-    return 0
-
-
-def _report_failure(command: str, problem: Any, code: int = FAILED) -> int:
-    print(f"z4 {command}: {problem}", file=sys.stderr)
-    return code

@@ -19,6 +19,8 @@ from z4sql.cli.base.connection import order_endpoints, read_access
 from z4sql.cli.base.errors import FAILED, OK, USAGE, CommandError, choose_exit_code
 from z4sql.cli.base.output import format_count
 from z4sql.cli.base.parser import parse_duration_argument
+from z4sql.cli.base.terminal import escaped_output
+from z4sql.client.access import change_reason
 from z4sql.client.errors import NotFound, Z4Error
 from z4sql.times import format_duration
 from z4sql.urls import strip_credentials
@@ -82,6 +84,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     )
 
 
+@escaped_output()
 def run(options: argparse.Namespace) -> int:
     """Run ``z4 archive`` and return its exit code.
 
@@ -90,18 +93,10 @@ def run(options: argparse.Namespace) -> int:
     from z4sql.archive.destination import ArchiveError
 
     try:
-        if options.erase is not None:
-            return _erase(options)
-        return asyncio.run(_run(options))
-    except CommandError as problem:
-        print(f"z4 archive: {problem}", file=sys.stderr)
-        return problem.code
-    except Z4Error as problem:
-        print(f"z4 archive: {problem}", file=sys.stderr)
-        return choose_exit_code(problem)
+        with change_reason(options.reason):
+            return asyncio.run(_run(options)) if options.erase is None else _erase(options)
     except (ArchiveError, OSError) as problem:
-        print(f"z4 archive: {problem}", file=sys.stderr)
-        return FAILED
+        raise CommandError(str(problem)) from None
 
 
 def _open_destination(location: str, format_name: str | None) -> Destination:

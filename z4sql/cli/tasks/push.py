@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
 
 from z4sql.cli.base.connection import order_endpoints, read_access
-from z4sql.cli.base.errors import OK, USAGE, CommandError, choose_exit_code
+from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import format_count
 from z4sql.cli.base.parser import parse_count_argument, parse_duration_argument, read_namespace
+from z4sql.cli.base.terminal import escaped_output
 from z4sql.cli.tasks.throttle import Throttle
 from z4sql.urls import strip_credentials, strip_to_origin
 
@@ -102,33 +103,22 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         parser.add_argument(flag, type=Path, metavar="FILE", help=text)
 
 
-def run(options: argparse.Namespace) -> int:
-    """Run ``z4 push`` until a signal arrives, wait for requests in flight, and return the exit code."""
-    from z4sql.client import Worker, Z4Error, current_attempt
+@escaped_output()
+def run(options: argparse.Namespace) -> None:
+    """Run ``z4 push`` until a signal arrives, and then wait for the requests in flight."""
+    from z4sql.client import Worker, current_attempt
 
     def post(task: Task) -> bytes:
         current_attempt().stores_traceback = False
         return endpoint.post(task)
 
-    try:
-        namespace = read_namespace(options, options.name)
-        endpoint = Endpoint(options)
-        access = read_access(options)
-        worker = Worker(order_endpoints(options), token=access.token, tls=access.tls)
-        worker.handler(namespace, concurrency=options.concurrency)(post)
-        print(
-            f"z4 push: posting the tasks of {namespace!r} to {strip_to_origin(options.to)}",
-            file=sys.stderr,
-            flush=True,
-        )
-        worker.run()
-    except CommandError as problem:
-        print(f"z4 push: {problem}", file=sys.stderr)
-        return problem.code
-    except Z4Error as problem:
-        print(f"z4 push: {problem}", file=sys.stderr)
-        return choose_exit_code(problem)
-    return OK
+    namespace = read_namespace(options, options.name)
+    endpoint = Endpoint(options)
+    access = read_access(options)
+    worker = Worker(order_endpoints(options), token=access.token, tls=access.tls)
+    worker.handler(namespace, concurrency=options.concurrency)(post)
+    _report(f"posting the tasks of {namespace!r} to {strip_to_origin(options.to)}")
+    worker.run()
 
 
 class Endpoint:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from z4sql.cli.base.connection import connect
-from z4sql.cli.base.errors import OK, USAGE, CommandError
+from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import (
     LIMIT_TITLES,
     NAMESPACE_TITLES,
@@ -40,7 +40,7 @@ from z4sql.cli.base.parser import (
     read_namespace,
 )
 from z4sql.cli.tasks.declarations import warn_if_declared
-from z4sql.cli.tasks.tasks import add_force_flag, change_range, format_change_summary
+from z4sql.cli.tasks.tasks import add_force_flag, change_range
 from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.times import parse_rate
 
@@ -350,15 +350,9 @@ def _warn_if_created(client: Client, name: str) -> Iterator[None]:
         print(f"z4t: created namespace {name!r}", file=sys.stderr)
 
 
-def _purge(options: argparse.Namespace) -> int:
+def _purge(options: argparse.Namespace) -> None:
     namespace = read_namespace(options, options.name)
-    client = connect(options, needs_leader=not options.dry_run)
-    count = change_range(options, client, namespace, "purge", states=options.states, force=options.force)
-    if options.output == "json":
-        print_json({"changed": count, "dry_run": options.dry_run})
-    else:
-        print(format_change_summary(options, count, "purged"))
-    return OK
+    change_range(options, namespace, "purge", states=options.states, force=options.force)
 
 
 def _delete(options: argparse.Namespace) -> None:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, get_args
+from typing import TYPE_CHECKING, Literal, get_args
 from urllib.parse import urlencode
 
 from z4sql.cli.base.connection import TIMEOUT_S, connect, get_connection
@@ -48,7 +48,7 @@ from z4sql.cli.base.parser import (
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
-from z4sql.proto.fields import TASK_OPTIONS, BulkChange, FieldType, OnExisting, TaskField, TaskState
+from z4sql.proto.fields import TASK_OPTIONS, FieldType, OnExisting, TaskField, TaskState
 
 if TYPE_CHECKING:
     from z4sql.client import Client, Task
@@ -580,34 +580,20 @@ def _redrive(options: argparse.Namespace) -> int:
         )
     namespace = read_namespace(options, next(iter(options.references), None))
     states: tuple[TaskState, ...] = options.states or ("dead",)
-    client = connect(options, needs_leader=not options.dry_run)
-    count = change_range(
-        options, client, namespace, "redrive", states=states, discard_steps=options.discard_steps
-    )
-    if options.output == "json":
-        print_json({"changed": count, "dry_run": options.dry_run})
-    else:
-        print(format_change_summary(options, count, "redriven"))
+    change_range(options, namespace, "redrive", states=states, discard_steps=options.discard_steps)
     return OK
-
-
-def format_change_summary(options: argparse.Namespace, count: int, done: str) -> str:
-    """Return a summary such as ``2 tasks were purged``, or ``2 tasks would be purged`` for a dry run."""
-    verb = "would be" if options.dry_run else "was" if count == 1 else "were"
-    return f"{format_count(count, 'task')} {verb} {done}"
 
 
 def change_range(
     options: argparse.Namespace,
-    client: Client,
     namespace: str,
-    change: BulkChange,
+    change: Literal["purge", "redrive"],
     *,
     states: tuple[TaskState, ...],
     discard_steps: bool = False,
     force: bool = False,
-) -> int:
-    """Apply a bulk change to the tasks that the flags select, and return how many changed.
+) -> None:
+    """Apply a bulk change to the tasks that the flags select, and print how many changed.
 
     Unless ``--yes`` is given, count the tasks first and ask for confirmation. With ``--dry-run``, only count.
 
@@ -615,6 +601,7 @@ def change_range(
         NotFound: If the namespace does not exist, for example because its name is misspelled.
         CommandError: If the change is not confirmed.
     """
+    client = connect(options, needs_leader=not options.dry_run)
     client.namespaces.get(namespace)
     noun = f"{' or '.join(states)} task" if states else "task"
 
@@ -630,11 +617,12 @@ def change_range(
             timeout=options.timeout_s or _DAY.total_seconds(),
         )
 
-    if options.dry_run:
-        return execute(dry_run=True)
-    if not options.yes:
-        count = execute(dry_run=True)
-        if not count:
-            return 0
+    count = execute(dry_run=options.dry_run or not options.yes)
+    if count and not (options.dry_run or options.yes):
         confirm(f"{change} {format_count(count, noun)} of {namespace!r}?", yes=False)
-    return execute(dry_run=False)
+        count = execute(dry_run=False)
+    if options.output == "json":
+        print_json({"changed": count, "dry_run": options.dry_run})
+    else:
+        verb = "would be" if options.dry_run else "was" if count == 1 else "were"
+        print(f"{format_count(count, 'task')} {verb} {'purged' if change == 'purge' else 'redriven'}")

@@ -48,7 +48,9 @@ from z4sql.cli.base.parser import (
     read_task_references,
 )
 from z4sql.cli.base.terminal import data_stdout
+from z4sql.client.errors import InvalidArgument, NotFound, PreconditionFailed, Unavailable
 from z4sql.proto.fields import TASK_OPTIONS, FieldType, OnExisting, TaskField, TaskState
+from z4sql.times import describe_time
 
 if TYPE_CHECKING:
     from z4sql.client import Client, Task
@@ -219,12 +221,13 @@ def _add_dead_commands(commands: Commands) -> None:
     list_parser = add_command(
         commands,
         "list",
-        _dead_list,
+        _list,
         "list the dead tasks of a namespace",
         example="z4t dead list welcome_emails --from -1d",
     )
     _add_list_flags(list_parser)
     add_range_flags(list_parser, states=False)
+    list_parser.set_defaults(states=("dead",))
     groups = add_command(
         commands,
         "groups",
@@ -399,8 +402,6 @@ def _wait(options: argparse.Namespace) -> None:
 
 
 def _explain(options: argparse.Namespace) -> int:
-    from z4sql.client import NotFound, Unavailable
-
     (namespace, ids), code = _select_tasks(options), OK
     client = connect(options)
     for at, task_id in enumerate(ids):
@@ -426,14 +427,6 @@ def _explain(options: argparse.Namespace) -> int:
     return code
 
 
-def _list(options: argparse.Namespace) -> None:
-    _print_list(options, options.states)
-
-
-def _dead_list(options: argparse.Namespace) -> None:
-    _print_list(options, ("dead",))
-
-
 def _dead_groups(options: argparse.Namespace) -> None:
     namespace, counts, examples = read_namespace(options, options.name), Counter[str](), dict[str, str]()
     client = connect(options, needs_leader=options.linearizable)
@@ -456,14 +449,14 @@ def _dead_groups(options: argparse.Namespace) -> None:
         print(f"no matching tasks in {namespace!r}", file=sys.stderr)
 
 
-def _print_list(options: argparse.Namespace, states: tuple[TaskState, ...]) -> None:
+def _list(options: argparse.Namespace) -> None:
     namespace = read_namespace(options, options.name)
     limit = None if options.all else options.limit
     client = connect(options, needs_leader=options.linearizable)
     tasks = client.list(
         namespace,
         **read_range_flags(options),
-        states=states or "all",
+        states=options.states or "all",
         with_payload=options.with_payload,
         page_size=min(500, limit + 1) if limit else 500,
         linearizable=options.linearizable,
@@ -509,18 +502,6 @@ def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Ta
     """
     namespace, ids = _select_tasks(options)
     client = connect(options, needs_leader=True)
-    return _change_each(client, options, change, namespace, ids)
-
-
-def _change_each(
-    client: Client,
-    options: argparse.Namespace,
-    change: Callable[[Client, str, str], Task | None],
-    namespace: str,
-    ids: Iterable[str],
-) -> int:
-    from z4sql.client import InvalidArgument, NotFound, PreconditionFailed
-
     exit_code = OK
     for task_id in ids:
         try:
@@ -544,8 +525,6 @@ def _change_each(
 
 
 def _format_state(task: Task) -> str:
-    from z4sql.times import describe_time
-
     now = datetime.now(UTC)
     if task.state == "scheduled" and not task.is_redacted:
         return f"scheduled, due {describe_time(task.next_attempt_at, now)}"

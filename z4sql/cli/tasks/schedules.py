@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
@@ -126,34 +125,13 @@ def add(commands: Commands) -> None:
             example="z4t schedule get reports",
         )
     )
-    _add_schedule_command(
-        subcommands,
-        "pause",
-        _pause,
-        "pause a schedule; runs that fall in the pause are skipped",
-        example="z4t schedule pause reports",
-    )
-    _add_schedule_command(
-        subcommands,
-        "resume",
-        _resume,
-        "resume a schedule at its next run time",
-        example="z4t schedule resume reports",
-    )
-    _add_schedule_command(
-        subcommands,
-        "run-now",
-        _run_now,
-        "create an extra task from a schedule and print its ID",
-        example="z4t schedule run-now reports",
-    )
-    _add_schedule_command(
-        subcommands,
-        "delete",
-        _delete,
-        "delete a schedule, but not its existing tasks",
-        example="z4t schedule delete reports",
-    )
+    for name, run, explanation in (
+        ("pause", _pause, "pause a schedule; runs that fall in the pause are skipped"),
+        ("resume", _resume, "resume a schedule at its next run time"),
+        ("run-now", _run_now, "create an extra task from a schedule and print its ID"),
+        ("delete", _delete, "delete a schedule, but not its existing tasks"),
+    ):
+        _add_schedule_command(subcommands, name, run, explanation, example=f"z4t schedule {name} reports")
 
 
 def _parse_date(text: str) -> date:
@@ -214,16 +192,13 @@ def _get(options: argparse.Namespace) -> None:
 
 
 def _pause(options: argparse.Namespace) -> None:
-    _change(options, lambda client, *reference: client.schedules.pause(*reference))
+    client = connect(options, needs_leader=True)
+    _print(options, client.schedules.pause(*_read_reference(options)))
 
 
 def _resume(options: argparse.Namespace) -> None:
-    _change(options, lambda client, *reference: client.schedules.resume(*reference))
-
-
-def _change(options: argparse.Namespace, change: Callable[..., Schedule]) -> None:
     client = connect(options, needs_leader=True)
-    _print(options, change(client, *_read_reference(options)))
+    _print(options, client.schedules.resume(*_read_reference(options)))
 
 
 def _run_now(options: argparse.Namespace) -> None:

@@ -10,9 +10,9 @@ import sys
 import tempfile
 import textwrap
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 
 import pymysql
@@ -61,7 +61,7 @@ def run(*, once: bool, data_dir: str | None) -> int:
             deleted unless the demo fails.
     """
     directory = Path(data_dir) if data_dir else Path(tempfile.mkdtemp(prefix="z4-demo-"))
-    signal.signal(signal.SIGTERM, _on_signal)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     keep_directory = False
     try:
         _demonstrate(directory, once=once)
@@ -80,7 +80,7 @@ def run(*, once: bool, data_dir: str | None) -> int:
 
 def run_traffic(endpoints: Sequence[str]) -> int:
     """Create and consume demo tasks on an existing cluster until interrupted. Return the exit code."""
-    signal.signal(signal.SIGTERM, _on_signal)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         _wait_until_writable(endpoints)
         demo_traffic.start(endpoints)
@@ -104,10 +104,6 @@ def _wait_until_writable(endpoints: Sequence[str]) -> None:
                 print(f"z4 demo: {problem}; waiting", file=sys.stderr, flush=True)
             else:
                 return
-
-
-def _on_signal(_number: int, _frame: object) -> None:
-    raise KeyboardInterrupt
 
 
 def _demonstrate(directory: Path, *, once: bool) -> None:
@@ -150,7 +146,7 @@ def _welcome_emails() -> list[NewTask]:
 
 async def _load(endpoints: list[str]) -> int:
     """Create all demo tasks in batches, and return the number that the cluster acknowledged."""
-    tasks = _all_tasks()
+    tasks = chain(_welcome_emails(), flights())
     started = time.monotonic()
     async with AsyncClient(endpoints, rpc_timeout=120) as client:
         with Progress(*Progress.get_default_columns(), MofNCompleteColumn()) as progress:
@@ -171,11 +167,6 @@ async def _load(endpoints: list[str]) -> int:
     elapsed_s = time.monotonic() - started
     print(f"{created} tasks committed on a quorum of {_PEERS} peers in {elapsed_s:.1f} s")
     return created
-
-
-def _all_tasks() -> Iterator[NewTask]:
-    yield from _welcome_emails()
-    yield from flights()
 
 
 def _wait_for_incident(endpoints: list[str]) -> str:

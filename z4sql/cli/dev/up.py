@@ -86,7 +86,7 @@ def run(path: Path) -> int:
         print(f"z4 up: {problem}", file=sys.stderr)
         return 2
     for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, _on_signal)
+        signal.signal(number, signal.default_int_handler)
     with ExitStack() as stack:
         directory = plan.data or Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-up-", ignore_cleanup_errors=True))
@@ -107,10 +107,6 @@ def run(path: Path) -> int:
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
     return 0
-
-
-def _on_signal(_number: int, _frame: object) -> None:
-    raise KeyboardInterrupt
 
 
 def _create_process(name: str, plan: PeerPlan, directory: Path) -> PeerProcess:

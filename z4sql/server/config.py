@@ -773,6 +773,29 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
     return settings
 
 
+def load_single_peer(directory: Path, ports: Sequence[int], environment: Mapping[str, str]) -> Settings:
+    """Return the settings of a one-peer cluster on loopback, for development and tests.
+
+    Args:
+        directory: The parent of the data directories.
+        ports: The service, peer, SQL and metrics ports, in that order.
+        environment: The variables that provide the other settings.
+    """
+    service_port, peer_port, sql_port, metrics_port = ports
+    flags = {
+        "peer_id": "peer1",
+        "peer_advertise_addr": f"127.0.0.1:{peer_port}",
+        "bootstrap_cluster": True,
+        "db_data_dir": directory / "db",
+        "peer_data_dir": directory / "peer",
+        "service_port": service_port,
+        "peer_port": peer_port,
+        "sql_port": sql_port,
+        "metrics_port": metrics_port,
+    }
+    return load(flags, environment)
+
+
 def data_directories(flags: Mapping[str, object], environment: Mapping[str, str]) -> tuple[Path, Path]:
     """Return the state directory and the log directory, without validating any other setting.
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from z4sql.runtime.tuning import ImportBlocker
 
 with ImportBlocker("rich"):
-    from z4sql.server.config import load
+    from z4sql.server.config import load_single_peer
 
 
 def main(directory: Path, ports: list[int]) -> int:
@@ -28,21 +28,7 @@ def main(directory: Path, ports: list[int]) -> int:
     from z4sql.server.main import run
     from z4sql.testing.clock import Clock
 
-    service_port, peer_port, sql_port, metrics_port = ports
-    settings = load(
-        {
-            "peer_id": "peer1",
-            "peer_advertise_addr": f"127.0.0.1:{peer_port}",
-            "bootstrap_cluster": True,
-            "db_data_dir": directory / "db",
-            "peer_data_dir": directory / "peer",
-            "service_port": service_port,
-            "peer_port": peer_port,
-            "sql_port": sql_port,
-            "metrics_port": metrics_port,
-        },
-        os.environ,
-    )
+    settings = load_single_peer(directory, ports, os.environ)
     threading.Thread(target=stop_on_stdin_eof, daemon=True).start()
     now_us = Clock(directory / "clock").now_us
     return run(settings, clocks=HostClocks(now_us, now_us), formation_wait_s=0)

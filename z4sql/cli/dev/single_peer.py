@@ -23,7 +23,7 @@ from z4sql.cli.dev.local_cluster import (
 )
 from z4sql.client import Client, Z4Error
 from z4sql.server import main
-from z4sql.server.config import load
+from z4sql.server.config import load_single_peer
 
 _POLL_S: Final = 0.02
 
@@ -51,17 +51,6 @@ def run(data_dir: Path | None, port: int | None, sql_port: int | None) -> int:
 
 
 def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
-    flags = {
-        "peer_id": "peer1",
-        "peer_advertise_addr": f"127.0.0.1:{ports.peer}",
-        "bootstrap_cluster": True,
-        "db_data_dir": directory / "db",
-        "peer_data_dir": directory / "peer",
-        "service_port": ports.service,
-        "peer_port": ports.peer,
-        "sql_port": ports.sql,
-        "metrics_port": ports.metrics,
-    }
     data = f"{directory} (deleted on exit; use --data-dir to keep it)" if is_temporary else directory
     banner = (
         "z4 is ready. Press Ctrl-C to stop it.\n\n"
@@ -71,7 +60,9 @@ def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
         f"  Log       {directory / 'log'}"
     )
     threading.Thread(target=_print_when_ready, args=(ports, banner), daemon=True).start()
-    return main.run(load(flags, {"Z4_DISK_RESERVE": "32MB"}), formation_wait_s=0)
+    return main.run(
+        load_single_peer(directory, astuple(ports), {"Z4_DISK_RESERVE": "32MB"}), formation_wait_s=0
+    )
 
 
 def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:

@@ -27,8 +27,10 @@ from tests.h2rpc.frames import (
 )
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, Methods
 from z4sql.web import gateway as json_calls
+from z4sql.web.app import on_expected_error
 from z4sql.web.bodies import BodyReader
 from z4sql.web.gateway import JsonGateway
 from z4sql.web.json_messages import read_message
@@ -81,7 +83,9 @@ def responder(bodies: BodyReader) -> ASGIApp:
     methods = Methods()
     methods.unary(PATH, create)
     methods.unary("/z4.KeyValue/SetKey", set_key)
-    pages = Starlette(routes=KeyValueEndpoints(methods, bodies).routes())
+    pages = Starlette(
+        routes=KeyValueEndpoints(methods, bodies).routes(), exception_handlers={CallError: on_expected_error}
+    )
     pages.router.default = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=4 << 20)
     return pages
 

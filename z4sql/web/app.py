@@ -29,6 +29,7 @@ from z4sql.rpc.auth import METRICS, SQL, Guard, decode_authorization
 from z4sql.rpc.errors import CallError, truncate
 from z4sql.rpc.health import Health
 from z4sql.rpc.methods import Methods, as_call_error
+from z4sql.tasks.errors import InvalidTask
 from z4sql.web.bodies import BodyReader
 from z4sql.web.console_page import Console
 from z4sql.web.cors import OriginCheck
@@ -98,7 +99,9 @@ class ServiceApp:
             ],
             exception_handlers={
                 HTTPStatus.METHOD_NOT_ALLOWED: _on_method_not_allowed,
-                RaftError: _on_raft_error,
+                CallError: on_expected_error,
+                InvalidTask: on_expected_error,
+                RaftError: on_expected_error,
                 Exception: _on_unexpected_error,
             },
         )
@@ -116,12 +119,9 @@ class ServiceApp:
 
     async def _metrics(self, request: Request) -> Response:
         """Serve the metrics. They cover every namespace, so the caller needs read access to all of them."""
-        try:
-            admitted = self._guard and self._guard.admit_request(METRICS, request)
-            if admitted:
-                admitted.check(b"")
-        except CallError as error:
-            return error_response(error)
+        admitted = self._guard and self._guard.admit_request(METRICS, request)
+        if admitted:
+            admitted.check(b"")
         return await self._metrics_page(request)
 
 
@@ -132,7 +132,7 @@ def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Colle
     """
     app = Starlette(
         routes=[*_probe_routes(health), Route(METRICS, _metrics_page())],
-        exception_handlers={RaftError: _on_raft_error},
+        exception_handlers={RaftError: on_expected_error},
     )
     app.router.redirect_slashes = False
     return OriginCheck(app, origins, hosts)
@@ -147,9 +147,9 @@ async def _on_method_not_allowed(request: Request, _error: Exception) -> Respons
     return error_response(error, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
 
 
-async def _on_raft_error(request: Request, error: Exception) -> Response:
-    """Respond to a Raft error, which occurs when the host is stopping or its state is being replaced."""
-    return error_response(as_call_error(error, request.url.path))
+async def on_expected_error(request: Request, error: Exception) -> Response:
+    """Respond to a rejected request, or to a Raft error of a host that is stopping or replacing its state."""
+    return error_response(as_call_error(error, request.scope["path"]))
 
 
 async def _on_unexpected_error(_request: Request, _error: Exception) -> Response:
@@ -165,10 +165,7 @@ def _require_available(methods: Methods, handler: Handler) -> Handler:
     """
 
     async def respond(request: Request) -> Response:
-        try:
-            methods.check_cluster(request.headers.items())
-        except CallError as error:
-            return error_response(error)
+        methods.check_cluster(request.headers.items())
         rejection = methods.find_rejection()
         return await handler(request) if rejection is None else error_response(rejection)
 

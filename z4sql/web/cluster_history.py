@@ -26,13 +26,12 @@ from z4sql.diagnostics.alerts import Alert, PeerHealth, check_leaderless_shards,
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import HISTORY, Guard
-from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
 from z4sql.rpc.redaction import clear_disk_figures
 from z4sql.services.admin import Admin
 from z4sql.services.context import ServiceContext
 from z4sql.times import format_timestamp
-from z4sql.web.gateway import CONTENT_TYPE, error_response
+from z4sql.web.gateway import CONTENT_TYPE
 
 _POLL_S: Final = 5.0
 _POLL_TIMEOUT_S: Final = 3.0
@@ -111,10 +110,7 @@ class ClusterHistory:
         return [*check_leaderless_shards(shards), *check_peers(peers, voters, datetime.now(UTC))]
 
     async def respond(self, request: Request) -> Response:
-        try:
-            admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
-        except CallError as error:
-            return error_response(error)
+        admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
         brief = request.query_params.get("points") == "0"
         restricted = admitted is not None and admitted.user.restricted
         response = self._response_cache.get((brief, restricted))

@@ -18,9 +18,8 @@ from starlette.routing import Route
 from h2rpc.sockets import address_text
 from z4sql.access.users import UserRole
 from z4sql.rpc.auth import Guard
-from z4sql.rpc.errors import CallError
 from z4sql.versions import RELEASE
-from z4sql.web.gateway import error_response, while_connected
+from z4sql.web.gateway import while_connected
 
 _MEDIA_TYPES: Final = {
     "html": "text/html",
@@ -96,17 +95,14 @@ class Console:
         Without an access file, there are no users and the caller has every role.
         """
         session: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
-        try:
-            if self._guard is None:
-                session |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
-            else:
-                # A throttled attempt is abandoned if its client disconnects.
-                address = address_text(request.scope.get("client"))
-                signing_in = self._guard.sign_in(request.headers.items(), address)
-                user, token = await while_connected(request, signing_in)
-                roles = [role for role in UserRole if user.has(role)]
-                session |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
-                session |= {"token": token} if token else {}
-        except CallError as error:
-            return error_response(error)
+        if self._guard is None:
+            session |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
+        else:
+            # A throttled attempt is abandoned if its client disconnects.
+            address = address_text(request.scope.get("client"))
+            signing_in = self._guard.sign_in(request.headers.items(), address)
+            user, token = await while_connected(request, signing_in)
+            roles = [role for role in UserRole if user.has(role)]
+            session |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
+            session |= {"token": token} if token else {}
         return JSONResponse(session, headers={"cache-control": "no-store"})

@@ -5,17 +5,12 @@ from __future__ import annotations
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from raftcore import RaftError
 from z4sql.access.users import EVERYTHING
 from z4sql.diagnostics.explanation import to_line
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import as_call_error
 from z4sql.services.explanations import Explainer
-from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.model import id_key
-from z4sql.web.gateway import error_response
 
 
 async def serve_explanation(explainer: Explainer, guard: Guard | None, request: Request) -> Response:
@@ -25,16 +20,13 @@ async def serve_explanation(explainer: Explainer, guard: Guard | None, request: 
     task's last error message appears at the end of one of the lines, and also separately in ``error``.
     """
     namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
-    try:
-        admitted = guard and guard.admit_request(EXPLAIN, request)
-        if admitted:
-            admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
-        id_key(namespace, task_id)
-        ((task, explanation),) = await explainer.explain(
-            [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
-        )
-    except (CallError, InvalidTask, RaftError) as error:
-        return error_response(as_call_error(error, EXPLAIN))
+    admitted = guard and guard.admit_request(EXPLAIN, request)
+    if admitted:
+        admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
+    id_key(namespace, task_id)
+    ((task, explanation),) = await explainer.explain(
+        [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
+    )
     content = {
         **explanation._asdict(),
         "exists": task is not None,

@@ -62,35 +62,29 @@ class KeyValueEndpoints:
         ]
 
     async def _list(self, request: Request) -> Response:
-        try:
-            self._admit(Rpc.LIST_KEYS, request)
-            _check_query(request, "prefix", "after", "limit", "stale", "shard")
-            rpc_request = pb.ListKeysRequest(
-                prefix=request.query_params.get("prefix", ""),
-                after=request.query_params.get("after", ""),
-                limit=min(_parse_query_int(request, "limit"), _MAX_UINT32),
-                stale=_is_stale(request),
-                shard=_parse_shard(request),
-            )
-            found = pb.ListKeysResponse.FromString(
-                await self._call(Rpc.LIST_KEYS, request, rpc_request.SerializeToString())
-            )
-        except CallError as error:
-            return error_response(error)
+        self._admit(Rpc.LIST_KEYS, request)
+        _check_query(request, "prefix", "after", "limit", "stale", "shard")
+        rpc_request = pb.ListKeysRequest(
+            prefix=request.query_params.get("prefix", ""),
+            after=request.query_params.get("after", ""),
+            limit=min(_parse_query_int(request, "limit"), _MAX_UINT32),
+            stale=_is_stale(request),
+            shard=_parse_shard(request),
+        )
+        found = pb.ListKeysResponse.FromString(
+            await self._call(Rpc.LIST_KEYS, request, rpc_request.SerializeToString())
+        )
         return _json_response(
             {"keys": [_encode_key(key) for key in found.keys], "more": found.more, "index": found.index}
         )
 
     async def _get(self, request: Request) -> Response:
-        try:
-            self._admit(Rpc.GET_KEY, request)
-            _check_query(request, "stale", "shard")
-            rpc_request = pb.GetKeyRequest(
-                key=_parse_key(request), stale=_is_stale(request), shard=_parse_shard(request)
-            )
-            found = pb.Key.FromString(await self._call(Rpc.GET_KEY, request, rpc_request.SerializeToString()))
-        except CallError as error:
-            return error_response(error)
+        self._admit(Rpc.GET_KEY, request)
+        _check_query(request, "stale", "shard")
+        rpc_request = pb.GetKeyRequest(
+            key=_parse_key(request), stale=_is_stale(request), shard=_parse_shard(request)
+        )
+        found = pb.Key.FromString(await self._call(Rpc.GET_KEY, request, rpc_request.SerializeToString()))
         tag = {"etag": f'"{found.version}"'}
         if RAW in request.headers.get("accept", ""):
             return Response(found.value, headers={**_HEADERS, **tag}, media_type=RAW)
@@ -101,41 +95,35 @@ class KeyValueEndpoints:
         if not (is_json(kind) or kind == RAW):
             problem = invalid("content-type", f"must be {CONTENT_TYPE}, or {RAW} for a raw value")
             return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
-        try:
-            self._admit(Rpc.SET_KEY, request)
-            _check_query(request, "shard", *(("ttl_ms", "lease") if kind == RAW else ()))
-            if (encoding := request.headers.get("content-encoding", "identity")) != "identity":
-                raise invalid(
-                    "content-encoding", f"must be identity for this endpoint, got {truncate(encoding)!r}"
-                )
-            rpc_request = pb.SetKeyRequest(
-                key=_parse_key(request),
-                expected_version=_parse_expected_version(request),
-                shard=_parse_shard(request),
+        self._admit(Rpc.SET_KEY, request)
+        _check_query(request, "shard", *(("ttl_ms", "lease") if kind == RAW else ()))
+        if (encoding := request.headers.get("content-encoding", "identity")) != "identity":
+            raise invalid(
+                "content-encoding", f"must be identity for this endpoint, got {truncate(encoding)!r}"
             )
-            async with self._bodies.read(request, _MAX_BODY_BYTES) as body:
-                if kind == RAW:
-                    rpc_request.value = body
-                    rpc_request.ttl_ms = _parse_query_int(request, "ttl_ms")
-                    rpc_request.lease = request.query_params.get("lease", "")
-                else:
-                    _fill(rpc_request, body)
-                return await self._write(Rpc.SET_KEY, request, rpc_request.SerializeToString())
-        except CallError as error:
-            return _write_error_response(error)
+        rpc_request = pb.SetKeyRequest(
+            key=_parse_key(request),
+            expected_version=_parse_expected_version(request),
+            shard=_parse_shard(request),
+        )
+        async with self._bodies.read(request, _MAX_BODY_BYTES) as body:
+            if kind == RAW:
+                rpc_request.value = body
+                rpc_request.ttl_ms = _parse_query_int(request, "ttl_ms")
+                rpc_request.lease = request.query_params.get("lease", "")
+            else:
+                _fill(rpc_request, body)
+            return await self._write(Rpc.SET_KEY, request, rpc_request.SerializeToString())
 
     async def _delete(self, request: Request) -> Response:
-        try:
-            self._admit(Rpc.DELETE_KEY, request)
-            _check_query(request, "shard")
-            rpc_request = pb.DeleteKeyRequest(
-                key=_parse_key(request),
-                expected_version=_parse_expected_version(request),
-                shard=_parse_shard(request),
-            )
-            return await self._write(Rpc.DELETE_KEY, request, rpc_request.SerializeToString())
-        except CallError as error:
-            return _write_error_response(error)
+        self._admit(Rpc.DELETE_KEY, request)
+        _check_query(request, "shard")
+        rpc_request = pb.DeleteKeyRequest(
+            key=_parse_key(request),
+            expected_version=_parse_expected_version(request),
+            shard=_parse_shard(request),
+        )
+        return await self._write(Rpc.DELETE_KEY, request, rpc_request.SerializeToString())
 
     def _admit(self, rpc: Rpc, request: Request) -> None:
         """Authorize a request before its body is read, so that an unauthorized client causes no work.
@@ -146,7 +134,12 @@ class KeyValueEndpoints:
         self._methods.admit(rpc, *_caller(request))
 
     async def _write(self, rpc: Rpc, request: Request, data: bytes) -> Response:
-        written = pb.WriteKeysResponse.FromString(await self._call(rpc, request, data))
+        try:
+            written = pb.WriteKeysResponse.FromString(await self._call(rpc, request, data))
+        except CallError as error:
+            return error_response(
+                error, HTTPStatus.PRECONDITION_FAILED if error.reason == KEY_CHANGED else None
+            )
         return _json_response(
             {"changed": written.changed, "version": written.version, "index": written.index}
         )
@@ -397,8 +390,3 @@ def _json_response(
     return Response(
         json.dumps(content, ensure_ascii=False), headers={**_HEADERS, **headers}, media_type=CONTENT_TYPE
     )
-
-
-def _write_error_response(error: CallError) -> Response:
-    status = HTTPStatus.PRECONDITION_FAILED if error.reason == KEY_CHANGED else None
-    return error_response(error, status)

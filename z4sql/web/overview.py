@@ -54,7 +54,7 @@ from z4sql.tasks.record import State
 from z4sql.tasks.schedules import SKIP_CAUSES, find_error
 from z4sql.times import format_timestamp
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.gateway import CONTENT_TYPE, error_response
+from z4sql.web.gateway import CONTENT_TYPE
 from z4sql.web.sql import ANONYMOUS_USER, SqlQueries
 
 _MAX_CACHE_AGE_S: Final = 4.5
@@ -281,12 +281,9 @@ class Overview:
         self._dues = FirstDueCache()
 
     async def respond(self, request: Request) -> Response:
-        try:
-            admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
-            user, grant = (admitted.user_name, admitted.grant) if admitted else (ANONYMOUS_USER, EVERYTHING)
-            response = await asyncio.shield(self._get_or_compute(user, grant))
-        except CallError as error:
-            return error_response(error)
+        admitted = self._guard and self._guard.admit_request(OVERVIEW, request)
+        user, grant = (admitted.user_name, admitted.grant) if admitted else (ANONYMOUS_USER, EVERYTHING)
+        response = await asyncio.shield(self._get_or_compute(user, grant))
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     async def list_rows(self, user: str, grant: Grant) -> LiveRows:

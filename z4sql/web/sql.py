@@ -44,18 +44,15 @@ class SqlQueries:
         self._bodies = bodies
 
     async def respond(self, request: Request) -> Response:
-        """Handle ``POST /v1/sql``: authorize the request, relay it, and return the result or an error."""
-        try:
-            admitted = self._guard and self._guard.admit_request(SQL, request)
-            if not is_json(request.headers.get("content-type", "")):
-                problem = invalid("content-type", f"must be {CONTENT_TYPE}")
-                return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
-            user = admitted.user_name if admitted else ANONYMOUS_USER
-            host = request.client.host if request.client else ""
-            async with self._bodies.read(request, _MAX_REQUEST_BYTES) as body:
-                return await self._relay(request, _encode_message(user, host, body))
-        except CallError as error:
-            return error_response(error)
+        """Handle ``POST /v1/sql``: authorize the request, relay it, and return the result."""
+        admitted = self._guard and self._guard.admit_request(SQL, request)
+        if not is_json(request.headers.get("content-type", "")):
+            problem = invalid("content-type", f"must be {CONTENT_TYPE}")
+            return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+        user = admitted.user_name if admitted else ANONYMOUS_USER
+        host = request.client.host if request.client else ""
+        async with self._bodies.read(request, _MAX_REQUEST_BYTES) as body:
+            return await self._relay(request, _encode_message(user, host, body))
 
     async def rows(self, user: str, query: str, params: Sequence[object]) -> list[Mapping[str, Any]]:
         """Run an internal query with the permissions of `user`, and return its rows keyed by column name.

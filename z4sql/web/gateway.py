@@ -379,6 +379,8 @@ def _encode_detail(detail: Any) -> dict[str, object]:
 async def while_connected(request: Request, work: Awaitable[T], timeout_s: float | None = None) -> T:
     """Await `work` and return its result, cancelling it if the client of `request` disconnects.
 
+    The request body must already have been read, because this function discards the rest of it.
+
     Raises:
         TimeoutError: If `work` takes longer than `timeout_s` seconds.
         CallError: If the client disconnects or this peer is stopping.
@@ -389,7 +391,8 @@ async def while_connected(request: Request, work: Awaitable[T], timeout_s: float
 
     async def watch() -> None:
         nonlocal is_disconnected
-        await wait_for_disconnect(request)
+        while (await request.receive())["type"] != "http.disconnect":
+            pass
         is_disconnected = True
         if not timeout.expired():
             timeout.reschedule(0.0)
@@ -412,12 +415,6 @@ async def while_connected(request: Request, work: Awaitable[T], timeout_s: float
         timer.cancel()
         if watcher is not None:
             watcher.cancel()
-
-
-async def wait_for_disconnect(request: Request) -> None:
-    """Wait until the client disconnects. The request body must already have been read."""
-    while (await request.receive())["type"] != "http.disconnect":
-        pass
 
 
 def is_json(content_type: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final
@@ -21,7 +22,7 @@ from h2rpc.sockets import socket_name
 from z4sql.rpc.auth import SQL, Guard
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.web.bodies import BodyReader
-from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, wait_for_disconnect
+from z4sql.web.gateway import CONTENT_TYPE, error_response, is_json, while_connected
 
 _MAX_REQUEST_BYTES: Final = 1 << 20
 MAX_ROWS: Final = 10_000
@@ -52,7 +53,8 @@ class SqlQueries:
         user = admitted.user_name if admitted else ANONYMOUS_USER
         host = request.client.host if request.client else ""
         async with self._bodies.read(request, _MAX_REQUEST_BYTES) as body:
-            return await self._relay(request, _encode_message(user, host, body))
+            status, content = await while_connected(request, self._send(user, host, body))
+        return Response(content, status, {"cache-control": "no-store"}, CONTENT_TYPE)
 
     async def rows(self, user: str, query: str, params: Sequence[object]) -> list[Mapping[str, Any]]:
         """Run an internal query with the permissions of `user`, and return its rows keyed by column name.
@@ -62,54 +64,31 @@ class SqlQueries:
                 which indicates a bug in z4.
         """
         body = json.dumps({"query": query, "params": params, "max_rows": MAX_ROWS}).encode()
-        try:
-            status, content = await self._send(_encode_message(user, "", body))
-        except (OSError, ValueError, asyncio.IncompleteReadError):
-            raise _starting_error() from None
+        status, content = await self._send(user, "", body)
         result = json.loads(content)
         if status != HTTPStatus.OK:
             raise CallError(StatusCode.INTERNAL, f"{result['message']}: {query}")
         names = [column["name"] for column in result["columns"]]
         return [dict(zip(names, row, strict=True)) for row in result["rows"]]
 
-    async def _relay(self, request: Request, message: bytes) -> Response:
-        query_task = asyncio.create_task(self._send(message))
-        disconnect_task = asyncio.create_task(wait_for_disconnect(request))
-        try:
-            await asyncio.wait((query_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
-            if not query_task.done():
-                raise CallError(StatusCode.CANCELLED, "the client disconnected")
-            status, content = query_task.result()
-        except (OSError, ValueError, asyncio.IncompleteReadError):
-            raise _starting_error() from None
-        finally:
-            disconnect_task.cancel()
-            query_task.cancel()
-        return Response(content, status, {"cache-control": "no-store"}, CONTENT_TYPE)
-
-    async def _send(self, message: bytes) -> tuple[int, bytes]:
-        """Send `message` to the SQL process, and return the HTTP status and body of its response.
+    async def _send(self, user: str, host: str, body: bytes) -> tuple[int, bytes]:
+        """Send the request `body` to the SQL process, and return the HTTP status and body of its response.
 
         Raises:
-            OSError: If the process is not running.
-            ValueError: If the process closed the connection without responding.
-            CallError: If SQL is disabled on this peer.
+            CallError: If SQL is disabled on this peer, or the process is not running or does not respond.
         """
         if self._socket is None:
             raise _disabled_error()
-        with socket_name(self._socket) as name:
-            reader, writer = await asyncio.open_unix_connection(name)
         try:
-            writer.write(message)
-            await writer.drain()
-            status, size = (await reader.readline()).split()
-            return int(status), await reader.readexactly(int(size))
-        finally:
-            writer.close()
-
-
-def _encode_message(user: str, host: str, body: bytes) -> bytes:
-    return json.dumps([user, host, len(body)]).encode() + b"\n" + body
+            with socket_name(self._socket) as name:
+                reader, writer = await asyncio.open_unix_connection(name)
+            with closing(writer):
+                writer.write(json.dumps([user, host, len(body)]).encode() + b"\n" + body)
+                await writer.drain()
+                status, size = (await reader.readline()).split()
+                return int(status), await reader.readexactly(int(size))
+        except (OSError, ValueError, asyncio.IncompleteReadError):
+            raise _starting_error() from None
 
 
 def _disabled_error() -> CallError:

@@ -15,7 +15,6 @@ import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import cache, partial
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from asgiref.sync import async_to_sync, sync_to_async
@@ -27,7 +26,7 @@ from django.utils.module_loading import import_string
 from z4sql.client import AsyncClient, Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
 from z4sql.client.errors import format_error
-from z4sql.client.hook_checks import is_generator
+from z4sql.client.hook_checks import is_generator, read_signature
 from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import encode_result, to_arguments
@@ -399,11 +398,7 @@ def _check_arguments(result: TaskResult, function: Callable[..., object]) -> Non
 
 @cache
 def _get_signature(function: Callable[..., object]) -> inspect.Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        # Annotations may name types that are imported only under TYPE_CHECKING.
-        options["annotation_format"] = import_module("annotationlib").Format.FORWARDREF
-    return inspect.signature(function, follow_wrapped=False, **options)
+    return read_signature(function, follow_wrapped=False)
 
 
 def _check_decorated_call(result: TaskResult, error: TypeError) -> None:

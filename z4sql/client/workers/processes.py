@@ -210,7 +210,7 @@ class Template:
             )
             return Process(number, parent_end, lifeline, (child_end, reader))
         except OSError as error:
-            raise _build_start_error(error) from error
+            raise ProcessStartFailed(error.strerror) from error
 
     def kill(self, process: Process) -> None:
         """Kill the handler process `process` and its process group, by sending a request to its parent."""
@@ -415,7 +415,7 @@ class _Template:
             child = _Child(number, connection, mmap.mmap(-1, MAX_LOG_BYTES))
             pid = os.fork()
         except OSError as error:
-            _send_final_error(connection, _build_start_error(error))
+            _send_final_error(connection, ProcessStartFailed(error.strerror))
         else:
             if pid == 0:
                 os.setpgid(0, 0)
@@ -491,10 +491,6 @@ def _send_final_error(connection: Connection, error: BaseException) -> None:
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
         connection.send((b"", error, 0))
         end.shutdown(socket.SHUT_RDWR)
-
-
-def _build_start_error(error: OSError) -> ProcessStartFailed:
-    return ProcessStartFailed(error.strerror)
 
 
 def _build_exit_error(code: int) -> ProcessExited:

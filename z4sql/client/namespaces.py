@@ -304,19 +304,16 @@ class AsyncNamespaces:
         Raises:
             InvalidArgument: `page_size` is out of range.
         """
-        token = ""
+        request = pb.ListNamespacesRequest(page_size=page_size, linearizable=linearizable)
         while True:
             page = await self._connection.call(
-                Rpc.LIST_NAMESPACES,
-                pb.ListNamespacesRequest(page_size=page_size, page_token=token, linearizable=linearizable),
-                pb.ListNamespacesResponse,
-                self._timeout_s,
+                Rpc.LIST_NAMESPACES, request, pb.ListNamespacesResponse, self._timeout_s
             )
             for message in page.namespaces:
                 yield Namespace._from_message(message)
-            token = page.next_page_token
-            if not token:
+            if not page.next_page_token:
                 return
+            request.page_token = page.next_page_token
 
     async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
         request.request_id = uuid.uuid4().hex

@@ -269,7 +269,9 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         second.kill()
         wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")
         wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), "no leader")
+        leaderless_at = datetime.now(UTC)
         assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
+        wait_for(lambda: datetime.now(UTC) - leaderless_at > timedelta(seconds=4), "a long enough outage")
         second.start()
         wait_for(lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), "the outage")
 

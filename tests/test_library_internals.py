@@ -48,6 +48,7 @@ CELERY_INTERNALS = {
         "_call_task_errbacks",
     ),
     "celery.backends.redis:RedisBackend": ("connection_errors",),
+    "celery.utils.log": ("current_process_index",),
     # `worker.py` inserts a subclass into the class of each request.
     "celery.worker.request:Request": (
         "_already_cancelled",

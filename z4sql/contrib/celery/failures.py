@@ -15,10 +15,10 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from billiard.process import current_process
 from celery._state import get_current_worker_task  # noqa: PLC2701 - It has no public equivalent.
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.signals import task_failure, task_retry
+from celery.utils.log import current_process_index
 
 from z4sql.client.errors import format_error
 from z4sql.contrib.celery.delivery import Delivery
@@ -113,8 +113,8 @@ def _build_tag(token: int) -> bytes:
 
 def _claim_slot(token: int) -> memoryview | None:
     """Return the memory for the log of a lease, or None unless this process belongs to the prefork pool."""
-    index = getattr(current_process(), "index", _SLOTS)
-    if index >= _SLOTS:
+    index = current_process_index(base=0)
+    if index is None or index >= _SLOTS:
         return None
     slot = memoryview(_get_slots())[index * _SLOT_BYTES :][:_SLOT_BYTES]
     slot[_TAG_BYTES:] = bytes(MAX_LOG_BYTES)

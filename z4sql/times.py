@@ -8,6 +8,8 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Final
 
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+MICROSECOND: Final = timedelta(microseconds=1)
 _UNITS_MS: Final = {
     "ms": 1,
     "s": 1_000,
@@ -110,6 +112,16 @@ def parse_timestamp(text: str, now: datetime) -> datetime:
     except ValueError:
         raise ValueError(f"invalid time {text!r}: expected {_TIME_FORMATS}") from None
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
+
+
+def to_datetime(time_us: int) -> datetime:
+    """Convert microseconds since the epoch to a datetime in UTC."""
+    return EPOCH + timedelta(microseconds=time_us)
+
+
+def to_epoch_us(at: datetime) -> int:
+    """Convert an aware datetime to microseconds since the epoch."""
+    return (at - EPOCH) // MICROSECOND
 
 
 def format_timestamp(at: datetime) -> str:

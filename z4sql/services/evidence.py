@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import cached_property
 from itertools import islice, pairwise
 from typing import Final, NamedTuple
@@ -66,6 +66,7 @@ from z4sql.tasks.record import (
 )
 from z4sql.tasks.samples import Sample, SampledTask
 from z4sql.tasks.table import decode_task_id
+from z4sql.times import MICROSECOND, to_datetime, to_epoch_us
 
 _SMALL_NAMESPACE_TASKS: Final = 5_000
 """The size up to which all tasks of a namespace are examined."""
@@ -81,8 +82,6 @@ _MIN_SHARE: Final = 0.1
 """The share of a wait for which tasks must have run to count as its cause."""
 _START_DELAY_US: Final = 500_000
 """The time within which the leader replicates the start of an attempt."""
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 
 
 class _Queued(NamedTuple):
@@ -109,7 +108,7 @@ class EvidenceReader:
         self, reader: TaskReader, leases: Mapping[int, grants.Grant], grant: Grant, now_us: int
     ) -> None:
         """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
-        self.reader, self.clock, self.now = reader, reader.clock(), _EPOCH + now_us * _MICROSECOND
+        self.reader, self.clock, self.now = reader, reader.clock(), to_datetime(now_us)
         self._sampler = reader.sampler()
         self._leases = leases
         self._grant = grant
@@ -127,7 +126,7 @@ class EvidenceReader:
         """Return a task, or None if it does not exist or the user may not read it."""
         if not self._grant.allows(namespace):
             return None
-        request, now_us = pb.GetTaskRequest(namespace=namespace, task_id=task_id), _to_us(self.now)
+        request, now_us = pb.GetTaskRequest(namespace=namespace, task_id=task_id), to_epoch_us(self.now)
         try:
             return Task._from_message(
                 task_message(read_task(self.reader, request, now_us, self._grant.allows))
@@ -173,7 +172,7 @@ class EvidenceReader:
         if task is None:
             return None
         self._note_lease(task)
-        if (settings := self.reader.settings(task.namespace)) and settings.is_paused(_to_us(self.now)):
+        if (settings := self.reader.settings(task.namespace)) and settings.is_paused(to_epoch_us(self.now)):
             return replace(task, blocked_by="its namespace is paused")
         return task
 
@@ -256,7 +255,7 @@ class EvidenceReader:
         is_complete, names, found = len(names) <= _MAX_NAMESPACES, names[:_MAX_NAMESPACES], []
         for name in names:
             prefix, limit = _to_prefix(name), _MAX_SEARCHED // len(names)
-            key = prefix + encode_suffix(_to_us(task.created_at), 0)
+            key = prefix + encode_suffix(to_epoch_us(task.created_at), 0)
             sample = (
                 self._read_neighbors(task)
                 if name == task.namespace
@@ -346,7 +345,7 @@ class EvidenceReader:
             is_complete=sample.is_complete and len(rows) == len(candidates),
         )
         self._evidence.durations = [
-            (record.finished_at_us - record.last_attempt_at_us) * _MICROSECOND
+            (record.finished_at_us - record.last_attempt_at_us) * MICROSECOND
             for key, one in found.items()
             if key != own and (record := one.task.record).state == State.DONE
         ]
@@ -649,8 +648,8 @@ class EvidenceReader:
 
     def _to_monotonic_us(self, at: datetime) -> int:
         # A second step corrects the estimate if the clock was changed after `at`.
-        estimate_us = _to_us(at) - self.clock.offset_us
-        return estimate_us + _to_us(at) - self.clock.to_wall_clock(estimate_us)
+        estimate_us = to_epoch_us(at) - self.clock.offset_us
+        return estimate_us + to_epoch_us(at) - self.clock.to_wall_clock(estimate_us)
 
 
 def _select_nearest(rows: list[tuple[bytes, bytes]], task: Task, limit: int) -> list[tuple[bytes, bytes]]:
@@ -680,17 +679,9 @@ def _format_pair(key: str, value: str) -> str:
     return json.dumps({key: value}, ensure_ascii=False)[1:-1]
 
 
-def _to_us(at: datetime) -> int:
-    return (at - _EPOCH) // _MICROSECOND
-
-
-def to_datetime(time_us: int) -> datetime:
-    return _EPOCH + time_us * _MICROSECOND
-
-
 def _to_prefix(namespace: str) -> bytes:
     return namespace_prefix(namespace.encode())
 
 
 def _to_key(task: Task) -> bytes:
-    return _to_prefix(task.namespace) + encode_suffix(_to_us(task.deliver_at), parse_id(task.id)[1])
+    return _to_prefix(task.namespace) + encode_suffix(to_epoch_us(task.deliver_at), parse_id(task.id)[1])

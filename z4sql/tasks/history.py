@@ -19,7 +19,6 @@ from __future__ import annotations
 import json
 import struct
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftcore import Batch, Store
@@ -28,7 +27,7 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.keys import HISTORY, HISTORY_INDEX, SUFFIX_BYTES, decode_suffix
 from z4sql.tasks.quotas import QuotaTable
 from z4sql.tasks.record import Record, State
-from z4sql.times import format_timestamp
+from z4sql.times import format_timestamp, to_datetime
 
 # These limits affect the replicated state, so they must be the same on all replicas.
 MAX_SERIES_ROWS: Final = 1_000
@@ -51,12 +50,11 @@ _COUNTERS: Final = struct.Struct("<QI")
 """The next number and the current length of a series."""
 _SERIES, _OWNER, _MERGED = (HISTORY_INDEX + letter for letter in (b"s", b"o", b"m"))
 _NO_AUTHOR: Final = pb.Author()
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def format_time_us(time_us: int) -> str:
     """Format a wall-clock time for the details of a row."""
-    return format_timestamp(_EPOCH + timedelta(microseconds=time_us))
+    return format_timestamp(to_datetime(time_us))
 
 
 def series_prefix(ns_prefix: bytes, kind: str, variant: int = 0) -> bytes:

@@ -14,7 +14,6 @@ import json
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
 from enum import IntEnum
 from itertools import groupby
 from typing import Final, NamedTuple, TypeVar, assert_never
@@ -63,6 +62,7 @@ from z4sql.tasks.record import (
 )
 from z4sql.tasks.table import TaskTable, get_id_key, get_index_prefix
 from z4sql.tasks.unique_keys import KeyHolder
+from z4sql.times import to_datetime
 
 MAX_RANGE_LIMIT: Final = 1_000
 """The maximum number of tasks that one bulk change command examines, even if more are requested."""
@@ -82,7 +82,6 @@ _CHANGED_RANGE = struct.Struct("<II")
 _DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 """The error for an expired lease if the command has none. It is replicated state and must not change."""
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _PLAIN_END: Final = pb.AttemptEnd()
 OVER_QUOTA_RESULT: Final = b"\xff"
 """The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
@@ -947,7 +946,7 @@ def replace_waiting(
 
 
 def _format_timestamp(timestamp_us: int) -> bytes:
-    return (_EPOCH + timedelta(microseconds=timestamp_us)).strftime("%Y-%m-%d %H:%M:%S.%f").encode()
+    return to_datetime(timestamp_us).strftime("%Y-%m-%d %H:%M:%S.%f").encode()
 
 
 def _rejection_result(problem: ChangeProblem) -> bytes:

@@ -43,7 +43,7 @@ from z4sql.tasks.keys import (
 from z4sql.tasks.model import NewTask, validate_name, validate_new_namespace
 from z4sql.tasks.quotas import Quota, QuotaTable, find_violation
 from z4sql.tasks.record import metadata_json
-from z4sql.times import format_duration
+from z4sql.times import EPOCH, format_duration, to_datetime, to_epoch_us
 
 MAX_NAME_BYTES: Final = 200
 MAX_CRON_LENGTH: Final = 1_024
@@ -102,8 +102,6 @@ _SEARCH_YEARS: Final = 50
 
 Every combination of a date and a weekday recurs within 40 years.
 """
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
 _NAMED: Final = {
     "@hourly": "0 * * * *",
@@ -426,7 +424,7 @@ class Calendar:
         return first_us + ((at_us - first_us) // self._every_us + 1) * self._every_us
 
     def _next_cron(self, at_us: int) -> int | None:
-        at = _EPOCH + timedelta(microseconds=at_us)
+        at = to_datetime(at_us)
         assert self._cron is not None
         # Copying the parsed expression is much cheaper than parsing it for every occurrence.
         times = copy(self._cron)
@@ -434,12 +432,12 @@ class Calendar:
         times.dt = local.replace(tzinfo=None) if times.fixup_tz else local
         for found in times:
             # If an hour repeats, the match may be in its first pass, which is already over.
-            if (found_us := (found - _EPOCH) // _MICROSECOND) > at_us:
+            if (found_us := to_epoch_us(found)) > at_us:
                 return found_us
         return None
 
     def _start_us(self, day: date) -> int:
-        return (datetime(day.year, day.month, day.day, tzinfo=self._zone) - _EPOCH) // _MICROSECOND
+        return to_epoch_us(datetime(day.year, day.month, day.day, tzinfo=self._zone))
 
 
 class _Cron(CronSim):
@@ -487,7 +485,7 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
     if len(expression.split()) != 5:
         raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
     try:
-        return _Cron(expression, _EPOCH.astimezone(zone))
+        return _Cron(expression, EPOCH.astimezone(zone))
     except CronSimError as problem:
         hint = f"the fields are {_FIELDS}, as in 0 9 * * MON"
         if "day-of-month" in str(problem):
@@ -811,4 +809,4 @@ def format_next_times(schedule: Schedule, count: int) -> list[str]:
     except InvalidTask:
         zone = UTC
     times = next_times(schedule, count)
-    return [(_EPOCH + timedelta(microseconds=at_us)).astimezone(zone).isoformat() for at_us in times]
+    return [to_datetime(at_us).astimezone(zone).isoformat() for at_us in times]

@@ -150,6 +150,14 @@ def _join_namespaces(namespaces: Iterable[str]) -> str:
     return ",".join(name.replace("%", "%25").replace(",", "%2C") for name in namespaces)
 
 
+def _create_late_alert(
+    namespace: str, text: str, search: Mapping[str, str], tasks: int = 0, error: str = ""
+) -> Alert:
+    """Return an alert about one namespace, to which the console search `search` is restricted."""
+    search = {"ns": _join_namespaces([namespace]), **search}
+    return Alert("late", namespace, text, tasks, [namespace], error, search)
+
+
 def describe_cause(
     consumers: int | None, credit: int, running: int, max_concurrency: int | None, rate_limit: float | None
 ) -> str:
@@ -176,15 +184,8 @@ def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Al
         count_text = "1 task is" if backlog.tasks == 1 else f"{backlog.tasks:,} tasks are"
         count_text = count_text if backlog.is_counted else f"more than {count_text}"
         text = f"has {cause}: {count_text} overdue, the oldest by {format_duration(age)}"
-        search = {
-            "ns": _join_namespaces([backlog.namespace]),
-            "from": f"-{age.days + 1}d",
-            "to": "+0s",
-            "state": "overdue",
-        }
-        alerts.append(
-            Alert("late", backlog.namespace, text, backlog.tasks, [backlog.namespace], search=search)
-        )
+        search = {"from": f"-{age.days + 1}d", "to": "+0s", "state": "overdue"}
+        alerts.append(_create_late_alert(backlog.namespace, text, search, backlog.tasks))
     return alerts
 
 
@@ -199,22 +200,16 @@ def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
             f"has {lane.tasks:,} tasks blocked since {format_timestamp(lane.oldest)}: no task of "
             f"{lane.kind} {lane.name!r} has started recently"
         )
-        search = {
-            "ns": _join_namespaces([lane.namespace]),
-            "from": "-6h",
-            "to": "+0s",
-            "q": _quote_phrase(lane.name),
-        }
-        search["state"] = "overdue"
-        alerts.append(Alert("late", lane.namespace, text, lane.tasks, [lane.namespace], search=search))
+        search = {"from": "-6h", "to": "+0s", "q": _quote_phrase(lane.name), "state": "overdue"}
+        alerts.append(_create_late_alert(lane.namespace, text, search, lane.tasks))
     return alerts
 
 
 def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:
     """Return the alert for an attempt that has been running unusually long and may be stuck."""
     text = f"has a task that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
-    search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "leased"}
-    return Alert("late", namespace, text, 1, [namespace], search=search)
+    search = {"from": "-30d", "to": "+0s", "state": "leased"}
+    return _create_late_alert(namespace, text, search, tasks=1)
 
 
 def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> Alert:
@@ -222,8 +217,8 @@ def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> 
     text = (
         f"has had tasks that wait for a compatible worker in the last 5 minutes: {consumer} cannot run them"
     )
-    search = {"ns": _join_namespaces([namespace]), "from": "-30d", "to": "+0s", "state": "scheduled"}
-    return Alert("late", namespace, text, 0, [namespace], reason, search)
+    search = {"from": "-30d", "to": "+0s", "state": "scheduled"}
+    return _create_late_alert(namespace, text, search, error=reason)
 
 
 def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:
@@ -234,8 +229,8 @@ def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> 
     text = (
         f"has {' and '.join(work)}, but no consumer: its function or queue may have been renamed or removed"
     )
-    search = {"ns": _join_namespaces([namespace]), "from": "-1d", "to": "+365d", "state": "scheduled"}
-    return Alert("late", namespace, text, tasks, [namespace], search=search)
+    search = {"from": "-1d", "to": "+365d", "state": "scheduled"}
+    return _create_late_alert(namespace, text, search, tasks)
 
 
 def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
@@ -243,8 +238,8 @@ def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
     if now - oldest < MIN_OVERDUE_TIME:
         return []
     text = f"is paused, and its oldest task is overdue by {format_duration(now - oldest)}"
-    search = {"ns": _join_namespaces([namespace]), "from": f"-{(now - oldest).days + 1}d", "to": "+0s"}
-    return [Alert("late", namespace, text, 0, [namespace], search={**search, "state": "scheduled"})]
+    search = {"from": f"-{(now - oldest).days + 1}d", "to": "+0s", "state": "scheduled"}
+    return [_create_late_alert(namespace, text, search)]
 
 
 def check_quota(name: str, field: str, limit: int | None, used: int) -> list[Alert]:
@@ -252,8 +247,7 @@ def check_quota(name: str, field: str, limit: int | None, used: int) -> list[Ale
     if not limit or used < _FULL_QUOTA * limit:
         return []
     text = f"has used {used:,} of its quota of {limit:,} ({field}): writes that exceed it are rejected"
-    search = {"ns": _join_namespaces([name]), "from": "-30d", "to": "+365d"}
-    return [Alert("late", name, text, 0, [name], search=search)]
+    return [_create_late_alert(name, text, {"from": "-30d", "to": "+365d"})]
 
 
 def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
@@ -263,8 +257,7 @@ def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, e
     up.
     """
     text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"
-    search = {"ns": _join_namespaces([namespace]), "from": "-6h", "to": "+0s"}
-    return Alert("late", namespace, text, 0, [namespace], error, search)
+    return _create_late_alert(namespace, text, {"from": "-6h", "to": "+0s"}, error=error)
 
 
 def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count: int, task_id: str) -> Alert:
@@ -276,8 +269,8 @@ def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count:
         "missed": f"{skipped} because of an outage",
         "superseded": f"canceled task {task_id}, which was still waiting for a retry at the next run",
     }[cause]
-    search = {"ns": _join_namespaces([namespace]), "from": "-1d", "to": "+0s"}
-    return Alert("late", namespace, f"has a schedule, {name!r}, that {detail}", 0, [namespace], search=search)
+    search = {"from": "-1d", "to": "+0s"}
+    return _create_late_alert(namespace, f"has a schedule, {name!r}, that {detail}", search)
 
 
 def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int]) -> list[Alert]:

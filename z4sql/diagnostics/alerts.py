@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from z4sql.diagnostics.attempts import format_count
 from z4sql.times import format_duration, format_rate, format_timestamp
 
 MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
@@ -223,9 +224,7 @@ def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> 
 
 def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:
     """Return the alert for a namespace without a consumer in an application whose workers are running."""
-    work = [f"{tasks:,} waiting {'task' if tasks == 1 else 'tasks'}"] * bool(tasks) + [
-        "a schedule"
-    ] * has_schedule
+    work = [format_count(tasks, "waiting task")] * bool(tasks) + ["a schedule"] * has_schedule
     text = (
         f"has {' and '.join(work)}, but no consumer: its function or queue may have been renamed or removed"
     )
@@ -262,7 +261,7 @@ def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, e
 
 def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count: int, task_id: str) -> Alert:
     """Return the alert for a schedule that has skipped `count` runs for the reason `cause`."""
-    skipped = f"skipped {count:,} {'run' if count == 1 else 'runs'}"
+    skipped = f"skipped {format_count(count, 'run')}"
     detail = {
         "running": f"{skipped} while task {task_id} was still running",
         "waiting": f"{skipped} while task {task_id} was waiting for a consumer",

@@ -176,6 +176,14 @@ class Plan:
         return tuple(time_range for table in self.references.values() for time_range in table.ranges)
 
 
+class _Filter(NamedTuple):
+    """A table reference, the query's conditions on it, and the columns through which they can bound it."""
+
+    table: TableReference
+    conditions: list[exp.Expression]
+    roles: _Roles
+
+
 class _Analysis(NamedTuple):
     """The restrictions that one condition places on a scan."""
 
@@ -199,12 +207,12 @@ class Planner:
         self._context = context
         self._folder = ConstantFolder(context, engine)
         self._types = Types(context)
-        self._conditions: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
+        self._conditions: dict[str, _Filter] = {}
         """The table reference, conditions and key columns of each table that is scanned by key range.
 
         These do not depend on the values of literals, so they are reused when the query is replanned.
         """
-        self._views: dict[str, tuple[TableReference, list[exp.Expression], _Roles]] = {}
+        self._views: dict[str, _Filter] = {}
         """The table reference, namespace conditions and namespace columns of each table with a row limit."""
         self._read: dict[TableReference, tuple[TimeRange, ...]] = {}
         """The ranges of the tables that have been planned so far."""
@@ -230,22 +238,17 @@ class Planner:
             if definition is None:
                 continue
             if definition.bounded:
-                table_conditions = conditions(table)
-                self._conditions[table.relation] = (
-                    table,
-                    table_conditions,
-                    _find_key_roles(table, table_conditions, self._types),
-                )
+                filter_ = self._conditions[table.relation] = _find_filter(table, self._types)
                 if len(self._bound.tables) > 1:
-                    self._key_sources[table] = find_key_sources(table, table_conditions)
+                    self._key_sources[table] = find_key_sources(table, filter_.conditions)
                 else:
                     self._literals = {
                         at: list(condition.find_all(exp.Literal))
-                        for at, condition in enumerate(table_conditions)
+                        for at, condition in enumerate(filter_.conditions)
                         if all(map(_is_self_contained, condition.walk()))
                     }
             elif definition.database == DATABASE and definition.name in WITH_ROW_LIMIT:
-                self._views[table.relation] = _find_namespace_conditions(table, self._types)
+                self._views[table.relation] = _find_namespace_filter(table, self._types)
         return self._build_plan()
 
     def replan(self, context: StatementContext) -> Plan:
@@ -262,24 +265,24 @@ class Planner:
 
         `TablePlan.implied` holds indexes into this list.
         """
-        return self._conditions[name][1]
+        return self._conditions[name].conditions
 
     def _build_plan(self) -> Plan:
         self._read.clear()
         self._planned.clear()
-        found = {name: self._table_plan(name, *known) for name, known in self._conditions.items()}
+        found = {name: self._table_plan(known) for name, known in self._conditions.items()}
         for _ in range(_MAX_PASSES if len(found) > 1 else 0):
             # The ranges of one table can bound another table, so repeat until nothing changes.
             before = dict(found)
             for name, table_plan in before.items():
-                is_joined = self._key_sources[self._conditions[name][0]]
+                is_joined = self._key_sources[self._conditions[name].table]
                 if table_plan is None or not table_plan.has_both_ends or is_joined:
-                    found[name] = self._table_plan(name, *self._conditions[name])
+                    found[name] = self._table_plan(self._conditions[name])
             if found == before:
                 break
         found = {name: table_plan or self._plan_exemption(name) for name, table_plan in found.items()}
         references = [
-            self._describe_unbounded(*self._conditions[name])
+            self._describe_unbounded(self._conditions[name])
             for name, table_plan in found.items()
             if table_plan is None
         ]
@@ -292,9 +295,9 @@ class Planner:
             views={
                 name: names
                 for name, known in self._views.items()
-                if (names := self._namespaces(*known)) is not None
+                if (names := self._namespaces(known)) is not None
             },
-            searched=frozenset(name for name, (table, *_) in self._views.items() if _is_searched(table)),
+            searched=frozenset(name for name, known in self._views.items() if _is_searched(known.table)),
             live={
                 table.relation: table.definition.name
                 for table in self._bound.tables
@@ -315,9 +318,7 @@ class Planner:
         Raises:
             Unbounded: If the conditions do not name the tasks, or name too many (1104).
         """
-        table_conditions = conditions(table)
-        roles = _find_key_roles(table, table_conditions, self._types)
-        _, _, bounds = self._analyze(table, table_conditions, roles, may_list=False)
+        _, _, bounds = self._analyze(_find_filter(table, self._types), may_list=False)
         names = sorted(bounds.region.named)
         if (
             not bounds.has_namespace
@@ -336,9 +337,9 @@ class Planner:
         Return None for any other query. Unless the conditions select namespaces, the plan covers every
         namespace that the user may read.
         """
-        table, table_conditions, roles = self._conditions[name]
+        table, table_conditions, _ = self._conditions[name]
         assert table.definition is not None
-        _, found, bounds = self._analyze(table, table_conditions, roles)
+        _, found, bounds = self._analyze(self._conditions[name])
         if bounds.ids is not None:
             return None
         plan = TablePlan(name, table.definition, table.alias.lower(), ())
@@ -362,17 +363,16 @@ class Planner:
             region &= Region(dict.fromkeys(names, ALL_TIME), NEVER)
         return replace(plan, ranges=region.ranges())
 
-    def _table_plan(
-        self, name: str, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
-    ) -> TablePlan | None:
+    def _table_plan(self, filter_: _Filter) -> TablePlan | None:
         """Return the scan plan for one table reference.
 
         Return None if the conditions do not restrict both the namespace and `deliver_at`.
         """
+        table, table_conditions, _ = filter_
         assert table.definition is not None
         values = {at: [literal.this for literal in literals] for at, literals in self._literals.items()}
         known = {at: analysis for at, (old, analysis) in self._analyses.items() if old == values[at]}
-        _, found, whole = self._analyze(table, table_conditions, roles, known)
+        _, found, whole = self._analyze(filter_, known)
         exceeded_view = None
         if table.view is not None:
             times = self._find_view_times(table.view)
@@ -403,7 +403,7 @@ class Planner:
         views = [table.view] if is_by_state and _prefers_state_index(table, search) else []
         views += [one.state_view for _, one in joined if one.state_view and one.state_view.is_indexed]
         plan = TablePlan(
-            name,
+            table.relation,
             table.definition,
             table.alias.lower(),
             ranges,
@@ -413,7 +413,7 @@ class Planner:
             exact_with_needles=not is_by_state
             and all(item.bounds.exact or item.needle is not None for item in analyses),
             implied=tuple([at for at, item in enumerate(found) if item.exact and item.ids != frozenset()]),
-            finished_us=self._bound_finished_at(table, table_conditions),
+            finished_us=self._bound_finished_at(filter_),
             search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
             exceeded_view=exceeded_view,
             state_view=views[0] if views and bounds.ids is None else None,
@@ -427,43 +427,34 @@ class Planner:
         now_us, reach_us = self._context.now_us // 1_000_000 * 1_000_000, view.window_hours * 3_600_000_000
         return interval(now_us - reach_us, MAX_TIMESTAMP_US) if reach_us else ALL_TIME
 
-    def _bound_finished_at(
-        self, table: TableReference, table_conditions: list[exp.Expression]
-    ) -> tuple[int, int]:
-        """Return the range of ``finished_at`` values that ``table_conditions`` allow.
+    def _bound_finished_at(self, filter_: _Filter) -> tuple[int, int]:
+        """Return the range of ``finished_at`` values that the conditions allow.
 
-        The range is ``[start, end)``, in microseconds. It is unrestricted unless ``table`` refers to
+        The range is ``[start, end)``, in microseconds. It is unrestricted unless the table is
         ``archived_tasks``.
         """
+        table = filter_.table
         if table.definition is not ARCHIVED_TASKS or (column := table.column("finished_at")) is None:
             return ANY_TIME
         # Reuse the analysis of deliver_at, which works for any timestamp column that is never NULL.
-        _, _, whole = self._analyze(table, table_conditions, {column: DELIVER_AT})
+        _, _, whole = self._analyze(filter_._replace(roles={column: DELIVER_AT}))
         intervals = resolve_pending(whole, self._folder).region.others
         return (intervals[0][0], intervals[-1][1]) if intervals else (MIN_TIMESTAMP_US, MIN_TIMESTAMP_US)
 
-    def _namespaces(
-        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
-    ) -> frozenset[str] | None:
+    def _namespaces(self, filter_: _Filter) -> frozenset[str] | None:
         """Return the namespaces to which the conditions restrict a table, or None if there is no limit."""
-        assert table.definition is not None
+        assert filter_.table.definition is not None
         # A consumer can subscribe to a pattern, and both tables can name a namespace that does not exist.
-        may_list = table.definition.name not in ("consumers", "changes")
-        _, _, bounds = self._analyze(table, table_conditions, roles, may_list=may_list)
+        may_list = filter_.table.definition.name not in ("consumers", "changes")
+        _, _, bounds = self._analyze(filter_, may_list=may_list)
         if not bounds.has_namespace:
             return None
         return frozenset(time_range.namespace for time_range in bounds.region.ranges())
 
     def _analyze(
-        self,
-        table: TableReference,
-        table_conditions: list[exp.Expression],
-        roles: _Roles,
-        known: Mapping[int, _Analysis] | None = None,
-        *,
-        may_list: bool = True,
+        self, filter_: _Filter, known: Mapping[int, _Analysis] | None = None, *, may_list: bool = True
     ) -> tuple[Predicates, list[Bounds], Bounds]:
-        """Determine which namespaces, times and task IDs each condition on ``table`` can match.
+        """Determine which namespaces, times and task IDs each condition on a table can match.
 
         If the conditions alone do not identify the namespaces to read, the analysis is repeated with a lookup
         of the namespaces that currently exist, unless ``may_list`` is False.
@@ -472,9 +463,10 @@ class Planner:
             known: The conditions that need no new analysis, keyed by their index.
 
         Returns:
-            The `Predicates` object that did the analysis, the `Bounds` of each of ``table_conditions``, and
-            the `Bounds` of all of them together.
+            The `Predicates` object that did the analysis, the `Bounds` of each condition, and the `Bounds`
+            of all of them together.
         """
+        table, table_conditions, roles = filter_
 
         def role(node: exp.Column) -> tuple[str, bool] | None:
             column = table_column(node, table)
@@ -492,13 +484,11 @@ class Planner:
                 break
         return predicates, found, whole
 
-    def _describe_unbounded(
-        self, table: TableReference, table_conditions: list[exp.Expression], roles: _Roles
-    ) -> UnboundedReference:
-        predicates, found, bounds = self._analyze(table, table_conditions, roles)
+    def _describe_unbounded(self, filter_: _Filter) -> UnboundedReference:
+        predicates, found, bounds = self._analyze(filter_)
         bounds = resolve_pending(bounds, self._folder)
         branches: list[str] = []
-        for number, condition in enumerate(table_conditions):
+        for number, condition in enumerate(filter_.conditions):
             arms = conjuncts(condition, exp.Or)
             if len(arms) == 1:
                 continue
@@ -513,7 +503,7 @@ class Planner:
         missing = [NAMESPACE] if not bounds.has_namespace else []
         if not bounds.has_deliver_at:
             missing.append(DELIVER_AT)
-        return UnboundedReference(table, missing, branches)
+        return UnboundedReference(filter_.table, missing, branches)
 
     def _optimize_single_table(self, plans: dict[str, TablePlan]) -> Plan:
         """Combine the per-table ``plans`` into the plan for the whole query.
@@ -593,7 +583,9 @@ def _is_self_contained(node: exp.Expr) -> bool:
     return isinstance(node, plain) or function_name(node) in ("JSON_EXTRACT", "JSON_UNQUOTE")
 
 
-def _find_key_roles(table: TableReference, table_conditions: list[exp.Expression], types: Types) -> _Roles:
+def _find_filter(table: TableReference, types: Types) -> _Filter:
+    """Return the conditions on ``table``, with its key columns and the columns that must equal them."""
+    table_conditions = conditions(table)
     # In task_events, `id` is an alias for `task_id`.
     own = [(table.column(role), role) for role in (NAMESPACE, DELIVER_AT, ID)]
     roles = {column: role for column, role in own if column is not None}
@@ -614,25 +606,19 @@ def _find_key_roles(table: TableReference, table_conditions: list[exp.Expression
             if role is not None and equal not in roles and _compares_as(types.of_column(equal), role):
                 roles[equal] = role
                 changed = True
-    return roles
+    return _Filter(table, table_conditions, roles)
 
 
-def _find_namespace_conditions(
-    table: TableReference, types: Types
-) -> tuple[TableReference, list[exp.Expression], _Roles]:
-    """Return ``table``, the conditions that may restrict its namespace, and the namespace columns."""
-    table_conditions = conditions(table)
-    roles = {
-        column: role
-        for column, role in _find_key_roles(table, table_conditions, types).items()
-        if role == NAMESPACE
-    }
+def _find_namespace_filter(table: TableReference, types: Types) -> _Filter:
+    """Return the conditions that may restrict the namespace of ``table``, with the namespace columns."""
+    _, table_conditions, key_roles = _find_filter(table, types)
+    roles = {column: role for column, role in key_roles.items() if role == NAMESPACE}
     namespace_conditions = [
         condition
         for condition in table_conditions
         if any(table_column(column, table) in roles for column in condition.find_all(exp.Column))
     ]
-    return table, namespace_conditions, roles
+    return _Filter(table, namespace_conditions, roles)
 
 
 def _compares_as(type_: SqlType, role: str) -> bool:

@@ -533,7 +533,7 @@ class Planner:
         if not single.is_ordered:
             plans[name] = replace(table, batch_rows=single.first_rows)
         elif table.exact:
-            plans[name] = replace(table, first=single.first_by_time or single.first)
+            plans[name] = replace(table, first=single.first)
         return Plan(plans)
 
     @cached_property
@@ -837,22 +837,15 @@ class _SingleTableQuery:
         return bool(self._keys[0].args.get("desc"))
 
     @cached_property
-    def first_by_time(self) -> TopN | None:
-        """The sort order and row count for a query with ``ORDER BY deliver_at [, id] ... LIMIT n``.
-
-        The value is None for other queries.
-        """
-        if self.key_order is None:
-            return None
-        return TopN(DELIVER_AT, self.key_order[0], (self._limit or 0) + (self._offset or 0))
-
-    @cached_property
     def first(self) -> TopN | None:
-        """The top rows that ``ORDER BY x [, deliver_at] LIMIT n`` needs, or None for other queries.
+        """The top rows that a query with ORDER BY and LIMIT needs, or None if the scan cannot find them.
 
-        ``x`` must be one of `_ORDERED_COLUMNS` or an unquoted metadata member.
+        The order must be ``deliver_at [, id]`` or ``x [, deliver_at]``. ``x`` is one of `_ORDERED_COLUMNS` or
+        an unquoted metadata member.
         """
         count = (self._limit or 0) + (self._offset or 0)
+        if self.key_order is not None:
+            return TopN(DELIVER_AT, self.key_order[0], count)
         first, *others = self._keys
         if not self._limit or count > _MAX_TOP_N or len(others) > 1:
             return None

@@ -417,23 +417,16 @@ class ConstantFolder:
         values = self._engine.values(query, self._context)
         return None if values is None else list(map(computed, values))
 
-    def compile_period_test(self, condition: exp.Expression) -> PeriodTest | None:
-        """Return a function that evaluates ``condition`` for each time period in a list.
-
-        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
-        """
-        return None if self._engine is None else self._engine.compile_period_test(condition, self._context)
-
     def periods(self, condition: exp.Expression) -> list[Period] | None:
         """Return time periods that cover every time at which ``condition`` can be TRUE.
 
         ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
         Results are cached.
         """
-        if condition not in self._periods:
-            can_hold = self.compile_period_test(condition)
+        if self._engine is not None and condition not in self._periods:
+            can_hold = self._engine.compile_period_test(condition, self._context)
             self._periods[condition] = None if can_hold is None else find_periods(can_hold)
-        return self._periods[condition]
+        return self._periods.get(condition)
 
     def find_namespaces(self, condition: exp.Expression) -> frozenset[str] | None:
         """Return the names of the namespaces that the user may read and that satisfy ``condition``.

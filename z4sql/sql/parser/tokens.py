@@ -500,7 +500,6 @@ def _end_of_code(text: str, at: int) -> int:
 # Statements classified by their first word, for a read-only server.
 
 QUERY_WORDS = frozenset({"SELECT", "WITH", "VALUES", "TABLE"})
-_EXPLAIN_WORDS = frozenset({"EXPLAIN", "DESCRIBE", "DESC"})
 _WRITE_WORDS = """
 ALTER ANALYZE CALL CREATE DELETE DROP GRANT HANDLER IMPORT INSERT INSTALL LOAD OPTIMIZE RENAME REPAIR REPLACE
 REVOKE TRUNCATE UNINSTALL UPDATE XA
@@ -532,6 +531,7 @@ class Verb(Enum):
 
 _BY_WORD = {
     "CHECKSUM": Verb.CHECK,
+    **dict.fromkeys(("DESCRIBE", "DESC"), Verb.EXPLAIN),
     **{verb.name: verb for verb in Verb if verb not in {Verb.NOTHING, Verb.QUERY, Verb.NO_OPERATION}},
 }
 
@@ -550,8 +550,6 @@ def classify_statement(source: Statement) -> Verb:
     if source.value(0) == "(" or source.word(0) in QUERY_WORDS:
         return Verb.QUERY
     word = source.word(0)
-    if word in _EXPLAIN_WORDS:
-        return Verb.EXPLAIN
     if word in _BY_WORD:
         return _BY_WORD[word]
     if word == "DROP" and source.word(1) == "PREPARE":

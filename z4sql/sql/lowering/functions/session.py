@@ -16,8 +16,8 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import UdfError, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.functions.registry import Arguments, declare_unsupported, function
-from z4sql.sql.lowering.tree import Constant, Node, call, sql
+from z4sql.sql.lowering.functions.registry import Arguments, declare_unsupported, formula, function
+from z4sql.sql.lowering.tree import Constant, Node, call
 from z4sql.sql.lowering.typed import Typed, integer, number
 from z4sql.sql.memory import require_running
 from z4sql.sql.values.types import Collation, Kind, SqlType
@@ -80,9 +80,9 @@ _register_session_function("ROW_COUNT", lambda context: context.row_count)
 _register_session_function("VERSION", _version)
 
 
-@function("LAST_INSERT_ID", UINT)
-def _last_insert_id(_lowering: Lowering, _arguments: Arguments) -> Node:
-    return sql("0::ubigint")
+formula("LAST_INSERT_ID", UINT, "0::ubigint")
+# BENCHMARK does not evaluate its expression. The result is 0, or NULL if the count is negative or NULL.
+formula("BENCHMARK", INT, "(case when {} >= 0 then 0 end)::bigint", integer)
 
 
 @function("SLEEP", INT, is_steady=False)
@@ -105,15 +105,6 @@ def sleep(seconds: float | None) -> int:
         require_running()
         time.sleep(min(left_s, _SLEEP_S))
     return 0
-
-
-@function("BENCHMARK", INT)
-def _benchmark(lowering: Lowering, arguments: Arguments) -> Node:
-    """Translate BENCHMARK without evaluating its expression.
-
-    The result is 0, or NULL if the count is negative or NULL.
-    """
-    return sql("(case when {} >= 0 then 0 end)::bigint", integer(lowering.expression(arguments[0])))
 
 
 def _collation(value: Typed) -> str:

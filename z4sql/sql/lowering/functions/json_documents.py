@@ -593,9 +593,7 @@ def order_key(value: Typed) -> Node:
     if value.kind in _RANKS:
         # Temporal types rank above every type that z4's JSON documents can contain.
         return sql("(case when {} is not null then unhex('{}') end)", value, _RANKS[value.kind])
-    if value.kind is not Kind.JSON:
-        return sql("my_json_key({})", _scalar_text(value))
-    return sql("my_json_key({}::varchar)", value)
+    return sql("my_json_key({})", _scalar_text(value))
 
 
 def json_string(value: Typed) -> Node | None:
@@ -606,7 +604,7 @@ def json_string(value: Typed) -> Node | None:
     """
     if value.kind is Kind.STRING:
         return value.node
-    return sql("json_extract_string({}, {})", value, Constant("$")) if value.type.string else None
+    return unquote(value) if value.type.string else None
 
 
 _MATCH_OVERHEAD_BYTES: Final = 200

@@ -519,7 +519,7 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
     type_name = _TYPE_DISPLAY_NAMES.get(target.this.name, target.this.name)
     outside = UdfError(1690, f"{type_name} value is out of range in 'json_value'", "22003")
     error = constant(str(outside))
-    if json_paths.legs is None or get_member_names(json_paths.legs) is None:
+    if json_paths.names is None:
         error = sql(
             "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
         )

@@ -144,6 +144,10 @@ def _matches(  # noqa: PLR0917 - as above
         raise udf_error(3699) from error
 
 
+def _find_occurrence(matches: Iterator[regex.Match[str]], occurrence: int) -> regex.Match[str] | None:
+    return next(islice(matches, max(occurrence, 1) - 1, None), None)
+
+
 @in_python("my_regexp_like", memory_factor=8)
 def regexp_like(text: str, pattern: str, mode: str) -> bool:
     """Implement REGEXP_LIKE: return whether ``pattern`` matches anywhere in ``text``."""
@@ -160,9 +164,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     """
     if return_option not in (0, 1):
         raise UdfError(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
-    found = next(
-        islice(_matches(text, pattern, position, mode, "regexp_instr", 0), max(occurrence, 1) - 1, None), None
-    )
+    found = _find_occurrence(_matches(text, pattern, position, mode, "regexp_instr", 0), occurrence)
     return 0 if found is None else found.span()[return_option] + 1
 
 
@@ -170,9 +172,7 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
 def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
     """Implement REGEXP_SUBSTR: return the given occurrence of a match, or None if there is none."""
     _require_position(position, "regexp_substr")
-    found = next(
-        islice(_matches(text, pattern, position, mode, "regexp_substr"), max(occurrence, 1) - 1, None), None
-    )
+    found = _find_occurrence(_matches(text, pattern, position, mode, "regexp_substr"), occurrence)
     return None if found is None else found[0]
 
 

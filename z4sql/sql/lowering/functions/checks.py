@@ -5,7 +5,7 @@ The engine calls them only for invalid or long values, so other queries pay noth
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import reduce
 from itertools import islice, repeat
 from typing import Final
@@ -25,7 +25,7 @@ from z4sql.sql.values.warnings import (
 )
 
 
-def _warning(name: str, arguments: str, code: int, form: str, result_type: str = "TINYINT") -> _OverColumns:
+def _warning(name: str, arguments: str, code: int, form: str, result_type: str = "TINYINT") -> None:
     """Register the DuckDB function ``name``, which raises the MySQL warning ``code``.
 
     The function raises one warning for each row in which none of its arguments is NULL. The arguments fill
@@ -55,10 +55,9 @@ def _warning(name: str, arguments: str, code: int, form: str, result_type: str =
     def warned_of_two(first: pa.Array, second: pa.Array) -> pa.Array:
         return warned(first, second)
 
-    return over_columns(name, arguments, result_type)(warned_of_two if " " in arguments else warned_of_one)
+    over_columns(name, arguments, result_type)(warned_of_two if " " in arguments else warned_of_one)
 
 
-_OverColumns = Callable[..., pa.Array]
 _NULLS: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.timestamp("us")}
 _JSON_CAST: Final = "Invalid JSON value for CAST to {} from column json_extract at row 1"
 _TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"

@@ -254,16 +254,16 @@ def _group_concat(lowering: Lowering, node: exp.Expression) -> Node:
     separator = node.args.get("separator")
     between = Constant(",") if separator is None else as_text(lowering.expression(separator)).node
     if is_distinct:
-        concatenated = _distinct_concat(
-            parts, whole, keys, [bool(each.args.get("desc")) for each in orders], between
-        )
+        concatenated = _distinct_concat(parts, whole, keys, orders, between)
     else:
-        directed = comma_list(
-            clause("{}{}", *each) for each in zip(keys, map(direction, orders), strict=True)
-        )
-        order = clause(" order by {}", directed) if orders else ""
+        order = clause(" order by {}", _build_order(keys, orders)) if orders else ""
         concatenated = clause("string_agg({}, {}{})", whole, between, order)
     return call("my_cut", concatenated, between)
+
+
+def _build_order(keys: Sequence[Node], orders: Arguments) -> Node:
+    """Build an ORDER BY list from the sort ``keys`` and the directions of their items ``orders``."""
+    return comma_list(clause("{}{}", key, direction(item)) for key, item in zip(keys, orders, strict=True))
 
 
 def _ordered_by(lowering: Lowering, ordered: exp.Expression, parts: Sequence[Typed]) -> Node:
@@ -288,7 +288,7 @@ def _sorted_by(value: Typed) -> Node:
 
 
 def _distinct_concat(
-    parts: Sequence[Typed], whole: Node, keys: Sequence[Node], descending: Sequence[bool], separator: Node
+    parts: Sequence[Typed], whole: Node, keys: Sequence[Node], orders: Arguments, separator: Node
 ) -> Node:
     """Build GROUP_CONCAT(DISTINCT ...), which retains the first of any strings that compare equal.
 
@@ -297,12 +297,9 @@ def _distinct_concat(
     same = join_operands(" || chr(0) || ", [sql("{}::varchar", group_key(part)) for part in parts])
     text = clause("[{}, {}]", same, whole)
     present = sql("{} is not null", whole)
-    if len(set(descending)) > 1:
-        order = comma_list(
-            clause("{}{}", key, " desc nulls last" if down else " asc nulls first")
-            for key, down in zip(keys, descending, strict=True)
-        )
-        rows = clause("list({} order by {}) filter (where {})", text, order, present)
+    descending = {bool(item.args.get("desc")) for item in orders}
+    if len(descending) > 1:
+        rows = clause("list({} order by {}) filter (where {})", text, _build_order(keys, orders), present)
         return call("my_joined_once", rows, separator)
     # DuckDB sorts NULL last within a row value, but MySQL sorts it first.
     ordered = [sql("({} is not null, {})", key, key) for key in keys or map(_sorted_by, parts)]

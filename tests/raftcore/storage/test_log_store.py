@@ -30,6 +30,7 @@ from raftcore.storage.log_store import RocksLogStore
 from tests.raftcore.storage.conformance import CHECKS, NODE, SHARD, Check, entries_in, membership_of, write_of
 from tests.system.disks import SmallDisk
 from tests.system.idle_process import within
+from tests.waiting import wait_for
 
 pytestmark = pytest.mark.system
 
@@ -234,8 +235,15 @@ def test_store_keeps_all_writes_and_resumes_after_a_full_disk(tmp_path: Path) ->
                 rejected = [(SHARD, NODE, write_of(entries_in(last + 1, last + 11, 1, size=100_000)))]
                 store.write(rejected)
                 last += 10
-        # A failed compaction frees its partial output, so fill the disk again.
-        disk.fill()
+
+        def stays_full() -> bool:
+            """Fill the disk again, because a failed flush or compaction frees its partial output."""
+            disk.fill()
+            read = store._opened._database.property_int_value
+            is_busy = read("rocksdb.num-running-flushes") or read("rocksdb.num-running-compactions")
+            return not is_busy and not shutil.disk_usage(disk.path).free
+
+        wait_for(stays_full, "the end of the background work")
         with pytest.raises(DiskFull):
             store.resume_writes()
         with pytest.raises(DiskFull):

@@ -6,8 +6,9 @@ import asyncio
 import shutil
 import time
 from collections.abc import AsyncIterator
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
@@ -23,7 +24,6 @@ from z4sql.sql.scan import follower
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.follower import SqlReplica
-from z4sql.sql.scan.record_columns import Extractor
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.machine import TaskMachine
@@ -335,7 +335,7 @@ class TestTheNextProcess:
             await peer.feed.stop()
             peer.machine.close()
 
-    def members(self) -> AbstractContextManager[Extractor]:
+    def extract_members(self, metadata: object, legs: object) -> NoReturn:
         raise AssertionError("no member of metadata is asked for")
 
     def found(self, view: ReplicaView) -> int:

@@ -208,6 +208,7 @@ class SimHost:
         self.paused = False
         self.life += 1
         self.snapshots.clear()
+        self._blocked.clear()
         self.disk.crash()
         self.machine.crash(self._world.rng)
         self._world.host_died(self)

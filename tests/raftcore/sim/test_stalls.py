@@ -187,3 +187,15 @@ def test_replies_do_not_pile_up_behind_a_hung_disk(was_leader: bool) -> None:
     waiting_count = len(host._awaiting)
     cluster.write_for(_LONG_US)
     assert len(host._awaiting) == waiting_count
+
+
+def test_sync_that_hung_does_not_finish_after_a_crash() -> None:
+    cluster = Cluster()
+    follower = cluster.followers[0]
+    follower.hang(StallKind.LOG)
+    assert cluster.write_for(ELECTION_TIMEOUT_US)
+    follower.crash()
+    recorded = follower.disk.watermarks
+    follower.unhang()
+    cluster.write_for(ELECTION_TIMEOUT_US)
+    assert follower.disk.watermarks == recorded

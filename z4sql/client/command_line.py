@@ -118,5 +118,5 @@ def format_value(action: argparse.Action) -> str:
 
 
 def _describe_unknown(kind: str, value: str, known: Iterable[str]) -> str:
-    matches = get_close_matches(value, known, n=1, cutoff=0.75)
+    matches = get_close_matches(value, known, n=1)
     return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")

@@ -27,6 +27,7 @@ from z4sql.app import encryption
 from z4sql.archive.parquet import SCHEMA
 from z4sql.backup.format import BackupInfo
 from z4sql.cli.base.parser import create_common_flags
+from z4sql.client.blocking import Blocking
 from z4sql.client.command_line import Parser, format_value
 from z4sql.proto import z4_pb2
 from z4sql.proto.rpcs import Rpc
@@ -48,6 +49,11 @@ def _list_python() -> Iterator[str]:
     """Yield the names that the Python reference documents, and the options that their signatures name."""
     lines = list(_list_documented_names())
     yield from lines
+    # The reference documents these methods only in their asyncio versions.
+    for owner in Blocking.__subclasses__():
+        for name, member in vars(owner).items():
+            if not name.startswith("_") and hasattr(member, "__wrapped__"):
+                yield f"{owner.__name__}.{name} is the blocking version of {member.__qualname__}"
     mentioned = set(re.findall(r"\w+", " ".join(lines)))
     for package in ("app", "client", "testing"):
         for path in (ROOT / "z4sql" / package).rglob("*.py"):

@@ -196,6 +196,7 @@ class Retry(HandlerVerdict):
     def __init__(self, error: str = "", *, delay: timedelta | float | None = None) -> None:
         super().__init__(error or "the handler requested a retry")
         self.delay = validate_delay(delay)
+        """The delay as a timedelta, or None for the default."""
 
 
 class Snooze(HandlerVerdict):
@@ -212,6 +213,7 @@ class Snooze(HandlerVerdict):
     def __init__(self, *, delay: timedelta | float | None = None, reason: str = "") -> None:
         super().__init__(reason)
         self.delay = validate_delay(delay)
+        """The delay as a timedelta, or None for the default."""
 
 
 def validate_delay(delay: timedelta | float | None) -> timedelta | None:

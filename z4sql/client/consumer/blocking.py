@@ -19,6 +19,7 @@ class Delivery(Blocking[AsyncDelivery]):
     def __init__(self, delivery: AsyncDelivery, thread: LoopThread) -> None:
         super().__init__(delivery, thread)
         self.task = delivery.task
+        """The `Task` as it was when the leader granted the lease."""
         self.lost = delivery.lost
         """An event that is set while the lease has ended or may have ended.
 

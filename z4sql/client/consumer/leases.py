@@ -57,6 +57,7 @@ class AsyncDelivery:
     def __init__(self, leases: LeaseTable, task: Task, token: int, received_s: float) -> None:
         self._leases = leases
         self.task = task
+        """The `Task` as it was when the leader granted the lease."""
         self.token = token
         """The unique identifier of this lease."""
         self._lease_s = math.inf

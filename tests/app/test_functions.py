@@ -74,6 +74,16 @@ def test_argument_that_is_invalid_or_would_change_is_rejected_by_name(kwargs: di
         Serializer(typed).encode_arguments((), kwargs)
 
 
+def test_option_passed_as_an_argument_is_rejected_with_the_function_and_the_remedy() -> None:
+    app = App("shop")
+
+    @app.task
+    def greet(name: str) -> None: ...
+
+    with pytest.raises(TypeError, match=r"greet\(name\).*'delay'.*`using`"):
+        greet.prepare("Ada", delay=3)
+
+
 @pytest.mark.parametrize("payload", [b"[1]", b"not json", b'{"nope": 1}', b'{"second": 1}', b"\xff"])
 def test_payload_that_does_not_fit_the_signature_is_rejected(payload: bytes) -> None:
     with pytest.raises((TypeError, ValueError)):

@@ -49,12 +49,13 @@ class Serializer:
             NameError: An annotation names a type that is not defined at run time.
             TypeError: pydantic cannot convert an annotated type.
         """
+        self._name = getattr(function, "__qualname__", "function")
         self._signature = read_signature(function)
         self._confidential = confidential
         try:
             hints = get_type_hints(function, include_extras=True)
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
-            raise _explain_unresolved(function.__qualname__, error) from error
+            raise _explain_unresolved(self._name, error) from error
         self._annotations = _list_annotations(hints, self._signature)
         self._codecs: dict[str, Codec] = {}
         parameters = self._signature.parameters.values()
@@ -86,8 +87,13 @@ class Serializer:
             TypeError: The arguments do not match the signature, or an argument is invalid or cannot be
                 serialized without changing its value.
         """
+        try:
+            bound = self._signature.bind(*args, **kwargs)
+        except TypeError as error:
+            call = f"{self._name}({', '.join(self._signature.parameters)})"
+            raise TypeError(f"cannot call {call}: {error}. Options such as delay belong in `using`") from None
         members = {}
-        for name, value in self._signature.bind(*args, **kwargs).arguments.items():
+        for name, value in bound.arguments.items():
             if self._is_plain_scalar(name, value):
                 members[name] = value
                 continue

@@ -306,7 +306,8 @@ class StepRunner:
     def _refuse_overlap(self, call: _Call, running: _Call) -> HandlerVerdict:
         problem = (
             f"steps run one at a time, but step {call.name!r} was called before step {running.name!r} had "
-            "finished. Await each step, call no step inside another, and run concurrent calls inside one step"
+            "finished. Await each step, call no step or sleep inside a step, and run concurrent calls inside "
+            "one step"
         )
         if call.is_stored or running.is_stored:
             # Another version of the code or of z4 has run these steps, and can still finish the task.

@@ -140,9 +140,11 @@ $(TYPESCRIPT):
 test-scenarios: $(SYSTEM_TOOLS)
 	$(BIN)/pytest -q -n 2 --dist loadfile --timeout 1800 -m 'scenario and not client' $(ARGS)
 
+# Only faulthandler can end a test that hangs in a library while holding the GIL.
 ## Run the randomized tests with new seeds and more examples (DURATION=20m).
 test-long: $(SYSTEM_TOOLS)
 	Z4_SEED=$(SEED) Z4_EXAMPLES_TIMES=10 $(BIN)/pytest -q -n 2 --maxschedchunk 1 --timeout 1800 \
+		-o faulthandler_timeout=1860 -o faulthandler_exit_on_timeout=true \
 		-m '(long and not scenario or randomized or hypothesis) and not client' \
 		-p tests.time_budget --time-limit $(or $(DURATION),20m) --start $(START) $(ARGS)
 

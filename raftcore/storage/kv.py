@@ -7,6 +7,7 @@ families inconsistent with each other.
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import threading
@@ -72,6 +73,9 @@ A small disk gets small memtables, so that it has enough free space to flush the
 """
 _MANIFEST_BYTES = 256 << 10
 """The disk space that a store preallocates for its MANIFEST, the list of its files."""
+_LOG_BLOCK_BYTES: Final = 32 << 10
+_RECYCLABLE_TYPES: Final = frozenset({5, 6, 7, 8, 11})
+"""The record types that RocksDB writes only if it recycles its log files, which no store enables."""
 _MAX_SKIPPED_ROWS: Final = 10_000
 _FLUSH_ANYWAY_S = 30.0
 _RECOVERY_S = 7.0
@@ -451,6 +455,8 @@ class Store:
         if not (path / "CURRENT").exists() and any(path.glob("*.sst")):
             # RocksDB would create an empty store, and delete the table files.
             raise DataLost(f"{path / 'CURRENT'} is missing")
+        for file in (*path.glob("*.log"), *path.glob("MANIFEST-*")):
+            _check_record_types(file, stop_at_damage=options.stop_at_damage)
         deadline_s = time.monotonic() + lock_timeout_s
         while True:
             cache = Cache(STORE_MEMORY._limit_cache(options))
@@ -931,6 +937,26 @@ def storage_error(error: Exception, *, opening: Path | None = None) -> StorageEr
     if "Corruption" in text or "checksum mismatch" in text:
         return Corrupt(text)
     return StorageError(text)
+
+
+def _check_record_types(file: Path, *, stop_at_damage: bool) -> None:
+    """Raise `Corrupt` if damage has given a record of a write-ahead log or a manifest a recyclable type.
+
+    RocksDB 9.8 reads such a record again forever, and one flipped bit can produce it. With
+    ``stop_at_damage``, the damaged byte becomes an unknown type instead, which fails RocksDB's checksum. See
+    "Write Ahead Log File Format" in the RocksDB wiki.
+    """
+    # RocksDB itself reports a file that it needs and cannot read.
+    with suppress(OSError), file.open("r+b" if stop_at_damage else "rb") as opened:
+        while block := opened.read(_LOG_BLOCK_BYTES):
+            offset = 0
+            # A header consists of a checksum, a length of two bytes and the type.
+            while (type_offset := offset + 6) < len(block):
+                if block[type_offset] in _RECYCLABLE_TYPES:
+                    if not stop_at_damage:
+                        raise Corrupt(f"{file}: a record has an invalid type")
+                    os.pwrite(opened.fileno(), b"\xff", opened.tell() - len(block) + type_offset)
+                offset += 7 + int.from_bytes(block[offset + 4 : type_offset], "little")
 
 
 def _damaged_file(path: Path, error: Exception) -> Path:

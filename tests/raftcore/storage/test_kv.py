@@ -5,8 +5,10 @@ A read error must never look like the end of the data.
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -251,6 +253,37 @@ def test_open_fails_when_the_wal_is_corrupt_in_the_middle(tmp_path: Path) -> Non
     log.write_bytes(data)
     with pytest.raises(Corrupt):
         Store.open(crashed, wal=True)
+
+
+@pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
+def test_open_reports_every_damaged_record_type_and_does_not_hang(tmp_path: Path, pattern: str) -> None:
+    with closing(Store.open(tmp_path / "store", wal=True)) as store:
+        for key in (b"a", b"b", b"c"):
+            put(store, key)
+        store.sync_wal()
+        crashed = shutil.copytree(tmp_path / "store", tmp_path / "crashed")
+    (file,) = crashed.glob(pattern)
+    data = bytearray(file.read_bytes())
+    second_type_offset = 7 + int.from_bytes(data[4:6], "little") + 6
+    # A hanging RocksDB holds the GIL, so that pytest's timeout would never fire.
+    faulthandler.dump_traceback_later(HANG_TIMEOUT_S, exit=True, file=sys.__stderr__)
+    try:
+        for record_type in set(range(256)) - {data[second_type_offset]}:
+            path = shutil.copytree(crashed, tmp_path / str(record_type))
+            data[second_type_offset] = record_type
+            (path / file.name).write_bytes(data)
+            with pytest.raises(Corrupt):
+                Store.open(path, wal=True)
+            assert (path / file.name).read_bytes() == data
+            if file.suffix == ".log":
+                with closing(Store.open(path, wal=True, options=StoreOptions(stop_at_damage=True))) as store:
+                    assert list(store.keys(b"a", b"z")) == [b"a"]
+            else:
+                with pytest.raises(Corrupt):
+                    Store.open(path, wal=True, options=StoreOptions(stop_at_damage=True))
+            shutil.rmtree(path)
+    finally:
+        faulthandler.cancel_dump_traceback_later()
 
 
 def test_torn_wal_tail_is_discarded(tmp_path: Path) -> None:

@@ -14,7 +14,13 @@ from z4sql.server.config import PREFIX
 from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.2.0": "5cdcf85", "0.3.0": "8aeab649", "0.4.0": "2f0e1432", "0.5.0": "6c06f5ee"}
+COMMITS = {
+    "0.2.0": "5cdcf85",
+    "0.3.0": "8aeab649",
+    "0.4.0": "2f0e1432",
+    "0.5.0": "6c06f5ee",
+    "0.6.0": "039923c4",
+}
 """The last commit of each release."""
 LAST = RELEASES[-2].name
 """The release from which this one can be upgraded."""

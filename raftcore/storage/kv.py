@@ -944,19 +944,31 @@ def _check_record_types(file: Path, *, stop_at_damage: bool) -> None:
 
     RocksDB 9.8 reads such a record again forever, and one flipped bit can produce it. With
     ``stop_at_damage``, the damaged byte becomes an unknown type instead, which fails RocksDB's checksum. See
-    "Write Ahead Log File Format" in the RocksDB wiki.
+    "Write Ahead Log File Format" in the RocksDB wiki. If that change cannot be written, raise `StorageError`.
     """
+    damaged_offsets = []
     # RocksDB itself reports a file that it needs and cannot read.
-    with suppress(OSError), file.open("r+b" if stop_at_damage else "rb") as opened:
+    with suppress(OSError), file.open("rb") as opened:
         while block := opened.read(_LOG_BLOCK_BYTES):
             offset = 0
             # A header consists of a checksum, a length of two bytes and the type.
             while (type_offset := offset + 6) < len(block):
                 if block[type_offset] in _RECYCLABLE_TYPES:
-                    if not stop_at_damage:
-                        raise Corrupt(f"{file}: a record has an invalid type")
-                    os.pwrite(opened.fileno(), b"\xff", opened.tell() - len(block) + type_offset)
+                    damaged_offsets.append(opened.tell() - len(block) + type_offset)
                 offset += 7 + int.from_bytes(block[offset + 4 : type_offset], "little")
+    if not damaged_offsets:
+        return
+    if not stop_at_damage:
+        raise Corrupt(f"{file}: a record has an invalid type")
+    try:
+        # A copy replaces the file, because a salvage preserves the original through a hard link.
+        with open(shutil.copy(file, file.with_suffix(".dbtmp")), "r+b") as copy:
+            for offset in damaged_offsets:
+                os.pwrite(copy.fileno(), b"\xff", offset)
+            os.fsync(copy.fileno())
+        os.replace(copy.name, file)
+    except OSError as error:
+        raise storage_error(error, opening=file) from error
 
 
 def _damaged_file(path: Path, error: Exception) -> Path:

@@ -30,12 +30,12 @@ def newest_wal(store: Path) -> Path:
     return max(store.rglob("[0-9]*.log"), key=lambda path: int(path.stem))
 
 
-def flip_byte(path: Path, at: int) -> None:
+def flip_byte(path: Path, at: int, bits: int = 0x5A) -> None:
     with path.open("r+b") as file:
         file.seek(at)
         old = file.read(1)
         file.seek(at)
-        file.write(bytes([old[0] ^ 0x5A]))
+        file.write(bytes([old[0] ^ bits]))
 
 
 def truncate(path: Path, missing_bytes: int) -> None:

@@ -46,6 +46,11 @@ def length_flip(log: Path, earlier_bytes: int) -> None:
     flip_byte(newest_wal(log), earlier_bytes + 5)
 
 
+def type_flip(log: Path, earlier_bytes: int) -> None:
+    """Give the write-ahead log record at offset `earlier_bytes` a type on which RocksDB would hang."""
+    flip_byte(newest_wal(log), earlier_bytes + 6, bits=4)
+
+
 def lost_file(log: Path, _: int) -> None:
     newest_wal(log).unlink()
 
@@ -77,7 +82,7 @@ def verify_repaired(cluster: FaultyCluster) -> None:
         truncation,
         *(
             pytest.param(one, marks=pytest.mark.scenario)
-            for one in (bit_flip, length_flip, lost_file, lost_manifest)
+            for one in (bit_flip, length_flip, type_flip, lost_file, lost_manifest)
         ),
     ],
 )

@@ -11,8 +11,9 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ from rocksdict import Cache
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
-from tests.system.disks import SmallDisk
+from tests.system.disks import SmallDisk, flip_byte, newest_wal
 from tests.system.peers import needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
@@ -255,6 +256,22 @@ def test_open_fails_when_the_wal_is_corrupt_in_the_middle(tmp_path: Path) -> Non
         Store.open(crashed, wal=True)
 
 
+@contextmanager
+def _exit_on_hang() -> Iterator[None]:
+    """End the process if the block hangs. RocksDB holds the GIL, so pytest's timeout would never fire."""
+    faulthandler.dump_traceback_later(HANG_TIMEOUT_S, exit=True, file=sys.__stderr__)
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
+def _damage_first_record_type(store: Path) -> Path:
+    log = newest_wal(store)
+    flip_byte(log, 6, bits=4)
+    return log
+
+
 @pytest.mark.parametrize("pattern", ["*.log", "MANIFEST-*"])
 def test_open_reports_every_damaged_record_type_and_does_not_hang(tmp_path: Path, pattern: str) -> None:
     with closing(Store.open(tmp_path / "store", wal=True)) as store:
@@ -265,9 +282,7 @@ def test_open_reports_every_damaged_record_type_and_does_not_hang(tmp_path: Path
     (file,) = crashed.glob(pattern)
     data = bytearray(file.read_bytes())
     second_type_offset = 7 + int.from_bytes(data[4:6], "little") + 6
-    # A hanging RocksDB holds the GIL, so that pytest's timeout would never fire.
-    faulthandler.dump_traceback_later(HANG_TIMEOUT_S, exit=True, file=sys.__stderr__)
-    try:
+    with _exit_on_hang():
         for record_type in set(range(256)) - {data[second_type_offset]}:
             path = shutil.copytree(crashed, tmp_path / str(record_type))
             data[second_type_offset] = record_type
@@ -282,8 +297,31 @@ def test_open_reports_every_damaged_record_type_and_does_not_hang(tmp_path: Path
                 with pytest.raises(Corrupt):
                     Store.open(path, wal=True, options=StoreOptions(stop_at_damage=True))
             shutil.rmtree(path)
-    finally:
-        faulthandler.cancel_dump_traceback_later()
+
+
+def test_salvage_of_a_damaged_record_type_leaves_a_preserved_link_unchanged(tmp_path: Path) -> None:
+    log = _damage_first_record_type(_write_log(tmp_path / "store"))
+    (preserved := tmp_path / "preserved").hardlink_to(log)
+    original = preserved.read_bytes()
+    with _exit_on_hang():
+        Store.open(log.parent, wal=True, options=StoreOptions(stop_at_damage=True)).close()
+    assert preserved.read_bytes() == original
+
+
+@pytest.mark.root
+@needs_root
+def test_salvage_of_a_damaged_record_type_reports_a_full_disk_and_can_be_repeated(tmp_path: Path) -> None:
+    options = StoreOptions(stop_at_damage=True)
+    with SmallDisk(tmp_path / "disk", mebibytes=16) as disk, _exit_on_hang():
+        log = _damage_first_record_type(_write_log(disk.path / "store"))
+        original = log.read_bytes()
+        disk.fill()
+        with pytest.raises(DiskFull):
+            Store.open(log.parent, wal=True, options=options)
+        assert log.read_bytes() == original
+        (disk.path / "taken").unlink()
+        Store.open(log.parent, wal=True, options=options).close()
+        assert not list(log.parent.glob("*tmp"))
 
 
 def test_torn_wal_tail_is_discarded(tmp_path: Path) -> None:

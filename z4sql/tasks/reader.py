@@ -351,19 +351,20 @@ class TaskReader:
     def first_due_us(self, namespace: str) -> int | None:
         """Return the wall-clock time of a namespace's next delivery or lease expiry, or None.
 
-        The time may be in the past.
+        The time may be in the past. It has the clock's current offset even then, so that its distance from
+        the current time is the task's wait.
         """
         due_us = DueReader(self._store).first_waiting_us(namespace.encode())
-        return None if due_us is None else self.clock().to_wall_clock(due_us)
+        return None if due_us is None else due_us + self.clock().offset_us
 
     def first_dues_us(self) -> dict[str, int]:
         """Return the wall-clock time of each namespace's next delivery or lease expiry, by namespace name.
 
         Namespaces that have neither are omitted.
         """
-        clock = self.clock()
+        offset_us = self.clock().offset_us
         found = DueReader(self._store).first_waiting_by_namespace()
-        return {name.decode(): clock.to_wall_clock(due_us) for name, due_us in found.items()}
+        return {name.decode(): due_us + offset_us for name, due_us in found.items()}
 
     def count_due(self, namespace: str, until_us: int, max_count: int) -> int:
         """Count a namespace's tasks that are due by the wall-clock time ``until_us``.

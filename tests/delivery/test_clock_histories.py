@@ -29,7 +29,7 @@ from structlog.testing import capture_logs
 from raftcore.core.codec import encode_group
 from raftcore.core.errors import NotLeader, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from raftcore.host.cluster_time import ClockReading, ClusterTime, HostClocks
+from raftcore.host.cluster_time import STEP_US, ClockReading, ClusterTime, HostClocks
 from raftcore.replica import Done
 from tests.samples import first_seed
 from tests.tasks.audit import audit
@@ -676,6 +676,34 @@ async def test_new_leader_does_not_shorten_delays_by_correcting_its_lag(tmp_path
         await history.fail_over(third)
         await history.run(5 * SECOND)
         assert abs(history.clock_us() - history.now_us) < SLACK_OF_STEP_US
+
+
+async def test_lag_of_a_new_leader_steps_the_wall_clock_and_makes_a_delay_late(tmp_path: Path) -> None:
+    """All clocks are correct, but the next leader learns the cluster time from slow messages."""
+    with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
+        old, lagging, _ = history.peers
+        for peer in history.peers:
+            peer.delay_us = 60 * MS
+        history.may_be_late = True
+        await history.lead(old)
+        await history.run(SECOND)
+        await history.create(at_time=False, ahead_us=DAY)
+        task_id = next(reversed(history.wanted))
+
+        def read_next_attempt_us() -> int:
+            task = TaskReader(history.machine.store).get("n", task_id)
+            assert task is not None and task.next_attempt_at_us is not None
+            return task.next_attempt_at_us
+
+        planned_us, offset_us = read_next_attempt_us(), history.machine.clock.offset_us
+        with capture_logs() as events:
+            await history.fail_over(lagging)
+            for peer in history.peers:
+                peer.delay_us = 0
+            await history.run(2 * SECOND)
+        (step_us,) = (round(event["by_s"] * SECOND) for event in events if event["event"] == "clock_set")
+        assert read_next_attempt_us() - planned_us == history.machine.clock.offset_us - offset_us == step_us
+        assert STEP_US < step_us <= 60 * MS + history.jitter_us
 
 
 async def join_late(directory: Path) -> None:

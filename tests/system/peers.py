@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import http.client
+import json
 import os
 import shutil
 import signal
@@ -11,6 +12,7 @@ import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from datetime import timedelta
 from pathlib import Path
 
 import grpc
@@ -84,6 +86,8 @@ class FaultyCluster(LocalCluster):
         super().__init__(directory, [], sql=sql)
         self.ledger = Ledger()
         """The record of all test writes to this cluster."""
+        self.restored_clock_offset = timedelta(0)
+        """The result of `read_clock_offset` in the cluster whose backup this one was restored from."""
         self.members = [
             FaultyPeer(f"peer{number}", ports, directory / f"peer{number}", bootstrap=number == 1)
             for number, ports in enumerate(free_ports(count), start=1)
@@ -120,6 +124,16 @@ class FaultyCluster(LocalCluster):
                 peer.start()
         for peer in self.members:
             self.wait_healthy(peer)
+
+    def read_clock_offset(self) -> timedelta:
+        """Return the sum of the steps of the cluster's wall clock that the leaders have logged.
+
+        Steps occur even with correct clocks, because each new leader can lag by the delay of a message. A
+        step moves the displayed end of every running delay.
+        """
+        lines = (line for peer in self.members for line in peer.log_text().splitlines())
+        steps_s = (json.loads(line)["by_s"] for line in lines if '"clock_set"' in line)
+        return self.restored_clock_offset + timedelta(seconds=sum(steps_s))
 
     def others(self, *apart: FaultyPeer) -> list[FaultyPeer]:
         return [peer for peer in self.members if peer not in apart]

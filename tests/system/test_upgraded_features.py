@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import grpc
@@ -54,9 +54,36 @@ def addresses_of(cluster: FaultyCluster) -> list[str]:
     return [peer.service_address for peer in cluster.members]
 
 
-def omit_derived_fields(tasks: Iterable[Task]) -> list[Task]:
-    """Clear the fields that this release derives from stored data, which the previous one omitted."""
-    return [replace(task, worker_name="", worker_release="", schedule="", blocker_kind="") for task in tasks]
+def normalize(tasks: Iterable[Task], clock_offset: timedelta) -> list[Task]:
+    """Return the tasks in a form that neither an upgrade nor a failover may change.
+
+    The fields that this release derives from stored data, which the previous one omitted, are cleared. The
+    end of a running delay is converted to cluster time, which a step of the wall clock does not move.
+    """
+    now = datetime.now(UTC)
+
+    def convert(moment: datetime | None) -> datetime | None:
+        return moment - clock_offset if moment and moment > now else moment
+
+    return [
+        replace(
+            task,
+            worker_name="",
+            worker_release="",
+            schedule="",
+            blocker_kind="",
+            next_attempt_at=convert(task.next_attempt_at),
+            steps=tuple(replace(step, wake_at=convert(step.wake_at)) for step in task.steps),
+        )
+        for task in tasks
+    ]
+
+
+def read_sleepers(cluster: FaultyCluster, typed: TypedLoad) -> list[Task]:
+    """Return the normalized tasks that sleep for a day. Read them again if the clock steps meanwhile."""
+    offset = cluster.read_clock_offset()
+    sleepers = normalize(typed.wait_for_sleepers(), offset)
+    return sleepers if cluster.read_clock_offset() == offset else read_sleepers(cluster, typed)
 
 
 @contextmanager
@@ -191,7 +218,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 client.create(namespace, unique_key="key")
             wait_for(lambda: all(map(Path.exists, starts)), "the handlers to start")
             typed.wait_for_scheduled_run(LAST)
-            sleepers = typed.wait_for_sleepers()
+            sleepers = read_sleepers(cluster, typed)
             token = lease(cluster, "json")
             is_compacted = lambda peer: read_first_index(peer) > int(token) >> SEQUENCE_BITS  # noqa: E731
             wait_for(lambda: all(map(is_compacted, cluster.members)), "compaction")
@@ -218,7 +245,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
                 assert wait_for_task(client, namespace, "done").attempts == 1
             assert "timed out" in wait_for_task(client, "hung", "dead").last_error
             typed.wait_for_handovers()
-            assert omit_derived_fields(typed.wait_for_sleepers()) == sleepers
+            assert read_sleepers(cluster, typed) == sleepers
             typed.finish()
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
@@ -312,19 +339,24 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
 
 def read_state(cluster: FaultyCluster) -> dict[str, object]:
     """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal."""
+    offset = cluster.read_clock_offset()
     assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
     with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         for name in NAMESPACES:
-            state[f"tasks of {name}"] = omit_derived_fields(
-                client.get(name, task.id) for task in client.list(name)
+            state[f"tasks of {name}"] = normalize(
+                (client.get(name, task.id) for task in client.list(name)), offset
             )
+            settings = client.namespaces.get(name)
+            # Only the tasks of a schedule are due at a wall-clock time.
+            if settings.due_since and name != "skipping":
+                settings = replace(settings, due_since=settings.due_since - offset)
             # Each peer refreshes the number of due tasks in the background.
-            state[f"settings of {name}"] = replace(client.namespaces.get(name), due_tasks=0)
+            state[f"settings of {name}"] = replace(settings, due_tasks=0)
         state["limit"] = client.namespaces.limit("limited", "key")
         schedule = client.schedules.get("skipping")
         state["schedule"] = schedule.skipped, schedule.recent
-    return state
+    return state if cluster.read_clock_offset() == offset else read_state(cluster)
 
 
 def finish_open_batch(cluster: FaultyCluster) -> None:
@@ -373,11 +405,12 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
 
         saved = run_cli("z4t", "-t", cluster.leader().service_address, "backup", backup)
         assert saved.returncode == 0, saved.stderr
+        clock_offset = cluster.read_clock_offset()
         finish_open_batch(cluster)
         check_diagnosis_tables(cluster.members[0])
 
     with FaultyCluster(tmp_path / "copy", 1) as copy:
-        copy.members[0].bootstrap = False
+        copy.members[0].bootstrap, copy.restored_clock_offset = False, clock_offset
         done = restored(backup, copy.members[0])
         assert done.returncode == 0, done.stderr
         copy.form()

@@ -75,6 +75,7 @@ def test_only_queries_on_z4_tables_wake_a_replica_and_they_see_every_write(tmp_p
             wait_for(lambda: query("SELECT z4_lag_ms()") == (0,))
 
 
+@pytest.mark.saves_index
 def test_index_survives_a_restart_while_idle_and_the_statement_limits_apply(tmp_path: Path) -> None:
     """The row limit is so low that only a search with the index succeeds.
 

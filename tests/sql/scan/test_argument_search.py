@@ -200,6 +200,7 @@ def create_orders(log: TaskLog, machine: TaskMachine, numbers: range) -> None:
     log.create(machine, [NewTask("a", {"task": f"t{n}"}, data, FIRST_US + n) for n, data in payloads.items()])
 
 
+@pytest.mark.saves_index
 async def test_search_reads_one_block_after_a_restart(tmp_path: Path, engine: Engine) -> None:
     machine, _ = start_process(tmp_path, NO_COLUMNS)
     create_orders(TaskLog(), machine, range(160))

@@ -298,6 +298,7 @@ async def index_and_pause(world: World) -> None:
 @pytest.mark.parametrize(
     "event", ["none", "unrecorded write", "older state", "search-index", "pause-journal"]
 )
+@pytest.mark.saves_index
 async def test_search_index_survives_an_idle_restart_unless_it_may_be_wrong(
     tmp_path: Path, event: str
 ) -> None:
@@ -325,6 +326,7 @@ async def test_search_index_survives_an_idle_restart_unless_it_may_be_wrong(
         assert not (tmp_path / "search-index").exists()
 
 
+@pytest.mark.saves_index
 async def test_rewrite_erases_the_retained_index_and_wakes_the_replica_to_rebuild_it(world: World) -> None:
     await index_and_pause(world)
     files = [world.directory / name for name in ("search-index", "pause-journal")]

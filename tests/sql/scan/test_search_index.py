@@ -295,6 +295,7 @@ def to_rows(batches: Iterator[pa.RecordBatch]) -> list[dict[str, str]]:
 
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.long_after(1)
+@pytest.mark.saves_index
 def test_search_misses_no_task_after_writes_restarts_and_crashes(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -354,6 +355,7 @@ def test_search_misses_no_task_after_writes_restarts_and_crashes(
     witness.close()
 
 
+@pytest.mark.saves_index
 def test_index_is_reused_after_a_restart_and_after_idling(
     tmp_path: Path, engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

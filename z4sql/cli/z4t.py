@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report_error
-from z4sql.cli.base.parser import PrintVersion, create_common_flags, format_example
+from z4sql.cli.base.parser import VERSION_TEXT, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.client.access import change_reason
 from z4sql.client.command_line import Parser
@@ -73,7 +73,7 @@ def make_parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
     )
     members.add_member_flags(parser, suppress=False)
-    parser.add_argument("--version", action=PrintVersion, nargs=0, help="print the version")
+    parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for module in (
         tasks,

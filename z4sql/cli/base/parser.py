@@ -14,17 +14,19 @@ from z4sql.times import parse_duration, parse_timestamp
 from z4sql.versions import RELEASE
 
 STATES: Final = get_args(TaskState)
+VERSION_TEXT: Final = f"%(prog)s {RELEASE}"
 _MAX_COUNT: Final = 10**15
 Commands = Any
 """The type that `add_subparsers` returns, which is private to argparse."""
 
 
-class PrintVersion(argparse.Action):
-    """The argparse action that prints the version for ``--version``."""
-
-    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        print(f"{parser.prog} {RELEASE}")
-        parser.exit()
+def parse_optional_count(text: str) -> int | None:
+    """Parse a non-negative integer, or ``none`` for no limit. Raise `ArgumentTypeError` otherwise."""
+    if text == "none":
+        return None
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"invalid number {text!r} (examples: 0, 50000, none)")
+    return int(text)
 
 
 def _parse_reason(text: str) -> str:

@@ -35,6 +35,7 @@ from z4sql.cli.base.parser import (
     add_range_flags,
     parse_count_argument,
     parse_duration_argument,
+    parse_optional_count,
     parse_time_argument,
     read_field_flags,
     read_namespace,
@@ -193,22 +194,12 @@ def _add_settings(parser: argparse.ArgumentParser, settings: Iterable[Setting], 
         if row.is_rate:
             add_field_flag(parser, row, _parse_rate, "RATE", f", or a rate such as '100 per minute'{removal}")
         elif row.unset is not None and not row.unit:
-            add_field_flag(parser, row, _parse_count, "N", removal)
+            add_field_flag(parser, row, parse_optional_count, "N", removal)
         else:
             count = parse_count_argument if row.minimum else int
             add_field_flag(
                 parser, row, float if row.column_type == "double" else count, "N", " (default: unchanged)"
             )
-
-
-def _parse_count(text: str) -> int | None:
-    if text == "none":
-        return None
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(
-            f"invalid number {text!r}: expected a non-negative integer or 'none'"
-        )
-    return int(text)
 
 
 def _parse_rate(text: str) -> float | None:

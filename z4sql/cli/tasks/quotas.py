@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Final
 from z4sql.cli.base.connection import connect
 from z4sql.cli.base.errors import NOT_FOUND, USAGE, CommandError
 from z4sql.cli.base.output import print_json, print_table
-from z4sql.cli.base.parser import Commands, add_command, add_group, add_linearizable_flag, read_namespace
+from z4sql.cli.base.parser import (
+    Commands,
+    add_command,
+    add_group,
+    add_linearizable_flag,
+    parse_optional_count,
+    read_namespace,
+)
 
 if TYPE_CHECKING:
     from z4sql.client import Quota
@@ -63,7 +70,7 @@ def add(commands: Commands) -> None:
         is_size = unit.endswith("bytes")
         setting.add_argument(
             f"--max-{unit.replace('_', '-')}",
-            type=_parse_size if is_size else _parse_count,
+            type=_parse_size if is_size else parse_optional_count,
             default=...,
             metavar="SIZE" if is_size else "N",
             help=f"{text}, or 'none' (default: unchanged)",
@@ -75,14 +82,6 @@ def add(commands: Commands) -> None:
         "delete a quota (requires the admin role)",
         example="z4t quota delete 'team_a.*'",
     )
-
-
-def _parse_count(text: str) -> int | None:
-    if text == "none":
-        return None
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"invalid number {text!r} (examples: 0, 50000, none)")
-    return int(text)
 
 
 def _parse_size(text: str) -> int | None:

@@ -41,7 +41,7 @@ from raftcore.kv._pb.kv_pb2 import Command, Request, Set
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import KvError
 from raftcore.kv.node import CALL, KvNode
-from z4sql.testing.ports import free_address
+from tests.ports import free_address
 
 VALUE: Final = b"x" * 250
 CALLERS: Final = (1, 16, 256)

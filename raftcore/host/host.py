@@ -902,7 +902,7 @@ class Host:
         return contact_gap_us if contact_gap_us > 2 * raft.config.heartbeat_interval_us else 0
 
     def counts(self) -> TransportCounts:
-        """Return the transport's traffic and error counters since startup."""
+        """Return the transport's error counters since startup."""
         return self._context.transport.counts
 
     def shares(self) -> HostUtilization:

@@ -131,12 +131,10 @@ class MembershipClaim:
 
 @dataclass(slots=True)
 class TransportCounts:
-    """The transport's traffic and error counters since startup."""
+    """The transport's error counters since startup."""
 
-    frames_received: int = 0
     messages_dropped: int = 0
     streams_rejected: int = 0
-    frames_rejected: int = 0
 
 
 class Receiver(Protocol):

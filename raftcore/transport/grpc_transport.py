@@ -505,11 +505,9 @@ class GrpcTransport:
 
     def _receive(self, source: str, frame: bytes) -> None:
         """Decode a batch of Raft messages and pass them to the host. Raise `CallEnded` if it is corrupt."""
-        self.counts.frames_received += 1
         try:
             messages = decode_frame(frame)
         except BadFrame as error:
-            self.counts.frames_rejected += 1
             log.warning("frame_rejected", source=source, error=str(error))
             raise CallEnded(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
         self._receiver.receive(messages, source)

@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.ports import free_address
 from z4sql.client import Closed, InvalidArgument, Z4Error
 from z4sql.client.access import Access
 from z4sql.client.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

@@ -12,13 +12,13 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from raftcore import Host, HostConfig
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.registry import Registry
+from tests.ports import free_address
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import Client
 from z4sql.cluster.peer_state import PeerState
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.rpc.health import Health
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

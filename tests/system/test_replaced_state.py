@@ -16,6 +16,7 @@ from raftcore.core.types import Role
 from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
 from raftcore.storage.kv import Store
+from tests.ports import free_address
 from tests.system.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.changefeed import ChangeFeed
@@ -25,7 +26,6 @@ from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.model import NewTask
 from z4sql.tasks.reader import TaskReader
-from z4sql.testing.ports import free_address
 from z4sql.versions import NEWEST
 
 NOW_US = 1_650_000_000_000_000

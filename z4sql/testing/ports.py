@@ -57,16 +57,6 @@ def free_ports(count: int) -> list[int]:
     raise NoFreePort(f"cannot find {count} free ports between {candidates.start} and {candidates.stop - 1}")
 
 
-def free_address() -> str:
-    """Return the address of a newly reserved port, as ``127.0.0.1:PORT``.
-
-    Raises:
-        NoFreePort: No free port was found.
-    """
-    (port,) = free_ports(1)
-    return f"127.0.0.1:{port}"
-
-
 def _read_ephemeral_range() -> range:
     with suppress(OSError, ValueError):
         first, last = map(int, _EPHEMERAL_FILE.read_text().split())

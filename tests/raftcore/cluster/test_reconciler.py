@@ -24,6 +24,7 @@ from raftcore.core.errors import MembershipError
 from raftcore.core.types import ShardId
 from raftcore.host.host import Host
 from raftcore.transport.faults import LinkFault
+from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
@@ -38,7 +39,6 @@ from tests.raftcore.host.parent_shard import (
     total,
 )
 from tests.waiting import until
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

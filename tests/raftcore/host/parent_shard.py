@@ -22,9 +22,9 @@ from raftcore.host.machine import TableMachine
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import MemoryTable
+from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, is_leader, names
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.testing.ports import free_address
 
 CHILD = ShardId(2)
 

@@ -8,8 +8,8 @@ import os
 import sys
 from pathlib import Path
 
+from tests.ports import free_address
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.testing.ports import free_address
 
 HERE = Path(__file__).parent
 

@@ -18,10 +18,10 @@ from raftcore.core.errors import NotLeader, OutcomeUnknown, PayloadTooLarge, Rea
 from raftcore.core.types import Index
 from raftcore.host.host import Host, HostConfig
 from raftcore.host.states import state_directory
+from tests.ports import free_address
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.testing.ports import free_address
 
 
 @pytest.fixture

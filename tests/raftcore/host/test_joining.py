@@ -16,11 +16,11 @@ from raftcore.core.membership import is_voter
 from raftcore.host.host import Host, HostConfig
 from raftcore.host.replicas import force_new_cluster
 from raftcore.storage.log_store import RocksLogStore
+from tests.ports import free_address
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import call_leader, caught_up, is_leader, names
 from tests.raftcore.host.parent_shard import Policy
 from tests.waiting import until
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

@@ -8,9 +8,9 @@ import shutil
 
 import pytest
 
+from tests.ports import free_address
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

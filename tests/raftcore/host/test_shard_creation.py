@@ -21,6 +21,7 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.replica import Actions, Replica
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.tables import RocksTable
+from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
@@ -34,7 +35,6 @@ from tests.raftcore.host.parent_shard import (
     total,
 )
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

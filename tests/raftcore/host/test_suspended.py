@@ -15,10 +15,10 @@ from raftcore.core.messages import Append, Heartbeat, PreVote
 from raftcore.core.types import Entry, EntryKind, Index, Role
 from raftcore.host.host import Host, HostConfig
 from raftcore.host.runner import MAX_DEFERRED_MESSAGES
+from tests.ports import free_address
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import led
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.testing.ports import free_address
 
 
 class SlowMachine(DictMachine):

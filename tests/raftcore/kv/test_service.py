@@ -16,9 +16,9 @@ from raftcore.kv._pb.kv_pb2 import AskInfo, Request, Response
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import BadRequest, Unavailable
 from raftcore.kv.node import CALL, KvNode
+from tests.ports import free_address
 from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.testing.ports import free_address
 
 pytestmark = pytest.mark.system
 

@@ -17,8 +17,8 @@ from raftcore.transport import grpc_transport
 from raftcore.transport.base import HostInfo, Invitation, MembershipClaim, PeerRejected, Unreachable
 from raftcore.transport.frames import decode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport, GrpcTransportConfig
+from tests.ports import free_address
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.testing.ports import free_address
 
 
 class Endpoint:
@@ -28,6 +28,7 @@ class Endpoint:
         self.cluster_id = cluster_id
         self.name = name
         self.received: list[tuple[Message, str]] = []
+        self.frame_count = 0
         self.lost: list[str] = []
         self.invitations: list[Invitation] = []
         self.names: dict[str, str] = {}
@@ -35,6 +36,7 @@ class Endpoint:
         self.callers: dict[str, str] = {}
 
     def receive(self, messages: Sequence[Message], source: str) -> None:
+        self.frame_count += 1
         self.received.extend((message, source) for message in messages)
 
     def unreachable(self, address: str) -> None:
@@ -100,12 +102,12 @@ async def test_messages_arrive_in_order_with_their_source() -> None:
 
 
 async def test_one_flush_sends_one_frame() -> None:
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, remote, address):
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, remote, address):
         for index in range(1, 101):
             one.send(address, append(index))
         one.flush()
         await until(lambda: len(remote.received) == 100)
-        assert two.counts.frames_received == 1
+        assert remote.frame_count == 1
 
 
 async def test_heartbeats_overtake_appends() -> None:
@@ -310,14 +312,15 @@ async def test_connections_to_former_peers_are_closed() -> None:
         await until(lambda: len(asyncio.all_tasks()) < before)
 
 
-async def test_corrupt_frame_closes_its_stream_and_is_counted() -> None:
-    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (two, remote, address):
+async def test_corrupt_frame_closes_its_stream_and_is_logged() -> None:
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, remote, address):
         async with grpc.aio.insecure_channel(address) as channel:
             call = channel.stream_stream(f"/{SERVICE}/Bulk")(metadata=one.metadata(address))
-            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await call.write(b"no frame at all")
-            assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
-        assert two.counts.frames_rejected == 1
+            with capture_logs() as events:
+                with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                    await call.write(b"no frame at all")
+                assert await call.code() == grpc.StatusCode.INVALID_ARGUMENT
+        assert [event["event"] for event in events].count("frame_rejected") == 1
         assert not remote.received
 
 

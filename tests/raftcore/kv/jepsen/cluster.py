@@ -15,8 +15,8 @@ from raftcore.core.errors import OutcomeUnknown
 from raftcore.kv._pb.kv_pb2 import Info
 from raftcore.kv.client import KvClient
 from raftcore.kv.errors import KvError, MembershipRejected
+from tests.ports import free_address
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
-from z4sql.testing.ports import free_address
 
 ROOT = Path(__file__).resolve().parents[4]
 

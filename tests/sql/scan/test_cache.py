@@ -246,6 +246,27 @@ def check_history(directory: Path, engine: Engine, seed: int, steps: int) -> Non
     witness.close()
 
 
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_full_cache_stays_within_its_budget_when_a_write_splits_a_segment(is_idle: bool) -> None:
+    space = keys.namespace_prefix(b"n")
+    suffixes = [keys.time_bytes(START_US + day * 86_400 * SECOND_US) + bytes(8) for day in range(3)]
+
+    def fill(max_bytes: int) -> SegmentCache:
+        cache = SegmentCache(SegmentSettings(max_bytes, min_cached_rows=1))
+        cache.put_rows(cache.fill(space, b"", b"\xff"), b"", b"\xff", b"".join(suffixes), {})
+        return cache
+
+    cache, written = fill(fill(1 << 20).size_bytes), [space + suffixes[1]]
+    assert cache.size_bytes == cache.settings.max_bytes
+    if is_idle:
+        contents, cache = cache.detach(), SegmentCache(cache.settings)
+        cache.adopt(contents, keys.get_buckets(written))
+    else:
+        with cache.changing(written):
+            pass
+    assert 0 < cache.size_bytes <= cache.settings.max_bytes
+
+
 def set_clock(machine: TaskMachine, cache: SegmentCache, steps: ClockSteps) -> None:
     batch = Batch()
     batch.put(CLOCK_KEY, steps.encode())

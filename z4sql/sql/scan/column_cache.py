@@ -479,7 +479,10 @@ class SegmentCache:
         self._add(segment)
 
     def _remove_rows(self, segment: Segment, lo: bytes, hi: bytes) -> None:
-        """Replace `segment` with its parts outside ``[lo, hi)``, unless they are too small to cache."""
+        """Replace `segment` with its parts outside ``[lo, hi)``, unless they are too small to cache.
+
+        Two parts can be larger than the whole, so the caller must call `_evict` afterward.
+        """
         self._drop(segment)
         for first, last in ((segment.lo, lo), (hi, segment.hi)):
             if segment.position(last) - segment.position(first) >= max(self.settings.min_cached_rows, 1):
@@ -533,6 +536,7 @@ class SegmentCache:
                 space, lo = bucket[:-BUCKET_BYTES], bucket[-BUCKET_BYTES:]
                 for segment in self.find(space, lo, lo + b"\xff" * SUFFIX_BYTES, used=False):
                     self._remove_rows(segment, lo, lo + b"\xff" * SUFFIX_BYTES)
+            self._evict()
 
     def save(self, save_after_s: float, max_rows: int) -> int:
         """Save the segments that have been unchanged for `save_after_s` seconds to the store.
@@ -630,6 +634,7 @@ class SegmentCache:
             for cache_fill in cache_fills.get(name, ()):
                 if cache_fill.lo <= suffix < cache_fill.hi:
                     cache_fill.touched.append(suffix)
+        self._evict()
 
     def _add(self, segment: Segment) -> None:
         columns = segment.columns.values()

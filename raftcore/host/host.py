@@ -33,7 +33,7 @@ from raftcore.host.snapshots import Snapshots
 from raftcore.host.stall_checks import StallChecks
 from raftcore.replica import Done, ReadDone, ReplicaStatus
 from raftcore.transport.authentication import PeerAuthenticator
-from raftcore.transport.base import HostInfo, PeerRejected, TransportCounts, Unreachable
+from raftcore.transport.base import HostInfo, PeerRejected, Unreachable
 from raftcore.transport.faults import LinkFaults
 
 __all__ = ["Host", "HostConfig"]
@@ -900,10 +900,6 @@ class Host:
         raft = runner.replica.state
         contact_gap_us = now() - raft.contact
         return contact_gap_us if contact_gap_us > 2 * raft.config.heartbeat_interval_us else 0
-
-    def counts(self) -> TransportCounts:
-        """Return the transport's error counters since startup."""
-        return self._context.transport.counts
 
     def shares(self) -> HostUtilization:
         """Return the host's utilization and event counts since the previous call, and reset them."""

@@ -105,7 +105,7 @@ async def test_messages_deferred_during_installation_use_bounded_memory(hosts: l
     core = leader._context.runner().replica.core
     route = (runner.shard, core.state.node, runner.node, core.state.term)
     entries = [Entry(core.state.term, Index(1), EntryKind.COMMANDS, bytes(1 << 20))]
-    dropped = follower.counts().messages_dropped
+    dropped = follower._context.transport.counts.messages_dropped
     for number in range(3 * MAX_DEFERRED_MESSAGES):
         outsider = (runner.shard, 1000 + number, runner.node, core.state.term)
         follower._loop.receive(
@@ -115,7 +115,7 @@ async def test_messages_deferred_during_installation_use_bounded_memory(hosts: l
         await asyncio.sleep(0)
     assert len(runner.deferred) <= MAX_DEFERRED_MESSAGES
     assert not any(type(message) is Append for message in runner.deferred)
-    assert follower.counts().messages_dropped - dropped > 5 * MAX_DEFERRED_MESSAGES
+    assert follower._context.transport.counts.messages_dropped - dropped > 5 * MAX_DEFERRED_MESSAGES
     SlowMachine.go_on.set()
     await until(lambda: not runner.deferred and not runner.suspended)
     await write(leader)

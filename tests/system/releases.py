@@ -19,7 +19,7 @@ COMMITS = {
     "0.3.0": "8aeab649",
     "0.4.0": "2f0e1432",
     "0.5.0": "6c06f5ee",
-    "0.6.0": "039923c4",
+    "0.6.0": "29884b59",
 }
 """The last commit of each release."""
 LAST = RELEASES[-2].name

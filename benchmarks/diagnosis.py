@@ -41,10 +41,10 @@ from z4sql.client import Client, NewTask
 from z4sql.cluster.shards import TASKS
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.attempts.failures import add_failure
-from z4sql.tasks.events import EventKind
-from z4sql.tasks.keys import COUNTER, TASK, encode_suffix, namespace_prefix
-from z4sql.tasks.record import NONE, STATE_NAMES, Record, State, new_record
+from z4sql.tasks.formats.events import EventKind
+from z4sql.tasks.formats.failures import add_failure
+from z4sql.tasks.formats.keys import COUNTER, TASK, encode_suffix, namespace_prefix
+from z4sql.tasks.formats.record import NONE, STATE_NAMES, Record, State, new_record
 
 NAMESPACES: Final = [f"shop.function_{number:02}" for number in range(100)]
 HOUR_US: Final = 3_600_000_000

@@ -25,7 +25,7 @@ from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 TASK_FILTER: Final = "namespace = 'n' AND deliver_at >= '2022-04-16' AND deliver_at < '2022-04-18'"
 """A condition that matches all tasks of one namespace."""

@@ -25,7 +25,7 @@ from z4sql.client.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.namespaces import NamespaceSettings
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 pytestmark = pytest.mark.fast
 

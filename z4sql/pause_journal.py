@@ -19,7 +19,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
-from z4sql.tasks.keys import get_buckets
+from z4sql.tasks.formats.keys import get_buckets
 from z4sql.tasks.machine import TaskMachine
 
 INDEX_FILE: Final = "search-index"

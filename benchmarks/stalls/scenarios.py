@@ -18,7 +18,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import StepSuffix
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
 from z4sql.rpc.messages import varint
-from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 _METADATA: Final = {f"key{number}": "v" * 20 for number in range(64)}
 _HOUR_MS: Final = 3_600_000

@@ -13,7 +13,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cluster import registration
 from z4sql.cluster.registration import Registration
 from z4sql.proto import z4_pb2 as pb
-from z4sql.tasks.model import MemberAddresses
+from z4sql.tasks.formats.model import MemberAddresses
 
 pytestmark = pytest.mark.fast
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
-from z4sql.tasks.keys import AT_TIME, DUE, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.formats.keys import AT_TIME, DUE, SUFFIX_BYTES, TIME_BYTES
 from z4sql.tasks.machine import TaskMachine
 
 pytestmark = pytest.mark.system

@@ -14,10 +14,10 @@ from tests.tasks.audit import audit
 from z4sql.delivery.consumer import Delivery, SessionClaim
 from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, SettleRequest
 from z4sql.proto.failures import FailureReport
-from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
-from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 
 pytestmark = pytest.mark.system
 

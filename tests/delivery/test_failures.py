@@ -9,10 +9,10 @@ from tests.delivery.test_attempts import LEASE_S, Stream, play, read
 from tests.delivery.world import World, run
 from z4sql.proto.failures import FailureReport
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
-from z4sql.tasks.model import NewTask, Task
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import Record
+from z4sql.tasks.formats.model import NewTask, Task
+from z4sql.tasks.formats.record import Record
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 from z4sql.versions import NEWEST
 
 

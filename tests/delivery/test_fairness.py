@@ -14,9 +14,9 @@ from raftcore.storage.kv import Store
 from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue
 from z4sql.delivery.consumer import Consumer, SessionClaim
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange, namespaces_in
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in
 
 BACKLOG = 150
 

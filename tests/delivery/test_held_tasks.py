@@ -10,11 +10,11 @@ import pytest
 from tests.delivery.world import World, run
 from z4sql import client
 from z4sql.proto.fields import HOLD_KEY
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.testing import TestCluster
 
 

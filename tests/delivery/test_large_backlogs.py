@@ -16,11 +16,11 @@ import pytest
 from tests.delivery.world import World, run
 from z4sql.delivery import due_counter
 from z4sql.delivery.due_counter import DueCounter
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, lease_outcome
 
 pytestmark = pytest.mark.fast
 

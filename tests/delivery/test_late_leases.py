@@ -13,12 +13,18 @@ from tests.tasks.audit import audit
 from tests.waiting import until
 from z4sql.delivery.consumer import Consumer, Delivery
 from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.events import EventKind
-from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome, lease_outcome, settle_outcome
-from z4sql.tasks.model import NewTask, Task
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State, read_header
+from z4sql.tasks.formats.events import EventKind
+from z4sql.tasks.formats.model import NewTask, Task
+from z4sql.tasks.formats.record import State, read_header
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import (
+    SettleKind,
+    Settlement,
+    SettleOutcome,
+    lease_outcome,
+    settle_outcome,
+)
 
 LEASE_MS = 200
 LEASE_S = LEASE_MS / 1000

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.delivery.world import Worker, World, run
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.fast
 

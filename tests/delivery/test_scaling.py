@@ -22,10 +22,10 @@ from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue, retention
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, Delivery, SessionClaim
 from z4sql.delivery.leases import SUSPECT_LOSSES, SettleRequest
-from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind
-from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

@@ -15,7 +15,7 @@ from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, CloseReason, Consumer, SessionClaim
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S, SessionTakenOver
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

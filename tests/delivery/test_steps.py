@@ -16,9 +16,9 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb.command_pb2 import Step
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
 
 SLEEP_S = 600
 

@@ -10,8 +10,8 @@ import pytest
 from tests.delivery.test_attempts import Stream, play, read
 from tests.delivery.test_scaling import create_suspects
 from tests.delivery.world import World
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind
 
 pytestmark = pytest.mark.fast
 

@@ -18,12 +18,12 @@ from z4sql.delivery import attempts, revocations, takeover
 from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
 from z4sql.delivery.leases import SettleRequest, TaskLease
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
-from z4sql.tasks.keys import ENDED_GRANT, SEQUENCE_BITS
-from z4sql.tasks.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
-from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.record import State
-from z4sql.tasks.requests import WINDOW_US
+from z4sql.tasks.formats.keys import ENDED_GRANT, SEQUENCE_BITS
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
 from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]

@@ -15,12 +15,12 @@ from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from z4sql.delivery import jobs, settlements
 from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S
-from z4sql.tasks import weights
-from z4sql.tasks.lifecycle import ChangeKind
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, HEADER_BYTES, State
+from z4sql.tasks.formats import weights
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import FINISHED, HEADER_BYTES, State
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind
 from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = pytest.mark.system

@@ -31,17 +31,17 @@ from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
-from z4sql.tasks.effects import Effects
-from z4sql.tasks.leases.grants import GrantTable
-from z4sql.tasks.leases.revoked import RevokedLeases
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange, lease_outcome
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.model import NewTask, Task, id_key
+from z4sql.tasks.formats.record import FLAG_BY_CLOCK, Interruptions, read_header
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, Task, id_key
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FLAG_BY_CLOCK, Interruptions, read_header
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange, lease_outcome
+from z4sql.tasks.transitions.revoked import RevokedLeases
 from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")

@@ -36,7 +36,7 @@ from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
-from z4sql.tasks.record import RECORD_VERSION
+from z4sql.tasks.formats.record import RECORD_VERSION
 
 # isort: split
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto

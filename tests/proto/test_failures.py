@@ -24,7 +24,7 @@ from z4sql.proto.failures import (
     complete_report,
 )
 from z4sql.proto.fields import MAX_TRACEBACK_BYTES
-from z4sql.tasks.events import KIND_MODULUS, EventKind
+from z4sql.tasks.formats.events import KIND_MODULUS, EventKind
 
 pytestmark = pytest.mark.fast
 

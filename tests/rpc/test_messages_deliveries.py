@@ -10,9 +10,9 @@ from tests.tasks.records import TIMESTAMPS, TOKENS, records
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_deliveries, encode_repeated, encode_success, encode_task, task_message
-from z4sql.tasks.keys import encode_suffix, namespace_prefix
-from z4sql.tasks.model import Task
-from z4sql.tasks.table import decode_task_id
+from z4sql.tasks.formats.keys import encode_suffix, namespace_prefix
+from z4sql.tasks.formats.model import Task
+from z4sql.tasks.transitions.table import decode_task_id
 
 pytestmark = pytest.mark.system
 

@@ -13,7 +13,7 @@ from tests.delivery.world import World, run
 from tests.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.services.leasing import Leasing
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.fast
 

@@ -20,9 +20,9 @@ from z4sql.rpc.methods import Context, LocalCall
 from z4sql.services.namespaces import Namespaces
 from z4sql.services.read_tasks import TaskReads
 from z4sql.services.schedules import Schedules
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 
 pytestmark = pytest.mark.fast
 

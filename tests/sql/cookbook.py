@@ -18,11 +18,11 @@ from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.lifecycle import SettleKind, Settlement, lease_outcome
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.namespaces import SettingsChange
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, lease_outcome
 from z4sql.versions import NEWEST
 
 _DOCS = Path(__file__).parents[2] / "docs"

@@ -15,7 +15,7 @@ import pytest
 from tests.sql.feeding_peer import sql_process
 from tests.sql.reference.comparison import MySqlRunner, Z4Runner
 from z4sql.sql.values.signatures import SIGNATURES, Signature
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = [
     pytest.mark.system,

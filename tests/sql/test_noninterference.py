@@ -24,8 +24,8 @@ from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

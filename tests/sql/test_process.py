@@ -19,7 +19,7 @@ from tests.sql.planner_tables import us
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -24,8 +24,8 @@ from z4sql.sql.executor.result import Ok, Result
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
 from z4sql.sql.values.types import ResultColumn
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 FOLDER = Path(__file__).resolve().parents[1] / "corpus" / "tools"
 TOOLS = sorted(path.stem for path in FOLDER.glob("*.jsonl"))

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from z4sql.tasks.events import MAX_EVENTS
+from z4sql.tasks.formats.events import MAX_EVENTS
 
 NEVER_US = 1 << 62
 """A timestamp in the far future, used as the end time of anything that has not ended."""

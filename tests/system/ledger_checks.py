@@ -80,8 +80,8 @@ from tests.system.ledger import (
     Step,
 )
 from z4sql.delivery.levels import LOW_PRIORITY_INTERVAL
-from z4sql.tasks.events import MAX_EVENTS
-from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.events import MAX_EVENTS
+from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 DISCONNECT_DETAIL = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""

@@ -22,16 +22,17 @@ from z4sql.delivery.scheduler import Scheduler, _DueSchedule
 from z4sql.delivery.settlements import SettleCallback, SettlementBatcher
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
-from z4sql.tasks import lanes, lifecycle
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.due import Due
-from z4sql.tasks.lanes import BatchProgress, Lane, LaneTable, Limits
-from z4sql.tasks.lifecycle import SettleKind, Settlement, SettleOutcome
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.record import Order, Record
-from z4sql.tasks.requests import KnownRequest, RequestTable
+from z4sql.tasks.formats.record import Order, Record
+from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.ordering.lanes import BatchProgress, Lane, LaneTable, Limits
 from z4sql.tasks.schedules import ScheduleTable, load_schedule
-from z4sql.tasks.unique_keys import KeyHolder, UniqueKeys
+from z4sql.tasks.tables.namespaces import NamespaceSettings
+from z4sql.tasks.tables.requests import KnownRequest, RequestTable
+from z4sql.tasks.tables.unique_keys import KeyHolder, UniqueKeys
+from z4sql.tasks.transitions import lifecycle
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, SettleOutcome
 
 _AHEAD_US = 200_000
 _SQL = "--sql"

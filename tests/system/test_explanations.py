@@ -20,8 +20,8 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.console.test_scenarios import CHROMIUM
 from z4sql.client import NewTask
 from z4sql.sql.executor.explanations import MAX_EXPLAINED_TASKS
-from z4sql.tasks.keys import format_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.keys import format_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system

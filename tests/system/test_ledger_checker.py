@@ -26,7 +26,7 @@ from tests.system.ledger import (
     Step,
 )
 from tests.system.ledger_checks import DISCONNECT_DETAIL, TIMED_OUT, Limits, violations
-from z4sql.tasks.events import MAX_EVENTS
+from z4sql.tasks.formats.events import MAX_EVENTS
 
 S = 1_000_000
 T0 = 1_700_000_000 * S

@@ -18,7 +18,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Task, Worker
 from z4sql.cluster.shards import TASKS
-from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 pytestmark = pytest.mark.system
 

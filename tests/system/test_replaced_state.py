@@ -24,8 +24,8 @@ from z4sql.cluster.peer_state import PeerState
 from z4sql.server.feed_source import FeedSource
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import NEWEST
 
 NOW_US = 1_650_000_000_000_000

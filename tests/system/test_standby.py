@@ -35,7 +35,7 @@ from z4sql.app import App
 from z4sql.backup.restore import create_single_peer_cluster
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Client, NotFound, Z4Error
-from z4sql.tasks.keys import parse_id
+from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.machine import TaskMachine
 
 pytestmark = pytest.mark.system

@@ -41,7 +41,7 @@ from z4sql.client import (
 from z4sql.client.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.tasks.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.keys import SEQUENCE_BITS
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)

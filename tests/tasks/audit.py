@@ -15,9 +15,8 @@ from typing import Final
 from raftcore import InvariantViolation, Store
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb.command_pb2 import RevokedLease
-from z4sql.tasks.archives import archives_in
-from z4sql.tasks.events import decode_events
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.events import decode_events
+from z4sql.tasks.formats.keys import (
     AT_TIME,
     COUNTER,
     DUE,
@@ -43,12 +42,13 @@ from z4sql.tasks.keys import (
     split_index_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import EXPIRING, MAX_SWITCHED_GATES, Lane, all_lanes, locate_batch, read_lane
-from z4sql.tasks.leases.grants import grants_in
-from z4sql.tasks.quotas import quotas_in, task_size
-from z4sql.tasks.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
+from z4sql.tasks.formats.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
+from z4sql.tasks.ordering.lanes import EXPIRING, MAX_SWITCHED_GATES, Lane, all_lanes, locate_batch, read_lane
 from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
-from z4sql.tasks.table import decoded_counts, get_id_key, get_index_prefix
+from z4sql.tasks.tables.archives import archives_in
+from z4sql.tasks.tables.grants import grants_in
+from z4sql.tasks.tables.quotas import quotas_in, task_size
+from z4sql.tasks.transitions.table import decoded_counts, get_id_key, get_index_prefix
 
 MAX_DIFFERENCES: Final = 1_000
 

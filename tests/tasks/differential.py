@@ -21,13 +21,13 @@ from z4sql.services.creation.creator import new_task
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.accelerator import Loops
-from z4sql.tasks.clock_steps import NEVER_SET
 from z4sql.tasks.commands import CREATED, CommandBuilder, CreateOutcome
-from z4sql.tasks.events import EventKind
-from z4sql.tasks.keys import format_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US
-from z4sql.tasks.record import NONE, Record, apply_ack, apply_lease
-from z4sql.tasks.table import decode_task_id
+from z4sql.tasks.formats.clock_steps import NEVER_SET
+from z4sql.tasks.formats.events import EventKind
+from z4sql.tasks.formats.keys import format_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.record import NONE, Record, apply_ack, apply_lease
+from z4sql.tasks.transitions.table import decode_task_id
 from z4sql.versions import NEWEST, OLDEST
 
 T = TypeVar("T")

@@ -14,9 +14,14 @@ from typing import Any
 from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import START_US, TaskLog
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import Due
-from z4sql.tasks.keys import encode_suffix, format_id, make_sequence, namespace_prefix
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.keys import encode_suffix, format_id, make_sequence, namespace_prefix
+from z4sql.tasks.formats.model import NewTask, task_key_range
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.lifecycle import (
     ALLOWED_STATES,
     ChangeKind,
     ChangeProblem,
@@ -33,11 +38,6 @@ from z4sql.tasks.lifecycle import (
     retire_outcome,
     settle_outcome,
 )
-from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, task_key_range
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
-from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
 NAMESPACES = ("a", "aa", "é")

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from z4sql.tasks.events import MAX_EVENTS, EventKind
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.events import MAX_EVENTS, EventKind
+from z4sql.tasks.formats.record import FINISHED, State
+from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
     ChangeKind,
@@ -16,8 +18,6 @@ from z4sql.tasks.lifecycle import (
     Settlement,
     SettleOutcome,
 )
-from z4sql.tasks.record import FINISHED, State
-from z4sql.tasks.requests import WINDOW_US
 
 
 @dataclass

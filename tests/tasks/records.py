@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import strategies as st
 
 from z4sql.proto.fields import Extra
-from z4sql.tasks.events import MAX_EVENTS, EventKind, append_event
-from z4sql.tasks.model import MAX_DELIVER_AT_US
-from z4sql.tasks.record import NONE, Record, State, metadata_json, new_record
+from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.record import NONE, Record, State, metadata_json, new_record
 
 TIMESTAMPS = st.one_of(
     st.integers(0, MAX_DELIVER_AT_US), st.sampled_from([0, 1, 999_999, 1_000_000, 1_700_000_000_000_000])

@@ -9,8 +9,8 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, CreateCommand, CreateResult
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 from z4sql.versions import NEWEST, OLDEST
 
 START_US = 1_650_000_000_000_000

@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 
 from tests.tasks.differential import NOW_US, Comparison
 from z4sql.proto import z4_pb2 as pb
-from z4sql.tasks import accelerator, model, record
+from z4sql.tasks import accelerator
 from z4sql.tasks.accelerator import Loops, build, load
+from z4sql.tasks.formats import model, record
 
 pytestmark = pytest.mark.system
 

@@ -23,7 +23,7 @@ TESTS = (
 PROGRAM = """
 import importlib.util, sys
 
-spec = importlib.util.find_spec("z4sql.tasks.record")
+spec = importlib.util.find_spec("z4sql.tasks.formats.record")
 source = open(spec.origin).read()
 for line, changed in (
     ("    expire_at_us: Timestamp\\n", "    expire_at_us: Timestamp\\n    colour: U8\\n"),

@@ -11,9 +11,9 @@ from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import MAX_DIFFERENCES, audit
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
-from z4sql.tasks import keys
+from z4sql.tasks.formats import keys
+from z4sql.tasks.formats.record import FINISHED, STATE_AT, State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.record import FINISHED, STATE_AT, State
 
 pytestmark = pytest.mark.system
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
+from z4sql.tasks.tables.namespaces import NamespaceSettings, backoff_ms
 
 week_ms = 7 * 86_400_000
 settings = st.builds(

@@ -13,17 +13,17 @@ import pytest
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks import lanes
-from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, UpgradeRequired
-from z4sql.tasks.lanes import UNREPORTED_BATCH_US, Lane, all_lanes
-from z4sql.tasks.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange, lease_outcome
-from z4sql.tasks.model import BatchResult, NewTask, Task, id_key
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, State
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.model import BatchResult, NewTask, Task, id_key
+from z4sql.tasks.formats.record import FINISHED, State
+from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.ordering.lanes import UNREPORTED_BATCH_US, Lane, all_lanes
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange, lease_outcome
 
 pytestmark = pytest.mark.system
 

@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.tasks.clock_steps import MAX_STEPS, ClockSteps
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import NONE
+from z4sql.tasks.formats.clock_steps import MAX_STEPS, ClockSteps
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import NONE
+from z4sql.tasks.reading.reader import TaskReader
 
 pytestmark = pytest.mark.fast
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import encode_suffix, format_id, format_ids, parse_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.keys import encode_suffix, format_id, format_ids, parse_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 
 pytestmark = pytest.mark.fast
 

@@ -18,12 +18,18 @@ import pytest
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks import lanes, machine
+from z4sql.tasks import machine
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import Due
-from z4sql.tasks.keys import AT_TIME, DUE, LANE, WAITING, split_index_key
-from z4sql.tasks.lanes import EXPIRING, Limits
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.keys import AT_TIME, DUE, LANE, WAITING, split_index_key
+from z4sql.tasks.formats.model import NewTask, id_key
+from z4sql.tasks.formats.record import Record, State
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.ordering.lanes import EXPIRING, Limits
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import (
     ChangeKind,
     SettleKind,
     Settlement,
@@ -31,11 +37,6 @@ from z4sql.tasks.lifecycle import (
     lease_outcome,
     settle_outcome,
 )
-from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_key
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import Record, State
 
 pytestmark = pytest.mark.system
 

@@ -17,10 +17,15 @@ from tests.tasks.audit import audit
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, LifecycleCommands, settings_outcome
-from z4sql.tasks.due import Due, DueReader, cursor_before
 from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
-from z4sql.tasks.events import MAX_EVENTS, EventKind, append_event, decode_events, truncate_utf8
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event, decode_events, truncate_utf8
+from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
+from z4sql.tasks.formats.record import ETAG_BYTES, State
+from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.lifecycle import (
     ChangeKind,
     ChangeProblem,
     ChangeResult,
@@ -37,11 +42,6 @@ from z4sql.tasks.lifecycle import (
     retire_outcome,
     settle_outcome,
 )
-from z4sql.tasks.model import NewTask, Task, id_key, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import ETAG_BYTES, State
-from z4sql.tasks.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast

@@ -17,13 +17,13 @@ from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History, task_key_of
 from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import opened
-from z4sql.tasks.due import Due, DueReader
-from z4sql.tasks.events import EventKind
-from z4sql.tasks.keys import format_id
+from z4sql.tasks.formats.events import EventKind
+from z4sql.tasks.formats.keys import format_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, Task
+from z4sql.tasks.formats.record import FINISHED, State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import MAX_DELIVER_AT_US, Task
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, State
+from z4sql.tasks.ordering.due import Due, DueReader
+from z4sql.tasks.reading.reader import TaskReader
 
 pytestmark = pytest.mark.system
 

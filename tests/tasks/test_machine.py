@@ -17,7 +17,7 @@ from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import Conflict
 from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.keys import (
     DUE,
     EXPIRY,
     MOVED,
@@ -30,11 +30,11 @@ from z4sql.tasks.keys import (
     parse_id,
     time_bytes,
 )
+from z4sql.tasks.formats.model import MemberAddresses, NewTask
+from z4sql.tasks.formats.record import State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import MemberAddresses, NewTask
-from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, TaskReader
-from z4sql.tasks.record import State
-from z4sql.tasks.requests import WINDOW_US
+from z4sql.tasks.reading.reader import APPLIED_KEY, FORMAT_KEY, TaskReader
+from z4sql.tasks.tables.requests import WINDOW_US
 from z4sql.versions import NEWEST
 
 

@@ -11,12 +11,12 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import LifecycleCommands, settings_outcome
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import HISTORY, HISTORY_INDEX
-from z4sql.tasks.lifecycle import RangeChange, RangeKind
-from z4sql.tasks.model import NewTask, task_key_range
-from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.keys import HISTORY, HISTORY_INDEX
+from z4sql.tasks.formats.model import NewTask, task_key_range
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, validate_plan
+from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
+from z4sql.tasks.transitions.lifecycle import RangeChange, RangeKind
 
 pytestmark = pytest.mark.fast
 

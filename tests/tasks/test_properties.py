@@ -21,11 +21,11 @@ from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks.commands import Conflict, CreateCommand, CreateResult, settings_outcome
 from z4sql.tasks.errors import InvalidTask, RequestIdReused, TaskError
-from z4sql.tasks.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, make_sequence, parse_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US, NewTask
-from z4sql.tasks.namespaces import NamespaceSettings, SettingsChange, merge_settings
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.requests import WINDOW_US
+from z4sql.tasks.formats.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, make_sequence, parse_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange, merge_settings
+from z4sql.tasks.tables.requests import WINDOW_US
 
 pytestmark = pytest.mark.system
 

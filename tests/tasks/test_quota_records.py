@@ -10,15 +10,15 @@ import pytest
 from raftcore import Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks import quota_records
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.lanes import all_lanes
-from z4sql.tasks.lifecycle import RangeChange, RangeKind
-from z4sql.tasks.model import NewTask, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.model import NewTask, task_key_range
+from z4sql.tasks.ordering.lanes import all_lanes
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.schedules import ScheduleCommands, schedules_in, validate_plan
+from z4sql.tasks.tables import quota_records
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import RangeChange, RangeKind
 
 pytestmark = pytest.mark.system
 

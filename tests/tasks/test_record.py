@@ -12,12 +12,11 @@ import pytest
 
 from raftcore.core.errors import InvariantViolation
 from raftcore.storage.kv import Batch, Store
-from z4sql.tasks import record as record_module
-from z4sql.tasks.events import EventKind, TaskEvent, append_event
-from z4sql.tasks.keys import PAYLOAD, TASK, encode_suffix, format_id
-from z4sql.tasks.model import Task
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import (
+from z4sql.tasks.formats import record as record_module
+from z4sql.tasks.formats.events import EventKind, TaskEvent, append_event
+from z4sql.tasks.formats.keys import PAYLOAD, TASK, encode_suffix, format_id
+from z4sql.tasks.formats.model import Task
+from z4sql.tasks.formats.record import (
     HEADER_BYTES,
     NONE,
     Header,
@@ -28,7 +27,8 @@ from z4sql.tasks.record import (
     new_record,
     read_header,
 )
-from z4sql.tasks.table import decode_task_id
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.transitions.table import decode_task_id
 
 TASK_KEY = b"\1n" + encode_suffix(7, 9)
 

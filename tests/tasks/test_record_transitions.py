@@ -10,9 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tasks.records import TIMESTAMPS, TOKENS, records
-from z4sql.tasks.events import EventKind
-from z4sql.tasks.lifecycle import finish
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.events import EventKind
+from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
     MAX_LEASE_OWNER_BYTES,
     NONE,
@@ -21,6 +20,7 @@ from z4sql.tasks.record import (
     apply_ack,
     apply_lease,
 )
+from z4sql.tasks.transitions.lifecycle import finish
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

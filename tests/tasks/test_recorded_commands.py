@@ -28,8 +28,14 @@ from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.proto.failures import FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.due import Due
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.model import MemberAddresses, NewTask, id_key
+from z4sql.tasks.formats.record import Interruptions
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.schedules import ScheduleCommands, validate_plan
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import (
     ChangeKind,
     SettleKind,
     Settlement,
@@ -39,12 +45,6 @@ from z4sql.tasks.lifecycle import (
     lease_outcome,
     settle_outcome,
 )
-from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import MemberAddresses, NewTask, id_key
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import Interruptions
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
 pytestmark = pytest.mark.fast

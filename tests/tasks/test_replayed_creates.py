@@ -18,10 +18,10 @@ from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CreateResult
 from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.formats.model import MAX_TTS_SECONDS, NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import MAX_TTS_SECONDS, NewTask
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.requests import WINDOW_US
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.requests import WINDOW_US
 
 pytestmark = pytest.mark.fast
 

@@ -17,13 +17,12 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.services.schedules import check_intent
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix, parse_id
-from z4sql.tasks.lifecycle import SettleKind, Settlement
+from z4sql.tasks.formats.keys import TASK, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import Record, State
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.schedules import (
     MAX_TASKS_PER_COMMAND,
     Calendar,
@@ -32,6 +31,7 @@ from z4sql.tasks.schedules import (
     find_due_occurrences,
     validate_plan,
 )
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

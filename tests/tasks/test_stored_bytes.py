@@ -14,8 +14,11 @@ import pytest
 
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.model import MemberAddresses, NewTask, id_key, task_key_range
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.lifecycle import (
     ChangeKind,
     RangeChange,
     RangeKind,
@@ -24,9 +27,6 @@ from z4sql.tasks.lifecycle import (
     TaskChange,
     lease_outcome,
 )
-from z4sql.tasks.model import MemberAddresses, NewTask, id_key, task_key_range
-from z4sql.tasks.namespaces import SettingsChange
-from z4sql.tasks.reader import TaskReader
 
 pytestmark = pytest.mark.fast
 

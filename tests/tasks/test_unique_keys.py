@@ -15,9 +15,14 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands import CreateResult, LifecycleCommands, UniqueKeyHeld
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.keys import UNIQUE
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.keys import UNIQUE
+from z4sql.tasks.formats.model import NewTask, Task, id_key
+from z4sql.tasks.formats.record import FINISHED, State
+from z4sql.tasks.machine import TaskMachine
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.lifecycle import (
     ChangeKind,
     ChangeProblem,
     SettleKind,
@@ -26,11 +31,6 @@ from z4sql.tasks.lifecycle import (
     change_outcome,
     lease_outcome,
 )
-from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, Task, id_key
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, State
-from z4sql.tasks.requests import WINDOW_US
 
 pytestmark = pytest.mark.fast
 

@@ -22,8 +22,8 @@ from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.rpc.errors import CallError
 from z4sql.services.live_tables import LiveRows, LiveTables
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.testing import TestCluster
 from z4sql.web import overview
 from z4sql.web.cluster_history import ClusterHistory

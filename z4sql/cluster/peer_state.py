@@ -9,12 +9,12 @@ from typing import Final
 from raftcore import Host, NodeId, ShardId, StateMachine, Store, state_directory
 from raftcore.kv.shard import KvShard
 from z4sql.cluster.shards import TASKS
-from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
-from z4sql.tasks.effects import Effects
-from z4sql.tasks.leases.grants import GrantTable
-from z4sql.tasks.leases.revoked import RevokedLeases
+from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.transitions.revoked import RevokedLeases
 from z4sql.versions import NEWEST
 
 _NAMES_PER_READ: Final = 500

@@ -13,7 +13,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.forwarding import Forwarding
 from z4sql.rpc.methods import Context, LocalCall
-from z4sql.tasks.model import MemberAddresses
+from z4sql.tasks.formats.model import MemberAddresses
 
 REGISTER_PAUSE_S: Final = 0.1
 """Delay between two attempts to publish this peer's addresses, in seconds."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
-from z4sql.tasks.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25
 _LEASES_PER_STEP: Final = 250

@@ -27,12 +27,12 @@ from z4sql.delivery.processes import WorkerProcess
 from z4sql.proto.failures import ReasonKind, classify
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.tasks._pb.command_pb2 import RevokedLease
-from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
-from z4sql.tasks.lifecycle import SettleKind, SettleOutcome
-from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header
-from z4sql.tasks.table import decode_task_id
-from z4sql.tasks.weights import SMALL_METADATA_BYTES, read_records, weigh_record
+from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.formats.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header
+from z4sql.tasks.formats.weights import SMALL_METADATA_BYTES, read_records, weigh_record
+from z4sql.tasks.tables.namespaces import ANY
+from z4sql.tasks.transitions.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.transitions.table import decode_task_id
 
 MIN_LEASE_MS: Final = 100
 MAX_LEASE_MS: Final = 7 * 86_400_000
@@ -397,7 +397,8 @@ class Consumer:
 
         Args:
             max_count: The maximum number of tasks to return.
-            max_bytes: A soft limit on the total weight (`z4sql.tasks.weights`). The last task may exceed it.
+            max_bytes: A soft limit on the total weight (`z4sql.tasks.formats.weights`). The last task may
+                exceed it.
 
         Returns:
             The deliveries. If many tasks had to be skipped, the list may be empty although `has_ready` is

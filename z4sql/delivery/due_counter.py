@@ -18,9 +18,9 @@ from typing import Final
 
 from raftcore import Store
 from z4sql.delivery.context import ReplicatedState
-from z4sql.tasks.due import DueReader
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.reader import TaskReader
 
 _REUSE_RATIO: Final = 25
 _MIN_CACHED_TASKS: Final = 64

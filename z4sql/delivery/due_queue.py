@@ -21,10 +21,8 @@ from z4sql.delivery.fair_queue import FairQueue
 from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.delivery.levels import NEVER_US, Levels
 from z4sql.delivery.pools import Pool, Queue
-from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.due import Due, DueReader, cursor_before
-from z4sql.tasks.effects import Effects, Insertion
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import (
     BIAS,
     LANE,
     namespace_of_level,
@@ -32,13 +30,15 @@ from z4sql.tasks.keys import (
     resolve_new_key,
     time_bytes,
 )
-from z4sql.tasks.lanes import EXPIRING, Lane, Limits
-from z4sql.tasks.lifecycle import lease_outcome
-from z4sql.tasks.namespaces import ANY, NamespaceSettings, namespaces_in
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
+from z4sql.tasks.ordering.lanes import EXPIRING, Lane, Limits
+from z4sql.tasks.tables.effects import Effects, Insertion
+from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, namespaces_in
+from z4sql.tasks.transitions.lifecycle import lease_outcome
 
 MAX_TASKS_PER_ROUND: Final = 256
-"""The size of a batch of leases. A heavy task counts as several (see `z4sql.tasks.weights`)."""
+"""The size of a batch of leases. A heavy task counts as several (see `z4sql.tasks.formats.weights`)."""
 _SAMPLED_TASKS: Final = 16
 """The size of the sample of a round. If a quarter of the tasks are heavy, 99% of the samples contain one."""
 MAX_ROUNDS_IN_FLIGHT: Final = 3

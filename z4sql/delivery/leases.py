@@ -26,18 +26,10 @@ from z4sql.delivery.revocations import Revocations
 from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.clock_steps import ClusterMoment
 from z4sql.tasks.costs import BULK_STEP_ITEMS
-from z4sql.tasks.due import Due
-from z4sql.tasks.keys import SEQUENCE_BITS
-from z4sql.tasks.lifecycle import (
-    SettleKind,
-    Settlement,
-    SettleOutcome,
-    retire_outcome,
-)
-from z4sql.tasks.namespaces import NamespaceSettings, backoff_ms
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
     STATE_AT,
     Interruptions,
@@ -46,8 +38,16 @@ from z4sql.tasks.record import (
     decode_token,
     read_header,
 )
-from z4sql.tasks.table import decode_task_id
-from z4sql.tasks.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
+from z4sql.tasks.formats.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.tables.namespaces import NamespaceSettings, backoff_ms
+from z4sql.tasks.transitions.lifecycle import (
+    SettleKind,
+    Settlement,
+    SettleOutcome,
+    retire_outcome,
+)
+from z4sql.tasks.transitions.table import decode_task_id
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"
 _TIMED_OUT: Final = FailureReport(error_kind=ErrorKind.TIMED_OUT)
@@ -139,7 +139,7 @@ class TaskLease:
     """The event loop time at which the task was sent."""
     sent: bool = False
     weight_bytes: int = 0
-    """The approximate weight of the task's record (see `z4sql.tasks.weights`), or 0 if it was not read."""
+    """The approximate weight of the task's record (see `z4sql.tasks.formats.weights`), or 0 if it was not read."""
     settling: bool = False
     started: bool | None = None
     """Whether the consumer has started the task, or None if the consumer does not report task starts.

@@ -5,8 +5,8 @@ called *levels*. The leader keeps one scan position per level, and usually takes
 priority first.
 
 The tasks of a group or a limit key may have to wait for each other, so they are stored in a separate queue,
-called a *lane* (see `z4sql.tasks.lanes`). Only the first tasks of a lane appear in the index. The leader
-reads more tasks from the lane if the index has too few to satisfy the consumers.
+called a *lane* (see `z4sql.tasks.ordering.lanes`). Only the first tasks of a lane appear in the index. The
+leader reads more tasks from the lane if the index has too few to satisfy the consumers.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from typing import Final
 from zlib import crc32
 
 from raftcore import Store
-from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.due import Due, DueReader
-from z4sql.tasks.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_prefix, time_bytes
-from z4sql.tasks.lanes import LEVELS, LIMIT_KEY, Lane
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import NONE, STATE_AT, State, decode_order, read_wait_times
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_prefix, time_bytes
+from z4sql.tasks.formats.record import NONE, STATE_AT, State, decode_order, read_wait_times
+from z4sql.tasks.ordering.due import Due, DueReader
+from z4sql.tasks.ordering.lanes import LEVELS, LIMIT_KEY, Lane
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 NEVER_US: Final = (1 << 63) - 2
 LOW_PRIORITY_INTERVAL: Final = 10

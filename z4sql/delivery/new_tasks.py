@@ -16,11 +16,11 @@ from z4sql.delivery.context import Applied, DeliveryContext
 from z4sql.delivery.due_queue import MAX_TASKS_PER_ROUND, DueQueues
 from z4sql.delivery.levels import build_due
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.clock_steps import ClusterMoment
-from z4sql.tasks.due import Due
-from z4sql.tasks.keys import LANE, TIME_BYTES
-from z4sql.tasks.lanes import Lane
-from z4sql.tasks.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import LANE, TIME_BYTES
+from z4sql.tasks.formats.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.ordering.lanes import Lane
 
 _MAX_COMMAND_BYTES: Final = 512 << 10
 """The size above which a create command may fill a log entry, so that a lease would be in the next one."""

@@ -13,7 +13,7 @@ from heapq import heapify, heappop, heappush
 from typing import Final
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
-from z4sql.tasks.quotas import NO_LIMIT
+from z4sql.tasks.tables.quotas import NO_LIMIT
 
 MAX_REVOKED: Final = 10_000
 """The maximum number of revoked leases in a namespace, and under a quota that has no ``max_tasks``."""

@@ -23,7 +23,7 @@ import structlog
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.new_tasks import NewTaskLeases
-from z4sql.tasks.clock_steps import ClockSteps
+from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.schedules import (
     ON_TIME_US,
     SET_BACK_US,

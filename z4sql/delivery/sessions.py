@@ -28,7 +28,7 @@ from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.jobs import CHANGE, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.namespaces import ANY
+from z4sql.tasks.tables.namespaces import ANY
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""

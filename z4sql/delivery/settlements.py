@@ -14,8 +14,8 @@ from z4sql.delivery.context import (
     decode_namespace,
 )
 from z4sql.delivery.fair_queue import FairQueue
-from z4sql.tasks.keys import SUFFIX_BYTES
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.transitions.lifecycle import (
     FAILING_KINDS,
     SettleKind,
     Settlement,

@@ -6,8 +6,8 @@ import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 
-from z4sql.tasks.effects import Effects
-from z4sql.tasks.keys import namespace_prefix
+from z4sql.tasks.formats.keys import namespace_prefix
+from z4sql.tasks.tables.effects import Effects
 
 
 class SweepList:

@@ -1,6 +1,6 @@
 """Loads the leases of earlier leaders from the replicated state, when this peer becomes the leader.
 
-The leases are listed in their grants (`z4sql.tasks.leases.grants`). A lease of cluster version 4 has no grant
+The leases are listed in their grants (`z4sql.tasks.tables.grants`). A lease of cluster version 4 has no grant
 and is not loaded. It cannot be settled, and expires at its deadline.
 """
 
@@ -14,8 +14,8 @@ from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.sessions import Sessions
-from z4sql.tasks.leases.grants import Grant
-from z4sql.tasks.weights import ITEM_BYTES
+from z4sql.tasks.formats.weights import ITEM_BYTES
+from z4sql.tasks.tables.grants import Grant
 
 LEASES_PER_STEP: Final = 50
 """The number of leases that are loaded in one event loop iteration. A heavy task counts as several.

@@ -56,7 +56,7 @@ REASON_KIND_HEADER: Final = "z4-reason-kind"
 PRODUCER_HEADER: Final = "z4-producer"
 """The request header ``HOST/PROCESS/RELEASE`` of a create. Each part is percent-encoded UTF-8."""
 HOLD_KEY: Final = "z4_hold"
-"""The metadata key that protects a task from deletion. See `z4sql.tasks.holds`."""
+"""The metadata key that protects a task from deletion. See `z4sql.tasks.tables.holds`."""
 AUTOMATIC_PREFIX: Final = "automatic: "
 """The start of the reason for a routine change. It is for people, and for peers of release 0.5.0."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
@@ -316,7 +316,7 @@ def format_json_list(items: Iterable[Mapping[str, object]]) -> str | None:
 
 @dataclass(frozen=True)
 class Setting(Field):
-    """A numeric setting of a namespace. `z4sql.tasks.namespaces.NamespaceSettings` holds its default.
+    """A numeric setting of a namespace. `z4sql.tasks.tables.namespaces.NamespaceSettings` holds its default.
 
     Attributes:
         minimum: The smallest value that a request may contain.

@@ -13,7 +13,7 @@ from z4sql.rpc.auth import FORWARDED, Metadata
 from z4sql.rpc.errors import invalid
 from z4sql.rpc.methods import AuthorizedHeaders, CallHeaders
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.events import MAX_DETAIL_BYTES, truncate_utf8
+from z4sql.tasks.formats.events import MAX_DETAIL_BYTES, truncate_utf8
 
 _USER: Final = "z4-forwarded-user"
 _ADDRESS: Final = "z4-forwarded-address"
@@ -51,7 +51,7 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
 
 
 def read_creator(context: CallHeaders) -> str:
-    """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.events`."""
+    """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.formats.events`."""
     user = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
     header = dict(context.invocation_metadata() or ()).get(PRODUCER_HEADER, "")
     return _join_creator(user.name if user else "", header[:_MAX_PRODUCER_CHARACTERS])

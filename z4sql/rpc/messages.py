@@ -26,14 +26,23 @@ from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import RevokedLease
-from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.attempts.steps import Step, read_steps
-from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.events import EVENT_NAMES, read_derived_fields
-from z4sql.tasks.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
-from z4sql.tasks.model import INVALID_NANOS_US, BatchResult, Task
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.record import FLAG_EXTRAS, HEADER_BYTES, NONE, STATE_NAMES, Header, Record, etag, read_header
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
+from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.formats.model import INVALID_NANOS_US, BatchResult, Task
+from z4sql.tasks.formats.record import (
+    FLAG_EXTRAS,
+    HEADER_BYTES,
+    NONE,
+    STATE_NAMES,
+    Header,
+    Record,
+    etag,
+    read_header,
+)
+from z4sql.tasks.formats.steps import Step, read_steps
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_rate
 
 M = TypeVar("M", bound=Message)

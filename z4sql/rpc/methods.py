@@ -41,7 +41,7 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.messages import parse
 from z4sql.rpc.write_window import LARGE_ITEMS, LargeWrites, WriteWindow, weigh
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import NEWEST
 
 

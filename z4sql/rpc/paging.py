@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from z4sql.rpc.errors import invalid
 from z4sql.rpc.time_slices import TimeSliced
-from z4sql.tasks.reader import PAGE_BYTES
+from z4sql.tasks.reading.reader import PAGE_BYTES
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)

@@ -17,7 +17,7 @@ from prometheus_client.registry import Collector
 from raftcore import ReplicaStatus, Role
 from z4sql.runtime.namespace_metrics import NamespaceLabels, NamespaceSurvey
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import RELEASE
 
 _LATENESS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 10, 60, 600, 3600)

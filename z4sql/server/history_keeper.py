@@ -18,10 +18,10 @@ from z4sql.diagnostics.alerts import describe_cause
 from z4sql.rpc.methods import require_open
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
-from z4sql.tasks.history import format_time_us
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.history import format_time_us
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 
 _POLL_S: Final = 0.5
 _CHECK_S: Final = 2.0

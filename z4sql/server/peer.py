@@ -28,7 +28,7 @@ from z4sql.server.peer_trust import PeerTrust
 from z4sql.server.security import Security
 from z4sql.server.wiring import build_cluster, build_services, build_web
 from z4sql.tasks import accelerator
-from z4sql.tasks.model import MemberAddresses
+from z4sql.tasks.formats.model import MemberAddresses
 from z4sql.versions import RELEASE
 from z4sql.web.app import metrics_app
 from z4sql.web.client_calls import ClientCalls

@@ -31,7 +31,7 @@ from z4sql.rpc.messages import set_timestamp
 from z4sql.rpc.methods import Context, Methods
 from z4sql.services.context import ServiceContext
 from z4sql.services.faults import FaultSwitches
-from z4sql.tasks.model import MemberAddresses
+from z4sql.tasks.formats.model import MemberAddresses
 from z4sql.versions import NEWEST, RELEASE
 
 CHANGE_TIMEOUT_S: Final = 60.0

@@ -43,9 +43,21 @@ from z4sql.services.read_tasks import (
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
-from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
-from z4sql.tasks.lanes import batch_lane
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
+from z4sql.tasks.formats.model import (
+    MAX_DELIVER_AT_US,
+    MIN_DELIVER_AT_US,
+    Task,
+    id_key,
+    task_key_range,
+    validate_name,
+    validate_namespace,
+)
+from z4sql.tasks.formats.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
+from z4sql.tasks.ordering.lanes import batch_lane
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import ANY
+from z4sql.tasks.transitions.lifecycle import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
     ChangeKind,
@@ -56,18 +68,6 @@ from z4sql.tasks.lifecycle import (
     change_outcome,
     range_outcome,
 )
-from z4sql.tasks.model import (
-    MAX_DELIVER_AT_US,
-    MIN_DELIVER_AT_US,
-    Task,
-    id_key,
-    task_key_range,
-    validate_name,
-    validate_namespace,
-)
-from z4sql.tasks.namespaces import ANY
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
 
 _IDS_PER_STEP: Final = BULK_STEP_ITEMS // 2
 """The number of tasks in a step that uses a separate command for each."""

@@ -32,7 +32,7 @@ from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.settler import Settler
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.model import validate_namespace
+from z4sql.tasks.formats.model import validate_namespace
 
 MAX_DELIVERIES_PER_MESSAGE: Final = 128
 MAX_OUTCOMES_PER_MESSAGE: Final = 500

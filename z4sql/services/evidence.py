@@ -45,14 +45,11 @@ from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import task_message
 from z4sql.services.read_tasks import find_group_head, read_task
-from z4sql.tasks.attempts.failures import read_failures, read_fingerprint
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.events import OUTCOME_KINDS, EventKind, decode_events, list_workers
-from z4sql.tasks.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, namespace_prefix, parse_id
-from z4sql.tasks.lanes import limit_key_lane
-from z4sql.tasks.leases import grants
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.events import OUTCOME_KINDS, EventKind, decode_events, list_workers
+from z4sql.tasks.formats.failures import read_failures, read_fingerprint
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.formats.record import (
     FINISHED,
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
@@ -64,8 +61,11 @@ from z4sql.tasks.record import (
     encode_lane,
     has_in_extras,
 )
-from z4sql.tasks.samples import Sample, SampledTask
-from z4sql.tasks.table import decode_task_id
+from z4sql.tasks.ordering.lanes import limit_key_lane
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.reading.samples import Sample, SampledTask
+from z4sql.tasks.tables import grants
+from z4sql.tasks.transitions.table import decode_task_id
 from z4sql.times import MICROSECOND, to_datetime, to_epoch_us
 
 _SMALL_NAMESPACE_TASKS: Final = 5_000

@@ -18,12 +18,12 @@ from z4sql.rpc.methods import LocalCall, require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.evidence import EvidenceReader
 from z4sql.services.live_tables import LiveRows, LiveTables
-from z4sql.tasks.clock_steps import ClockSteps
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.history_reader import StoredChange, select_related
-from z4sql.tasks.keys import SEQUENCE_BITS, parse_id
-from z4sql.tasks.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.keys import SEQUENCE_BITS, parse_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US
+from z4sql.tasks.reading.history_reader import StoredChange, select_related
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.times import to_datetime
 
 _CATCH_UP_TIMEOUT_S: Final = 2.0

@@ -30,9 +30,9 @@ from z4sql.rpc.methods import Context, LocalCall, Methods
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.quotas import Quotas
-from z4sql.tasks.keys import SUFFIX_BYTES
-from z4sql.tasks.namespaces import ANY, compile_patterns
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.namespaces import ANY, compile_patterns
 
 Row = dict[str, Any]
 _TIMEOUT_S: Final = 2.0

@@ -24,10 +24,10 @@ from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
-from z4sql.tasks.history import compare
-from z4sql.tasks.model import validate_namespace, validate_new_namespace
-from z4sql.tasks.namespaces import ANY, compile_patterns
-from z4sql.tasks.quotas import NO_LIMIT, Quota
+from z4sql.tasks.formats.model import validate_namespace, validate_new_namespace
+from z4sql.tasks.tables.history import compare
+from z4sql.tasks.tables.namespaces import ANY, compile_patterns
+from z4sql.tasks.tables.quotas import NO_LIMIT, Quota
 
 _MEASURING_S: Final = 1.0
 """How long SetQuota spends computing the current usage of a new quota, in seconds.

@@ -24,17 +24,17 @@ from z4sql.rpc.paging import page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.history import format_time_us
-from z4sql.tasks.lanes import Lane
-from z4sql.tasks.model import (
+from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
     MIN_DELIVER_AT_US,
     Task,
     out_of_range,
 )
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.reader import TaskFilter, TaskReader
-from z4sql.tasks.record import FINISHED, STATE_NAMES, State
+from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, State
+from z4sql.tasks.ordering.lanes import Lane
+from z4sql.tasks.reading.reader import TaskFilter, TaskReader
+from z4sql.tasks.tables.history import format_time_us
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_rate
 
 MAX_PAYLOADS_PER_PAGE: Final = 64

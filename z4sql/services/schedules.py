@@ -31,7 +31,6 @@ from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands import UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.quotas import check_quota_result
 from z4sql.tasks.schedules import (
     MAX_CRON_LENGTH,
     Calendar,
@@ -43,6 +42,7 @@ from z4sql.tasks.schedules import (
     next_times,
     validate_plan,
 )
+from z4sql.tasks.tables.quotas import check_quota_result
 from z4sql.times import format_duration
 
 _MAX_CATCH_UP_COMMANDS: Final = 3

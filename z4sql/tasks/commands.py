@@ -6,7 +6,7 @@ The builder remembers its own stamps and reads those of earlier leaders from the
 therefore build commands only after it has applied all entries of earlier leaders.
 
 A task with a delay is scheduled in monotonic time. A task with an explicit delivery time is scheduled in
-wall-clock time (`z4sql.tasks.clock_steps`).
+wall-clock time (`z4sql.tasks.formats.clock_steps`).
 """
 
 from __future__ import annotations
@@ -34,10 +34,9 @@ from z4sql.proto.fields import (
 )
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.due import Due
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
-from z4sql.tasks.events import encode_creator_entry, truncate_utf8
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.events import encode_creator_entry, truncate_utf8
+from z4sql.tasks.formats.keys import (
     ID_CHARACTERS,
     SUFFIX_BYTES,
     TIME_BYTES,
@@ -47,17 +46,7 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     time_bytes,
 )
-from z4sql.tasks.lifecycle import (
-    FAILING_KINDS,
-    MAX_RANGE_LIMIT,
-    MAX_RETIRED,
-    ChangeKind,
-    RangeChange,
-    SettleKind,
-    Settlement,
-    TaskChange,
-)
-from z4sql.tasks.model import (
+from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
     MIN_DELIVER_AT_US,
     NO_OPTIONS,
@@ -74,17 +63,7 @@ from z4sql.tasks.model import (
     validate_new_namespace,
     validate_request_id,
 )
-from z4sql.tasks.namespaces import (
-    FIELD_NAMES,
-    STORED_NAMES,
-    NamespaceSettings,
-    SettingsChange,
-    check_change,
-    decode_settings,
-    encode_settings,
-)
-from z4sql.tasks.quotas import check_quota_result
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.record import (
     ETAG_BYTES,
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
@@ -100,6 +79,27 @@ from z4sql.tasks.record import (
     etag,
     metadata_json,
     new_record,
+)
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.tables.namespaces import (
+    FIELD_NAMES,
+    STORED_NAMES,
+    NamespaceSettings,
+    SettingsChange,
+    check_change,
+    decode_settings,
+    encode_settings,
+)
+from z4sql.tasks.tables.quotas import check_quota_result
+from z4sql.tasks.transitions.lifecycle import (
+    FAILING_KINDS,
+    MAX_RANGE_LIMIT,
+    MAX_RETIRED,
+    ChangeKind,
+    RangeChange,
+    SettleKind,
+    Settlement,
+    TaskChange,
 )
 
 _CAUSES = {SettleKind.ACK: ERROR_KINDS, SettleKind.SNOOZE: REASON_KINDS}
@@ -477,8 +477,8 @@ class CommandBuilder:
                 empty.
             batch_ids: For each task, the valid request ID of the batch that had only this task, or an empty
                 string. It cannot be combined with ``request_id``.
-            creators: The creator of all tasks, or of each task. See `z4sql.tasks.events`. It is not part of
-                a fingerprint, because another process may repeat a request.
+            creators: The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`. It is not
+                part of a fingerprint, because another process may repeat a request.
         """
         try:
             validate_request_id(request_id)
@@ -1086,7 +1086,7 @@ class LifecycleCommands:
     def refresh_lanes(self, lanes: Sequence[bytes]) -> bytes:
         """Return a command that re-evaluates which tasks may start in the given groups and limit keys.
 
-        This is needed after their limits have changed. See `z4sql.tasks.lanes.LaneTable.refresh`.
+        This is needed after their limits have changed. See `z4sql.tasks.ordering.lanes.LaneTable.refresh`.
         """
         return self._encode(pb.Command(refresh_lanes=pb.RefreshLanes(lanes=lanes)))
 

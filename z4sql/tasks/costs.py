@@ -11,7 +11,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.keys import TIME_BYTES
+from z4sql.tasks.formats.keys import TIME_BYTES
 
 BULK_STEP_ITEMS: Final = 200
 """The number of tasks or namespaces in one command of bulk work, for which ordinary writes may wait."""

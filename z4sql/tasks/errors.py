@@ -72,7 +72,7 @@ class QuotaExceeded(TaskError):
 
 
 class TaskHeld(TaskError):
-    """The task whose ID is the argument cannot be deleted yet. See `z4sql.tasks.holds`."""
+    """The task whose ID is the argument cannot be deleted yet. See `z4sql.tasks.tables.holds`."""
 
     def __str__(self) -> str:
         return (

@@ -44,10 +44,7 @@ from raftcore import (
 )
 from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX, Extra
-from z4sql.tasks import requests
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.archives import ArchiveTable
-from z4sql.tasks.clock_steps import CLOCK_KEY, NEVER_SET, ClusterMoment, read_clock
 from z4sql.tasks.commands import (
     BATCH_CONFLICT_ITEM,
     CREATED,
@@ -60,11 +57,9 @@ from z4sql.tasks.commands import (
     settings_result,
 )
 from z4sql.tasks.costs import estimate_cost_us
-from z4sql.tasks.effects import Effects
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
-from z4sql.tasks.history import HistoryTable, describe_duplicate
-from z4sql.tasks.holds import HOLDS_SINCE, HoldTable
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.clock_steps import CLOCK_KEY, NEVER_SET, ClusterMoment, read_clock
+from z4sql.tasks.formats.keys import (
     AT_TIME,
     DUE,
     LANE,
@@ -80,10 +75,40 @@ from z4sql.tasks.keys import (
     make_sequence,
     namespace_prefix,
 )
-from z4sql.tasks.lanes import Lane, LaneTable, limit_key_lane, locate_batch
-from z4sql.tasks.leases.grants import GrantTable
-from z4sql.tasks.leases.revoked import RevokedLeases
-from z4sql.tasks.lifecycle import (
+from z4sql.tasks.formats.model import validate_namespace
+from z4sql.tasks.formats.record import (
+    DUE_VALUE,
+    EXPIRES_AT,
+    FLAG_BY_CLOCK,
+    FLAGS_AT,
+    NEVER,
+    NONE,
+    Record,
+    State,
+    due_value,
+)
+from z4sql.tasks.ordering.lanes import Lane, LaneTable, limit_key_lane, locate_batch
+from z4sql.tasks.reading.reader import (
+    APPLIED_KEY,
+    FORMAT_KEY,
+    MEMBER_PREFIX,
+    POSITION,
+    REPLAYING_KEY,
+    SHARD_PREFIX,
+)
+from z4sql.tasks.schedules import ScheduleTable, count_schedule_records
+from z4sql.tasks.tables import requests
+from z4sql.tasks.tables.archives import ArchiveTable
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.history import HistoryTable, describe_duplicate
+from z4sql.tasks.tables.holds import HOLDS_SINCE, HoldTable
+from z4sql.tasks.tables.namespaces import NamespaceTable
+from z4sql.tasks.tables.quota_records import measure_records
+from z4sql.tasks.tables.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
+from z4sql.tasks.tables.requests import KnownRequest, RequestTable
+from z4sql.tasks.tables.unique_keys import OnExisting, UniqueKeys
+from z4sql.tasks.transitions.lifecycle import (
     HELD_RESULT,
     OVER_QUOTA_RESULT,
     ChangeProblem,
@@ -99,26 +124,8 @@ from z4sql.tasks.lifecycle import (
     retire,
     settle,
 )
-from z4sql.tasks.model import validate_namespace
-from z4sql.tasks.namespaces import NamespaceTable
-from z4sql.tasks.quota_records import measure_records
-from z4sql.tasks.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
-from z4sql.tasks.reader import APPLIED_KEY, FORMAT_KEY, MEMBER_PREFIX, POSITION, REPLAYING_KEY, SHARD_PREFIX
-from z4sql.tasks.record import (
-    DUE_VALUE,
-    EXPIRES_AT,
-    FLAG_BY_CLOCK,
-    FLAGS_AT,
-    NEVER,
-    NONE,
-    Record,
-    State,
-    due_value,
-)
-from z4sql.tasks.requests import KnownRequest, RequestTable
-from z4sql.tasks.schedules import ScheduleTable, count_schedule_records
-from z4sql.tasks.table import CounterTable, TaskTable, initial_index_key
-from z4sql.tasks.unique_keys import OnExisting, UniqueKeys
+from z4sql.tasks.transitions.revoked import RevokedLeases
+from z4sql.tasks.transitions.table import CounterTable, TaskTable, initial_index_key
 from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
 
 _SEQUENCE = struct.Struct(">Q")

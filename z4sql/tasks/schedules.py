@@ -5,7 +5,7 @@ computes the run times (*occurrences*) and includes them in the command that cre
 has no effect unless the schedule's next run time is still the expected one, so a run never creates two tasks,
 even if the leader changes.
 
-All times are the cluster's wall-clock time (`z4sql.tasks.clock_steps`), in microseconds.
+All times are the cluster's wall-clock time (`z4sql.tasks.formats.clock_steps`), in microseconds.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.history import HistoryTable, compare
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.keys import (
     BIAS,
     OCCURRENCE,
     SCHEDULE,
@@ -40,9 +39,10 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     time_bytes,
 )
-from z4sql.tasks.model import NewTask, validate_name, validate_new_namespace
-from z4sql.tasks.quotas import Quota, QuotaTable, find_violation
-from z4sql.tasks.record import metadata_json
+from z4sql.tasks.formats.model import NewTask, validate_name, validate_new_namespace
+from z4sql.tasks.formats.record import metadata_json
+from z4sql.tasks.tables.history import HistoryTable, compare
+from z4sql.tasks.tables.quotas import Quota, QuotaTable, find_violation
 from z4sql.times import EPOCH, format_duration, to_datetime, to_epoch_us
 
 MAX_NAME_BYTES: Final = 200

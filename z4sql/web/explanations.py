@@ -10,7 +10,7 @@ from z4sql.diagnostics.explanation import to_line
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.services.explanations import Explainer
-from z4sql.tasks.model import id_key
+from z4sql.tasks.formats.model import id_key
 
 
 async def serve_explanation(explainer: Explainer, guard: Guard | None, request: Request) -> Response:

@@ -48,10 +48,10 @@ from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import require_open
 from z4sql.services.context import ServiceContext
 from z4sql.services.live_tables import MAX_CONSUMER_ROWS, LiveRows, LiveTables
-from z4sql.tasks.namespaces import NamespaceSettings
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.schedules import SKIP_CAUSES, find_error
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_timestamp
 from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE

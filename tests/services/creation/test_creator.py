@@ -33,9 +33,9 @@ from z4sql.services.creation.responses import BatchResponse
 from z4sql.services.creation.stream_order import Position, StreamOrder
 from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import Command
-from z4sql.tasks.keys import parse_id
-from z4sql.tasks.record import State
-from z4sql.tasks.requests import WINDOW_US
+from z4sql.tasks.formats.keys import parse_id
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.requests import WINDOW_US
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

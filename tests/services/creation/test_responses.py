@@ -6,7 +6,7 @@ import pytest
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.services.creation.responses import encode_created_task, task_field
-from z4sql.tasks.keys import format_id
+from z4sql.tasks.formats.keys import format_id
 
 pytestmark = pytest.mark.fast
 

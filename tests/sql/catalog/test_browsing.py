@@ -23,7 +23,7 @@ from z4sql.sql.catalog.help_topics import find_help_topics
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 

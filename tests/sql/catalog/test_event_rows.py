@@ -13,8 +13,8 @@ from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import FixedPosition, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.parser.grammar import parse
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.fast
 

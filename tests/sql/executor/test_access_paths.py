@@ -28,8 +28,8 @@ from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.list_scan import CACHED_FAILURE_COLUMNS
 from z4sql.sql.values.temporal import from_utc_us, naive_text
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

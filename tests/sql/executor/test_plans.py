@@ -25,8 +25,8 @@ from z4sql.sql.planner.plan import Planner
 from z4sql.sql.planner.requests import MINUTE, QUARTER_HOUR, ROWS
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.scan.record_columns import MemberFilter
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
@@ -117,8 +117,8 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     """
     from tests.tasks.task_log import TaskLog
     from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
-    from z4sql.tasks.lifecycle import ChangeKind, TaskChange
-    from z4sql.tasks.model import id_key
+    from z4sql.tasks.formats.model import id_key
+    from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
 
     service, _ = create_service(machine)
     sql = f"SELECT id, deliver_at FROM tasks WHERE {RANGE} ORDER BY deliver_at, id LIMIT 20"

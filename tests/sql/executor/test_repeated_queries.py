@@ -25,9 +25,9 @@ from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.column_cache import SegmentCache
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.tasks.keys import format_id, make_sequence
+from z4sql.tasks.formats.keys import format_id, make_sequence
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

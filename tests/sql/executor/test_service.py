@@ -20,8 +20,8 @@ from z4sql.sql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.parser.grammar import parse
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

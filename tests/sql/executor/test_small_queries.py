@@ -14,7 +14,7 @@ from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded
 from z4sql.sql.executor.executor import QueryService
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.fast
 

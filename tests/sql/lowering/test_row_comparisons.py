@@ -14,7 +14,7 @@ from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 ROWS = rows_of_corpus(50)
 CELLS = ("NULL", "1", "2")

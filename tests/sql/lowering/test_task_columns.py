@@ -11,7 +11,7 @@ from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -29,8 +29,8 @@ from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -26,7 +26,7 @@ from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.planner.plan import Plan, Planner, TablePlan
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -23,7 +23,7 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType, TableDefinition
 from z4sql.sql.values.warnings import Warnings, collect_warnings
-from z4sql.tasks.record import metadata_json
+from z4sql.tasks.formats.record import metadata_json
 
 CORPUS = Path(__file__).resolve().parents[2] / "corpus" / "gen_tasks.py"
 NOW = datetime(2026, 3, 5, 12, 34, 56, tzinfo=UTC)

@@ -35,8 +35,8 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.temporal import EPOCH, MICROSECOND
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

@@ -44,9 +44,9 @@ from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.scan import search_index
 from z4sql.sql.scan.substring_search import SubstringSearch
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask, id_key
+from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
 
 pytestmark = pytest.mark.system
 

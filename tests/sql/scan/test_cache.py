@@ -48,10 +48,10 @@ from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import FAILURE_ROWS, KEY_COLUMNS, member_key
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks import keys
-from z4sql.tasks.clock_steps import CLOCK_KEY, ClockSteps
+from z4sql.tasks.formats import keys
+from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -22,8 +22,8 @@ from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.changefeed import HEAD, MAX_FRAME_BYTES, READ, ChangeFeed, FrameType, Hello, frame, read_frame
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.follower import SqlReplica
-from z4sql.tasks.model import NewTask
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.reader import TaskReader
 
 pytestmark = pytest.mark.system
 

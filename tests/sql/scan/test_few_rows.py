@@ -16,10 +16,10 @@ from z4sql.sql.scan.record_columns import (
     SmallRowBatch,
     join_key_suffixes,
 )
-from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.events import EventKind, append_event
-from z4sql.tasks.keys import TASK, encode_suffix, namespace_prefix
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.events import EventKind, append_event
+from z4sql.tasks.formats.keys import TASK, encode_suffix, namespace_prefix
+from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
     FLAG_EXTERNAL_PAYLOAD,
     FLAG_EXTRAS,

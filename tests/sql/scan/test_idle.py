@@ -37,9 +37,9 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, SegmentSettings
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks import keys
-from z4sql.tasks.clock_steps import read_clock
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats import keys
+from z4sql.tasks.formats.clock_steps import read_clock
+from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
 

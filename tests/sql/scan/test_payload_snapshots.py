@@ -25,8 +25,8 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.lifecycle import ChangeKind, TaskChange
-from z4sql.tasks.model import NewTask, id_key
+from z4sql.tasks.formats.model import NewTask, id_key
+from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
 
 pytestmark = pytest.mark.system
 

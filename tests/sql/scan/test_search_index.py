@@ -46,11 +46,18 @@ from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.types import Collation
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.due import Due
-from z4sql.tasks.keys import encode_suffix, get_buckets, make_sequence, namespace_prefix, parse_id, time_bytes
-from z4sql.tasks.lifecycle import SettleKind, Settlement
+from z4sql.tasks.formats.keys import (
+    encode_suffix,
+    get_buckets,
+    make_sequence,
+    namespace_prefix,
+    parse_id,
+    time_bytes,
+)
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
 
 pytestmark = pytest.mark.system
 

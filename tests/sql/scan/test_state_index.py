@@ -8,9 +8,9 @@ from tests.tasks.task_log import START_US
 from z4sql.sql.catalog.views import STATE_VIEWS
 from z4sql.sql.scan import state_index
 from z4sql.sql.scan.state_index import StateIndex
-from z4sql.tasks.clock_steps import NEVER_SET
-from z4sql.tasks.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix
-from z4sql.tasks.record import NONE, Record, State, new_record
+from z4sql.tasks.formats.clock_steps import NEVER_SET
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix
+from z4sql.tasks.formats.record import NONE, Record, State, new_record
 
 pytestmark = pytest.mark.fast
 

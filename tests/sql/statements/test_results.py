@@ -17,8 +17,8 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.model import NewTask
 
 pytestmark = pytest.mark.system
 

@@ -16,7 +16,7 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.user_variables import MAX_BYTES
-from z4sql.tasks.model import NewTask
+from z4sql.tasks.formats.model import NewTask
 
 DAY = us("2022-04-16")
 HOUR = 3_600_000_000

@@ -15,7 +15,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import Planner
-from z4sql.tasks.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 
 NODE = shutil.which("node")
 pytestmark = pytest.mark.skipif(NODE is None, reason="Node.js is not installed")

@@ -57,7 +57,7 @@ from z4sql.tasks import commands
 from z4sql.tasks.commands import CommandBuilder, CreateCommand
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.model import NewTask, check_sizes
+from z4sql.tasks.formats.model import NewTask, check_sizes
 
 MAX_GATHERED_TASKS: Final = 256
 """Number of buffered tasks at which the leader proposes a log command immediately.
@@ -134,7 +134,7 @@ class _PendingBatch:
     client: str
     position: Position | None
     creators: Sequence[str]
-    """The creator of all tasks, or of each task. See `z4sql.tasks.events`."""
+    """The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`."""
     charged_us: int = 0
 
     def encode(self) -> bytes:

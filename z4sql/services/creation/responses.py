@@ -24,8 +24,8 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.messages import set_timestamp, timestamp_us, varint
 from z4sql.tasks.commands import CreateCommand, CreateError, CreateResult, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
-from z4sql.tasks.keys import parse_id
-from z4sql.tasks.model import read_options
+from z4sql.tasks.formats.keys import parse_id
+from z4sql.tasks.formats.model import read_options
 
 _RESULT_HEAD = bytes([pb.CreateTasksResponse.DESCRIPTOR.fields_by_name["results"].number << 3 | 2, 28])
 _TASK_FIELD = bytes([pb.CreateTaskResponse.DESCRIPTOR.fields_by_name["task"].number << 3 | 2])

@@ -3,5 +3,5 @@
 `Z4Catalog` finds a `TableDefinition` by name. The definitions are in the ``.txt`` and ``.toml`` files. Rows
 come from `scan`, or from `statements.system_rows` for system tables.
 
-This package may import `errors`, `values` and `z4sql.tasks.record`.
+This package may import `errors`, `values` and `z4sql.tasks.formats.record`.
 """

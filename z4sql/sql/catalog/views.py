@@ -11,7 +11,7 @@ from typing import Final
 
 from z4sql.sql.catalog.z4_tables import DATABASE, TASK_FAILURES, TASKS
 from z4sql.sql.values.types import TableDefinition
-from z4sql.tasks.record import STATE_NAMES, State
+from z4sql.tasks.formats.record import STATE_NAMES, State
 
 VIEW_DEFINER: Final = "`z4`@`localhost`"
 NEAREST_ROWS: Final = 2_000

@@ -9,10 +9,10 @@ from z4sql.proto.failures import ERROR_KINDS
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
-from z4sql.tasks.events import EVENT_NAMES
-from z4sql.tasks.history import KINDS
-from z4sql.tasks.record import STATE_NAMES
+from z4sql.tasks.formats.events import EVENT_NAMES
+from z4sql.tasks.formats.record import STATE_NAMES
 from z4sql.tasks.schedules import CATCH_UPS, OVERLAPS
+from z4sql.tasks.tables.history import KINDS
 
 DATABASE = "z4"
 MAX_LANES = 100_000

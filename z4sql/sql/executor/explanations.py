@@ -18,7 +18,7 @@ from z4sql.sql.executor.grants import select_patterns
 from z4sql.sql.lowering.explanations import explain_keys
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.tasks.keys import ID_CHARACTERS
+from z4sql.tasks.formats.keys import ID_CHARACTERS
 
 MAX_EXPLAINED_TASKS: Final = 1_000
 _TASKS_PER_REQUEST: Final = 50

@@ -13,7 +13,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.types import TableDefinition
-from z4sql.tasks.model import MAX_NAMESPACE_BYTES
+from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 _NAMESPACES: Final = {
     "namespaces": "name",

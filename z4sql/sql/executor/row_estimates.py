@@ -11,8 +11,8 @@ import pyarrow as pa
 from raftcore import Store
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
-from z4sql.tasks.reader import TaskReader
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.reader import TaskReader
 
 TABLE_ROWS: Final = "TABLE_ROWS"
 

@@ -36,7 +36,7 @@ from z4sql.sql.values.temporal import (
     transitions,
     try_temporal,
 )
-from z4sql.tasks.model import MAX_NAMESPACE_BYTES
+from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 _FIRST_US: Final = (datetime(1, 1, 1) - EPOCH) // MICROSECOND
 _LAST_US: Final = (datetime(9999, 12, 31, 23, 59, 59, 999_999) - EPOCH) // MICROSECOND

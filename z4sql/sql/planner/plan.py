@@ -69,7 +69,7 @@ from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.keys import parse_id
+from z4sql.tasks.formats.keys import parse_id
 
 _BATCH_ROWS: Final = 16_384
 _MAX_BRANCH_CHARS: Final = 80

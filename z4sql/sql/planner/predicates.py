@@ -52,7 +52,7 @@ from z4sql.sql.planner.fold import (
 )
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.values.temporal import DAY_US
-from z4sql.tasks.model import MAX_NAMESPACE_BYTES
+from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 Interval = tuple[int, int]
 Intervals = tuple[Interval, ...]

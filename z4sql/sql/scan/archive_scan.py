@@ -35,7 +35,7 @@ from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.substring_search import SubstringSearch, contains_any
 from z4sql.sql.values.temporal import DAY_US, EPOCH
 from z4sql.sql.values.types import arrow_type
-from z4sql.tasks.record import metadata_json
+from z4sql.tasks.formats.record import metadata_json
 
 if TYPE_CHECKING:
     from pyarrow.parquet import ParquetFile

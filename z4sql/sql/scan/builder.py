@@ -31,8 +31,8 @@ from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import ExtractorSource
 from z4sql.sql.scan.search_index import IndexSegment
-from z4sql.tasks.keys import namespace_prefix
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.formats.keys import namespace_prefix
+from z4sql.tasks.reading.reader import TaskReader
 
 _STATE: Final = "state"
 _STOP_TIMEOUT_S: Final = 1.0

@@ -69,11 +69,11 @@ from z4sql.sql.scan.record_columns import (
 from z4sql.sql.scan.search_index import Candidates, IndexSearch
 from z4sql.sql.scan.store_scan import BATCH_BYTES, MAX_BATCH_ROWS, MAX_OPEN_RANGES, TaskSource
 from z4sql.sql.scan.substring_search import SubstringSearch
-from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
-from z4sql.tasks.reader import task_bounds
-from z4sql.tasks.record import STATE_AT, STATE_NAMES
-from z4sql.tasks.table import decoded_counts
+from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
+from z4sql.tasks.formats.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
+from z4sql.tasks.formats.record import STATE_AT, STATE_NAMES
+from z4sql.tasks.reading.reader import task_bounds
+from z4sql.tasks.transitions.table import decoded_counts
 
 _GROWTH_FACTOR: Final = 4
 _SELECTIVITY_DIVISOR: Final = 32

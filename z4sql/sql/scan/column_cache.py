@@ -38,7 +38,7 @@ from z4sql.sql.scan.record_columns import decode_timestamps, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
 from z4sql.sql.scan.search_index import IndexSegment, SearchIndex
 from z4sql.sql.scan.state_index import Gap, StateIndex
-from z4sql.tasks.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets
+from z4sql.tasks.formats.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets
 
 _MAX_RECORDED_NAMESPACES: Final = 1_024
 _MAX_RECORDED_COLUMNS: Final = 32

@@ -1,6 +1,6 @@
 """Reads ``task_events``, which has one row for a task's creation and for each event in its record.
 
-The events of a whole batch are decoded together. `z4sql.tasks.events` defines their format.
+The events of a whole batch are decoded together. `z4sql.tasks.formats.events` defines their format.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ import pyarrow.compute as pc
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.record_columns import CALL_COLUMNS, TYPES, take_rows
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.events import CHANGE_KINDS, EVENT, EVENT_NAMES, KIND_MODULUS, LEASE_KINDS, EventKind
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.events import CHANGE_KINDS, EVENT, EVENT_NAMES, KIND_MODULUS, LEASE_KINDS, EventKind
 
 _TASK_COLUMNS: Final = {
     "task_id": "id",

@@ -70,7 +70,7 @@ from z4sql.sql.scan.index_file import read_index, write_index
 from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import RELEASE
 
 _INITIAL_BACKOFF_S: Final = 0.05

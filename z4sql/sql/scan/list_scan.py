@@ -21,8 +21,8 @@ from z4sql.sql.scan.record_columns import (
     take_rows,
 )
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks.clock_steps import ClockSteps
-from z4sql.tasks.record import Record
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.record import Record
 
 _TASK_COLUMNS: Final = {
     "namespace": "namespace",

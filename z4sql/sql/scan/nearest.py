@@ -25,10 +25,10 @@ from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
-from z4sql.tasks.reader import TaskReader, task_bounds
-from z4sql.tasks.record import HEADER_BYTES, STATE_AT, read_header
+from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
+from z4sql.tasks.formats.record import HEADER_BYTES, STATE_AT, read_header
+from z4sql.tasks.reading.reader import TaskReader, task_bounds
 
 _MAX_INDEX_CHUNKS: Final = 32
 """The maximum number of chunks of tasks that one query loads into the in-memory index of tasks by state.

@@ -29,10 +29,8 @@ from z4sql.sql.planner.requests import (
     TRIMMED_PREFIX,
     member_column,
 )
-from z4sql.tasks.attempts.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.attempts.steps import Step, read_steps
-from z4sql.tasks.clock_steps import NEVER_SET, ClockSteps
-from z4sql.tasks.events import (
+from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.formats.events import (
     CREATOR_FIELDS,
     EVENT,
     LEASE_KINDS,
@@ -41,9 +39,10 @@ from z4sql.tasks.events import (
     split_creator,
     split_worker,
 )
-from z4sql.tasks.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
-from z4sql.tasks.model import BatchResult
-from z4sql.tasks.record import (
+from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.formats.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
+from z4sql.tasks.formats.model import BatchResult
+from z4sql.tasks.formats.record import (
     EXTRA,
     EXTRAS_LENGTH_BYTES,
     FLAG_BY_CLOCK,
@@ -59,6 +58,7 @@ from z4sql.tasks.record import (
     Record,
     State,
 )
+from z4sql.tasks.formats.steps import Step, read_steps
 
 _HEADER: Final = np.dtype(Header)
 _FIELDS: Final = {name: (field[0], field[1]) for name, field in (_HEADER.fields or {}).items()}
@@ -140,7 +140,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
 }
 """The Arrow type of each task column.
 
-Timestamps are in UTC. The ``events`` column holds the binary encoding of `z4sql.tasks.events`.
+Timestamps are in UTC. The ``events`` column holds the binary encoding of `z4sql.tasks.formats.events`.
 """
 
 

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import pyarrow as pa
 
 from raftcore import Batch, Store
-from z4sql.tasks.clock_steps import read_clock
-from z4sql.tasks.keys import COLUMNS, SEARCH_INDEX, SUFFIX_BYTES
+from z4sql.tasks.formats.clock_steps import read_clock
+from z4sql.tasks.formats.keys import COLUMNS, SEARCH_INDEX, SUFFIX_BYTES
 
 _NUMBER_BYTES: Final = 8
 _SUFFIXES_COLUMN: Final = "places"

@@ -46,8 +46,8 @@ from z4sql.arguments import read_arguments, replace_surrogates
 from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
 from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.scan.record_columns import ExtractorSource, JoinedRecords, Rows, join_key_suffixes
-from z4sql.tasks.keys import PAYLOAD, SEARCH_INDEX, SUFFIX_BYTES, TASK
-from z4sql.tasks.record import Header
+from z4sql.tasks.formats.keys import PAYLOAD, SEARCH_INDEX, SUFFIX_BYTES, TASK
+from z4sql.tasks.formats.record import Header
 
 _BLOCK_ROWS: Final = 16
 _BLOCK_MASK: Final = np.uint32(1_023)

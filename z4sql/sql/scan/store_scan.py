@@ -31,11 +31,9 @@ from z4sql.sql.scan.record_columns import (
     join_key_suffixes,
 )
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
-from z4sql.tasks.archives import archives_in, position_us
-from z4sql.tasks.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.history_reader import HistoryReader
-from z4sql.tasks.keys import (
+from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
+from z4sql.tasks.formats.keys import (
     MOVED,
     PAYLOAD,
     SUFFIX_BYTES,
@@ -46,11 +44,13 @@ from z4sql.tasks.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.lanes import UNLIMITED, Lane, all_lanes, find_next_lane_owner, lanes_in
-from z4sql.tasks.namespaces import ANY, NamespaceSettings, compile_patterns
-from z4sql.tasks.reader import TaskReader, task_bounds
-from z4sql.tasks.record import State
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.lanes import UNLIMITED, Lane, all_lanes, find_next_lane_owner, lanes_in
+from z4sql.tasks.reading.history_reader import HistoryReader
+from z4sql.tasks.reading.reader import TaskReader, task_bounds
 from z4sql.tasks.schedules import format_next_times
+from z4sql.tasks.tables.archives import archives_in, position_us
+from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, compile_patterns
 from z4sql.times import format_rate
 
 MAX_BATCH_ROWS: Final = 16_384

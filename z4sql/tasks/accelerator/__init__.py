@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Final, Protocol, cast
 
 from z4sql.proto.fields import MAX_PRIORITY, Extra
-from z4sql.tasks import events, keys, model, record
 from z4sql.tasks.accelerator.build import LIBRARY, digest_source
+from z4sql.tasks.formats import events, keys, model, record
 
 SWITCH: Final = "Z4_ACCELERATOR"
 """The environment variable that disables the accelerator if it is ``off`` or another spelling of false."""
@@ -38,7 +38,7 @@ EncodedTask = tuple[bytes, bytes, int, bool, bytes, bytes, bytes, bytes]
 3. The delivery time in microseconds.
 4. True if the request specified that time, and False if it follows from a delay.
 5. The key or the delay, as it appears in the fingerprint of a batch.
-6. The `z4sql.tasks.record.Order`.
+6. The `z4sql.tasks.formats.record.Order`.
 7. The task's request ID.
 8. The input of the task's fingerprint, if it has a request ID.
 """
@@ -54,7 +54,7 @@ class Loops(Protocol):
         """
 
     def add_creator(self, data: bytes, entry: bytes, /) -> bytes | None:
-        """See `z4sql.tasks.record.add_creator`."""
+        """See `z4sql.tasks.formats.record.add_creator`."""
 
     def apply_lease(  # noqa: PLR0917 - keyword arguments would double the cost of the call
         self,
@@ -67,10 +67,10 @@ class Loops(Protocol):
         clock_us: int,
         /,
     ) -> bytes | None:
-        """See `z4sql.tasks.record.apply_lease`."""
+        """See `z4sql.tasks.formats.record.apply_lease`."""
 
     def apply_ack(self, data: bytes, token: int, stamp_us: int, /) -> tuple[bytes, int] | None:
-        """See `z4sql.tasks.record.apply_ack`."""
+        """See `z4sql.tasks.formats.record.apply_ack`."""
 
     def encode_task(
         self, task_id: str, task_key: bytes, data: bytes, payload: bytes, etag: bytes, /
@@ -78,7 +78,7 @@ class Loops(Protocol):
         """See `z4sql.rpc.messages.encode_task`. The times in the record must be wall-clock times."""
 
     def format_id(self, deliver_at_us: int, sequence: int, /) -> str:
-        """See `z4sql.tasks.keys.format_id`."""
+        """See `z4sql.tasks.formats.keys.format_id`."""
 
     def varint(self, number: int, /) -> bytes:
         """Encode an unsigned 64-bit number as a protobuf varint."""

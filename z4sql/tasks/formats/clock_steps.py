@@ -1,0 +1,128 @@
+"""Converts monotonic cluster time to wall-clock time.
+
+Monotonic cluster time (`raftcore.host.cluster_time`) stamps the commands and never runs backward. The
+cluster's wall-clock time is that time plus an offset. The offset is 0 until a system clock is changed, and a
+`SetClock` command then updates it.
+
+Records store monotonic times, except for times that the client specified as wall-clock times: deliver_at,
+expire_at, and next_attempt_at if `FLAG_BY_CLOCK` is set. A monotonic time is displayed with the offset that
+was in effect at that time, so past timestamps do not move when the clock is changed.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_right
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from raftcore import Store
+from z4sql.tasks.formats.keys import META
+from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Header
+
+CLOCK_KEY: Final = META + b"clock"
+MAX_STEPS: Final = 1_000
+"""The maximum number of clock changes that are remembered.
+
+Timestamps from before the oldest remembered change are displayed without adjustment.
+"""
+_STEP: Final = struct.Struct("<qq")
+
+
+class ClusterMoment(NamedTuple):
+    """A point in time, as monotonic cluster time and as wall-clock time, both in microseconds."""
+
+    monotonic_us: int
+    clock_us: int
+
+
+class ClockSteps:
+    """An immutable history of changes to the cluster's clock, used to convert times to wall-clock time.
+
+    Each change is recorded as an offset (wall-clock time minus monotonic cluster time) and the monotonic time
+    from which that offset applies, both in microseconds.
+    """
+
+    __slots__ = ("_counts", "_offsets", "offset_us")
+
+    def __init__(self, counts: tuple[int, ...] = (), offsets: tuple[int, ...] = ()) -> None:
+        self._counts = counts
+        self._offsets = offsets
+        self.offset_us = offsets[-1] if offsets else 0
+        """The current wall-clock time minus the monotonic cluster time, in microseconds."""
+
+    @property
+    def reach_us(self) -> int:
+        """The difference between the largest and the smallest clock offset so far, in microseconds.
+
+        An offset is wall-clock time minus monotonic cluster time. The initial offset of 0 is included.
+        """
+        return max(0, *self._offsets) - min(0, *self._offsets) if self._offsets else 0
+
+    @property
+    def set_back_us(self) -> int:
+        """The largest wall-clock offset so far minus the current one, in microseconds.
+
+        This is how far the cluster's wall clock has been set back.
+        """
+        return max(0, *self._offsets) - self.offset_us if self._offsets else 0
+
+    def __bool__(self) -> bool:
+        """Return True if the clock was ever changed. Otherwise, monotonic and wall-clock time are equal."""
+        return bool(self._counts)
+
+    def with_step(self, monotonic_us: int, offset_us: int) -> ClockSteps:
+        """Return a copy of this history with one more clock change.
+
+        The new offset ``offset_us`` takes effect at the time ``monotonic_us``.
+        """
+        return ClockSteps(
+            (*self._counts, monotonic_us)[-MAX_STEPS:],
+            (*self._offsets, offset_us)[-MAX_STEPS:],
+        )
+
+    def to_wall_clock(self, monotonic_us: int) -> int:
+        """Convert a monotonic cluster time to wall-clock time. Future times use the current offset."""
+        if not self._counts or monotonic_us == NONE:
+            return monotonic_us
+        at = bisect_right(self._counts, monotonic_us)
+        return monotonic_us + self._offsets[at - 1] if at else monotonic_us
+
+    def to_wall_clock_array(self, monotonic_times_us: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
+        if not self._counts:
+            return monotonic_times_us
+        at = np.searchsorted(np.array(self._counts, np.int64), monotonic_times_us, side="right")
+        return np.where(
+            monotonic_times_us == NONE,
+            monotonic_times_us,
+            monotonic_times_us + np.array((0, *self._offsets), np.int64)[at],
+        )
+
+    def convert_header(self, header: Header) -> None:
+        """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
+        if not self._counts:
+            return
+        header.created_at_us = self.to_wall_clock(header.created_at_us)
+        if not header.flags & FLAG_BY_CLOCK:
+            header.next_attempt_at_us = self.to_wall_clock(header.next_attempt_at_us)
+        header.lease_until_us = self.to_wall_clock(header.lease_until_us)
+        header.finished_at_us = self.to_wall_clock(header.finished_at_us)
+        header.last_attempt_at_us = self.to_wall_clock(header.last_attempt_at_us)
+
+    def encode(self) -> bytes:
+        return b"".join(map(_STEP.pack, self._counts, self._offsets))
+
+
+NEVER_SET: Final = ClockSteps()
+
+
+def read_clock(store: Store) -> ClockSteps:
+    """Return the history of clock changes that is stored in ``store``."""
+    value = store.get(CLOCK_KEY)
+    if value is None:
+        return NEVER_SET
+    counts, offsets = zip(*_STEP.iter_unpack(value), strict=True)
+    return ClockSteps(counts, offsets)

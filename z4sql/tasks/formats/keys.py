@@ -1,0 +1,272 @@
+"""Defines the keys of the task store and the format of task IDs.
+
+The first byte of a key identifies its kind. The rest of the key consists of fields, such as a length-prefixed
+name or a big-endian number. Each row below shows the first byte, the purpose, and the layout in the form
+``key field | key field -> value``.
+
+=====  ==========================================================================
+``t``  Tasks: namespace | deliver_at | sequence -> record (`z4sql.tasks.formats.record`)
+``p``  Large payloads: namespace | original deliver_at | sequence -> payload
+``d``  Unfinished tasks by due time: namespace | due time | deliver_at | sequence -> lease token and expiry
+``a``  Unfinished tasks by wall-clock due time: same layout as ``d``
+``f``  Finished tasks by finish time: namespace | finished_at | deliver_at | sequence -> empty
+``v``  Rescheduled tasks: namespace | original deliver_at | sequence -> current deliver_at (8 bytes)
+``l``  Lanes: namespace | lane -> counters, limits and the first task of each queue
+``w``  Waiting tasks: namespace | lane | queue | time | deliver_at | sequence -> index section and due time
+``b``  Gates with waiting tasks: scope | lane | is open | first task of a group | namespace -> namespace
+``n``  Namespaces: namespace -> settings
+``c``  Task counters: namespace -> number of tasks in each state
+``r``  Request IDs: scope | request ID -> original result
+``u``  Unique keys: namespace | unique key -> the task that holds the key (`z4sql.tasks.tables.unique_keys`)
+``s``  Schedules: namespace | name -> next run time and definition (`z4sql.tasks.schedules`)
+``o``  Schedules by next run time: next run time | namespace | name -> empty
+``y``  Schedule histories: namespace | name -> skip counts and recent outcomes
+``h``  Archives: namespace -> archiving progress (`z4sql.tasks.tables.archives`)
+``H``  Confirmed positions: namespace -> position in ``f`` (`z4sql.tasks.tables.holds`)
+``q``  Quotas: namespace or pattern, without a length byte -> limits and usage (`z4sql.tasks.tables.quotas`)
+``k``  Copies of tasks that were redriven before being archived: same key as ``f`` -> record
+``j``  Large payloads of those copies: same key as ``k`` -> payload
+``g``  Grants with open leases: last lease token -> tasks and terms (`z4sql.tasks.tables.grants`)
+``e``  Grants whose leases have ended: last lease token -> tasks
+``z``  Revoked leases: lease token -> lease (`z4sql.tasks.transitions.revoked`)
+``x``  Request IDs and unique keys by age: timestamp | ``r``, ``u`` or ``e`` key -> empty
+``i``  History of changes: namespace | kind | number -> row (`z4sql.tasks.tables.history`)
+``I``  Counters and indexes that bound the history and merge its rows
+``m``  Metadata: name -> applied index, leader clock or member addresses
+0xff   Column cache and search index of the SQL process (not replicated or hashed)
+=====  ==========================================================================
+
+A *lane* tracks the tasks that share a group, a limit key or a batch. Its queues hold the tasks that must wait
+before they can start (see `z4sql.tasks.ordering.lanes`). The *scope* of a request ID is a hash of the
+namespaces in the request.
+
+A namespace is encoded as one length byte followed by its name in UTF-8. The length byte prevents a prefix
+scan for ``mail`` from also matching ``mailbox``. Arguments named ``ns_prefix`` hold a namespace in this
+encoding. Arguments named ``task_key`` hold a ``t`` key without its first byte.
+
+The due time in a ``d`` key is in monotonic cluster time, which is not affected by changes to the wall clock.
+The due time of a leased task is the time at which its lease expires. Tasks that have a priority or belong to
+a lane are stored in separate sections of the ``d`` and ``a`` indexes (see `level_prefix`).
+
+All times are in microseconds since the epoch. In a key, 2**63 is added to each time, so that comparing keys
+byte by byte orders them chronologically.
+
+A task ID encodes the last 16 bytes of the key under which the task was created, which hold its delivery time
+and sequence number. The ID is written as 26 characters of Crockford's base 32, so IDs sort in the same order
+as those bytes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from z4sql.tasks.errors import InvalidTask
+
+TASK = b"t"
+PAYLOAD = b"p"
+DUE = b"d"
+AT_TIME = b"a"
+FINISH = b"f"
+MOVED = b"v"
+LANE = b"l"
+WAITING = b"w"
+GATE = b"b"
+NAMESPACE = b"n"
+COUNTER = b"c"
+REQUEST = b"r"
+UNIQUE = b"u"
+SCHEDULE = b"s"
+OCCURRENCE = b"o"
+SCHEDULE_HISTORY = b"y"
+ARCHIVE = b"h"
+CONFIRMED = b"H"
+QUOTA = b"q"
+RETAINED = b"k"
+RETAINED_PAYLOAD = b"j"
+EXPIRY = b"x"
+GRANT = b"g"
+ENDED_GRANT = b"e"
+REVOKED = b"z"
+HISTORY = b"i"
+HISTORY_INDEX = b"I"
+META = b"m"
+COLUMNS = b"\xff"
+SEARCH_INDEX = COLUMNS + b"\xff"
+
+BIAS = 1 << 63
+SUFFIX_BYTES = 16
+TIME_BYTES = 8
+BUCKET_BYTES = 4
+"""The number of leading timestamp bytes that are shared by all tasks in one *bucket*.
+
+A bucket consists of the tasks of a namespace whose delivery times fall in the same 71-minute interval.
+"""
+_SUFFIX = struct.Struct(">QQ")
+_TIME = struct.Struct(">Q")
+
+SEQUENCE_BITS = 20
+"""The number of low bits in a sequence number that give a task's position within its log entry.
+
+The remaining high bits hold the index of the log entry.
+"""
+
+
+def namespace_prefix(namespace: bytes) -> bytes:
+    """Return a namespace's storage key prefix: a length byte followed by the name (1 to 255 bytes)."""
+    return len(namespace).to_bytes(1, "big") + namespace
+
+
+@lru_cache(maxsize=1_024)
+def level_prefix(ns_prefix: bytes, level: int) -> bytes:
+    """Return the key prefix of one *level* of a namespace's due-time index.
+
+    A level is a section of the index, and tasks are assigned to levels by priority. Level 0 uses the
+    namespace's own prefix, ``ns_prefix``. The prefixes of other levels start with a zero byte, so they cannot
+    collide with that of a namespace.
+    """
+    return b"\0" + ns_prefix + bytes((level,)) if level else ns_prefix
+
+
+def namespace_of_level(ns_prefix: bytes) -> bytes:
+    """Extract the namespace's key prefix from an index prefix that `level_prefix` returned."""
+    return ns_prefix if ns_prefix[0] else ns_prefix[1:-1]
+
+
+def time_bytes(time_us: int) -> bytes:
+    """Encode a timestamp as 8 bytes that sort in time order."""
+    return _TIME.pack(time_us + BIAS)
+
+
+def resolve_new_key(task_key: bytes, first: int) -> bytes:
+    """Return the key of a new task, given a key that ends with its position in a create command.
+
+    ``first`` is the sequence number of that command's first task.
+    """
+    return task_key[:-8] + (first + int.from_bytes(task_key[-8:])).to_bytes(8)
+
+
+def encode_suffix(deliver_at_us: int, sequence: int) -> bytes:
+    """Return the last 16 bytes of a task's key, which encode its delivery time and sequence number.
+
+    These bytes are also the task's ID, unless the task was rescheduled.
+    """
+    return _SUFFIX.pack(deliver_at_us + BIAS, sequence)
+
+
+def decode_suffix(suffix: bytes) -> tuple[int, int]:
+    """Decode the last 16 bytes of a task key into (deliver_at_us, sequence)."""
+    biased, sequence = _SUFFIX.unpack(suffix)
+    return biased - BIAS, sequence
+
+
+def index_key(kind: bytes, task_key: bytes, time_us: int) -> bytes:
+    """Return the key under which a task is listed at ``time_us`` in the due-time or finish-time index.
+
+    ``kind`` is the one-byte key prefix that selects the index.
+    """
+    return kind + task_key[:-SUFFIX_BYTES] + _TIME.pack(time_us + BIAS) + task_key[-SUFFIX_BYTES:]
+
+
+def split_index_key(key: bytes) -> tuple[bytes, int]:
+    """Extract the task key and the time from a key that `index_key` built."""
+    (biased,) = _TIME.unpack_from(key, len(key) - SUFFIX_BYTES - TIME_BYTES)
+    return key[1 : -SUFFIX_BYTES - TIME_BYTES] + key[-SUFFIX_BYTES:], biased - BIAS
+
+
+def get_buckets(task_keys: Iterable[bytes]) -> set[bytes]:
+    """Return the distinct key prefixes that identify the tasks' namespaces and 71-minute time intervals."""
+    end = BUCKET_BYTES - SUFFIX_BYTES
+    return {task_key[:end] for task_key in task_keys}
+
+
+def count_by_namespace(task_keys: Collection[bytes], suffix_bytes: int) -> Mapping[bytes, int]:
+    """Count keys by their namespace prefix, which is followed by ``suffix_bytes`` bytes in each key."""
+    # A command usually has one namespace, which is the case if its first and last keys have the same one.
+    if task_keys and (ns_prefix := min(task_keys)[:-suffix_bytes]) == max(task_keys)[:-suffix_bytes]:
+        return {ns_prefix: len(task_keys)}
+    return Counter([task_key[:-suffix_bytes] for task_key in task_keys])
+
+
+def key_range(ns_prefix: bytes, from_us: int, to_us: int) -> tuple[bytes, bytes]:
+    """Return the range ``[lo, hi)`` of task keys with deliver_at in ``[from_us, to_us)``.
+
+    ``ns_prefix`` is the namespace's key prefix, as returned by `namespace_prefix`.
+    """
+    hi = ns_prefix + (time_bytes(to_us) if to_us < BIAS else b"\xff" * 17)
+    return ns_prefix + time_bytes(max(from_us, -BIAS)), hi
+
+
+def make_sequence(entry_index: int, ordinal: int) -> int:
+    return entry_index << SEQUENCE_BITS | ordinal
+
+
+ID_CHARACTERS: Final = 26
+_ALPHABET: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+_CHARACTERS: Final = frozenset(_ALPHABET + _ALPHABET.lower())
+_PAIRS: Final = tuple(a + b for a in _ALPHABET for b in _ALPHABET)
+_DIGITS: Final = "0123456789abcdefghijklmnopqrstuv"  # the digits that `int` uses in base 32
+_TO_DIGITS: Final = bytes(
+    ord(_DIGITS[_ALPHABET.index(chr(byte).upper())]) if chr(byte) in _CHARACTERS else ord("!")
+    for byte in range(256)
+)
+_LETTERS: Final = np.frombuffer(_ALPHABET.encode(), np.uint8)
+_MAX_FIRST: Final = 7  # 26 characters hold 130 bits, so the first one has only 3 of the 128
+
+
+def format_id(deliver_at_us: int, sequence: int) -> str:
+    """Return the 26-character ID of the task created with this delivery time and sequence number."""
+    pairs, time = _PAIRS, deliver_at_us + BIAS
+    # Of the 130 bits, the first 40 change about once a minute, and another 40 only with the log entry.
+    middle = (time & (1 << 26) - 1) << 4 | sequence >> 60
+    start, sequence_text = _format_40_bits(time >> 26), _format_40_bits(sequence >> 20 & (1 << 40) - 1)
+    return (
+        f"{start}{pairs[middle >> 20]}{pairs[middle >> 10 & 1023]}{pairs[middle & 1023]}"
+        f"{sequence_text}{pairs[sequence >> 10 & 1023]}{pairs[sequence & 1023]}"
+    )
+
+
+@lru_cache(maxsize=4_096)
+def _format_40_bits(bits: int) -> str:
+    return _PAIRS[bits >> 30] + _PAIRS[bits >> 20 & 1023] + _PAIRS[bits >> 10 & 1023] + _PAIRS[bits & 1023]
+
+
+def parse_id(text: str) -> tuple[int, int]:
+    """Decode an upper- or lowercase task ID into (deliver_at_us, sequence).
+
+    Raises:
+        InvalidTask: If the ID is malformed.
+    """
+    if len(text) != ID_CHARACTERS:
+        raise InvalidTask("task_id", f"must have {ID_CHARACTERS} characters, got {len(text)}")
+    try:
+        number = int(text.encode("ascii").translate(_TO_DIGITS), 32)
+    except ValueError:
+        foreign = next(character for character in text if character not in _CHARACTERS)
+        raise InvalidTask("task_id", f"contains the invalid character {foreign!r}") from None
+    if number >> 128:
+        raise InvalidTask("task_id", f"must start with a digit from 0 to {_MAX_FIRST}")
+    return (number >> 64) - BIAS, number & (1 << 64) - 1
+
+
+def format_ids(deliver_at_us: NDArray[np.int64], sequences: NDArray[np.uint64]) -> NDArray[np.uint8]:
+    """Format many task IDs, and return a matrix with one row of 26 ASCII characters per ID."""
+    high = deliver_at_us.astype(np.int64).view(np.uint64) ^ np.uint64(BIAS)
+    low = sequences.astype(np.uint64, copy=False)
+    digits = np.empty((len(high), ID_CHARACTERS), np.uint8)
+    for position in range(ID_CHARACTERS):
+        shift = 125 - 5 * position
+        if shift >= 64:
+            bits = high >> np.uint64(shift - 64)
+        elif shift <= 59:
+            bits = low >> np.uint64(shift)
+        else:
+            bits = high << np.uint64(64 - shift) | low >> np.uint64(shift)
+        digits[:, position] = (bits & np.uint64(31)).astype(np.uint8)
+    return _LETTERS[digits]

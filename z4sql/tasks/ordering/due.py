@@ -1,0 +1,414 @@
+"""Reads the time indexes: unfinished tasks by next attempt, and finished tasks by finish time.
+
+Tasks scheduled in monotonic cluster time and tasks scheduled in wall-clock time
+(`z4sql.tasks.formats.clock_steps`) have separate indexes. This module merges them, and all its cursors and
+times are in monotonic time. Changing the clock moves the wall-clock tasks within the merged order and
+invalidates every cursor (see `DueReader.clock_set`).
+
+The indexes exist only if the state machine maintains a due-time index. Reads reflect the applied state, and
+tasks may change afterward. Every command built from a read therefore includes the values that were read, and
+the state machine skips tasks that have changed.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from contextlib import closing
+from heapq import merge
+from itertools import islice, tee
+from typing import Final, NamedTuple
+
+from raftcore import Store
+from z4sql.tasks.formats.clock_steps import ClusterMoment, read_clock
+from z4sql.tasks.formats.keys import (
+    AT_TIME,
+    BIAS,
+    DUE,
+    FINISH,
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    WAITING,
+    index_key,
+    level_prefix,
+    namespace_of_level,
+    namespace_prefix,
+    split_index_key,
+    time_bytes,
+)
+from z4sql.tasks.formats.record import NONE, STATE_AT, Record, State
+from z4sql.tasks.formats.weights import fill_step, read_records
+from z4sql.tasks.ordering.lanes import LEVELS, is_waiting_task_due, uses_wall_clock
+from z4sql.tasks.tables.holds import is_held, read_confirmed
+
+_VALUE: Final = struct.Struct("<Qq")
+_MAX_TIMESTAMP_US: Final = (1 << 63) - 1
+_COUNTED_PER_STEP: Final = 1_000
+
+_Item = tuple[bytes, bytes, int | None]
+"""An index entry as a tuple of key, value and clock offset.
+
+The offset is None unless the key holds a wall-clock time.
+"""
+
+
+class Due(NamedTuple):
+    """A task's entry in the index that orders unfinished tasks by due time. Times are in microseconds.
+
+    ``lease_token`` is 0 unless the task is leased. For a leased task, ``next_attempt_at_us`` holds the lease
+    deadline, so the entry becomes due when the lease expires. The task must not be delivered at or after the
+    wall-clock time ``expire_at_us``.
+    """
+
+    task_key: bytes
+    next_attempt_at_us: int
+    """The due time as stored in the task's record, which may be monotonic or wall-clock time."""
+    lease_token: int
+    expire_at_us: int | None
+    offset_us: int | None = None
+    """The clock offset if ``next_attempt_at_us`` is a wall-clock time, otherwise None."""
+    index_entry: bytes = b""
+    """The task's position in the due-time index, if the task has a priority, a group or a limit key.
+
+    For any other task, this field is empty and the position is computed from the key and due time.
+    """
+
+    @property
+    def due_us(self) -> int:
+        """The due time in monotonic cluster time."""
+        return self.next_attempt_at_us - (self.offset_us or 0)
+
+    @property
+    def cursor(self) -> bytes:
+        """The entry's position in the index. Pass it to `DueReader.due` to continue after this entry."""
+        return self.index_entry or index_key(b"", self.task_key, self.due_us)
+
+
+def cursor_before(namespace: bytes, time_us: int) -> bytes:
+    """Return the index position that separates the tasks due before ``time_us`` from all later tasks."""
+    return namespace_prefix(namespace) + time_bytes(time_us)
+
+
+class DueReader:
+    """Reads the indexes that order unfinished tasks by due time and finished tasks by finish time.
+
+    Each ``namespace`` argument is a name in UTF-8, without a length prefix.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._finished_from: dict[bytes, bytes] = {}
+        """The key at which to start scanning each namespace's finish-time index.
+
+        All earlier entries have been deleted, and skipping their tombstones makes the scan faster.
+        """
+        self._first_held: dict[tuple[bytes, bool], tuple[bytes, bytes]] = {}
+        """The first key that `scan_finished` has skipped as held, and the confirmed position at that time."""
+        self._examined_to: dict[tuple[bytes, bool], bytes] = {}
+        """The key at which the next `scan_finished` call resumes.
+
+        Each namespace has one position for dead tasks and one for other finished tasks.
+        """
+        self._offset_us = read_clock(store).offset_us
+        self._times_from: dict[bytes, bytes] = {}
+        """A lower bound on the index position of each namespace's tasks with a wall-clock due time.
+
+        A scan that ends before this bound can skip the wall-clock index.
+        """
+
+    def clock_set(self) -> None:
+        """Reload the clock offset after the cluster's clock has changed.
+
+        Index positions that were obtained before the change are no longer valid.
+        """
+        self._offset_us = read_clock(self._store).offset_us
+        self._times_from.clear()
+
+    def on_wall_clock_insert(self, namespace: bytes, cursor: bytes) -> None:
+        """Notify the reader that tasks with a wall-clock due time were added to the index.
+
+        The new entries are located after the position ``cursor``.
+        """
+        if cursor < self._times_from.get(namespace, b""):
+            self._times_from[namespace] = cursor
+
+    def due(self, namespace: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[Due]:
+        """Return up to ``limit`` tasks that are due at or before ``until_us``, earliest first.
+
+        The scan starts strictly after the cursor ``after`` (see `Due.cursor` and `cursor_before`), or at the
+        start if it is None. A cursor avoids scanning deleted entries, but it also skips tasks that are
+        inserted before it later.
+        """
+        return [_due(*item) for item in self._read_due_items(namespace, after, until_us, limit)]
+
+    def find_expirable(
+        self, namespace: bytes, *, after: bytes | None, until_us: int, max_examined: int
+    ) -> tuple[list[Due], bytes | None, bytes | None]:
+        """Examine up to ``max_examined`` due tasks, and select those that are leased or have an expiry time.
+
+        Returns:
+            A tuple of the selected tasks, the index position before the first examined task, and the position
+            at which to continue. The first position is None if no task was due. The second is None if the
+            scan reached the end.
+        """
+        items = self._read_due_items(namespace, after, until_us, max_examined)
+        found = [_due(*item) for item in items if item[1]]
+        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
+        first = _get_cursor(items[0])[:-1] if items else None
+        return found, first, _get_cursor(items[-1]) if len(items) == max_examined else None
+
+    def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
+        """Return the due time of a namespace's first task after the index position ``after``.
+
+        The time may be in the past. Return None if there is no such task.
+        """
+        return self.next_level_due_us(namespace_prefix(namespace), after)
+
+    def read_level(self, ns_prefix: bytes, *, after: bytes | None, until_us: int, limit: int) -> list[bytes]:
+        """Return the positions of up to ``limit`` due entries in one section of the due-time index.
+
+        The earliest entry is first. ``ns_prefix`` identifies the section and comes from `level_prefix`. The
+        other arguments are as for `due`.
+        """
+        found: list[bytes] = []
+        for kind, offset_us in ((DUE, 0), (AT_TIME, self._offset_us)):
+            with closing(self._store.keys(*_between(kind, ns_prefix, after, until_us, offset_us))) as keys:
+                split = map(split_index_key, islice(keys, limit))
+                found += [index_key(b"", task_key, time_us - offset_us) for task_key, time_us in split]
+        found.sort()
+        return found[:limit]
+
+    def has_levels(self, ns_prefix: bytes, count: int) -> bool:
+        """Return True if a namespace has indexed tasks with a priority, a group or a limit key.
+
+        The due-time index keeps such tasks in separate, numbered sections. This method checks sections 1 to
+        ``count - 1``.
+        """
+        lo, hi = level_prefix(ns_prefix, 1), level_prefix(ns_prefix, count)
+        for kind in (DUE, AT_TIME):
+            with closing(self._store.keys(kind + lo, kind + hi)) as keys:
+                if next(keys, None) is not None:
+                    return True
+        return False
+
+    def next_level_due_us(self, ns_prefix: bytes, after: bytes | None) -> int | None:
+        """Return the due time of the first entry after ``after`` in the index section ``ns_prefix``.
+
+        Return None if there is no such entry.
+        """
+        found = (
+            self._first_us(DUE, ns_prefix, after, 0),
+            self._first_us(AT_TIME, ns_prefix, after, self._offset_us),
+        )
+        return min((first_us for first_us in found if first_us is not None), default=None)
+
+    def first_waiting_us(self, namespace: bytes) -> int | None:
+        """Return the earliest time at which a task may start or a lease expires, across all priorities."""
+        ns_prefix = namespace_prefix(namespace)
+        levels = range(LEVELS if self.has_levels(ns_prefix, LEVELS) else 1)
+        found = [self.next_level_due_us(level_prefix(ns_prefix, level), None) for level in levels]
+        return min((first_us for first_us in found if first_us is not None), default=None)
+
+    def first_waiting_by_namespace(self) -> dict[bytes, int]:
+        """Return, for each namespace, the earliest time at which a task may start or a lease expires.
+
+        This is about five times faster than calling `first_waiting_us` for each namespace.
+        """
+        found: dict[bytes, int] = {}
+        cursor = self._store.cursor()
+        for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us)):
+            item = cursor.seek(kind)
+            while item is not None and item[0].startswith(kind):
+                ns_prefix = item[0][1 : -SUFFIX_BYTES - TIME_BYTES]
+                namespace, first_us = (
+                    namespace_of_level(ns_prefix)[1:],
+                    split_index_key(item[0])[1] - ahead_us,
+                )
+                found[namespace] = min(first_us, found.get(namespace, first_us))
+                item = cursor.seek(kind + ns_prefix + b"\xff" * (TIME_BYTES + 1))
+        return found
+
+    def count_due(self, namespace: bytes, until_us: int, max_count: int | None = None) -> int:
+        """Count the tasks that are due at or before ``until_us`` by scanning, up to ``max_count``."""
+        return sum(
+            1 for _ in islice(self._due_keys(namespace_prefix(namespace), until_us, max_count), max_count)
+        )
+
+    def _due_keys(self, ns_prefix: bytes, until_us: int, max_waiting: int | None) -> Iterator[bytes]:
+        """Yield the index key of every task in a namespace that is due by ``until_us``.
+
+        Tasks that wait for a group, a limit key or a batch are stored in separate queues and must be checked
+        individually. At most ``max_waiting`` of them are checked, so some due tasks may be omitted.
+        """
+        for lo, hi in self._due_ranges(ns_prefix, None, until_us):
+            yield from self._store.keys(lo, hi)
+        monotonic, by_clock = time_bytes(until_us), time_bytes(until_us + self._offset_us)
+        for key in islice(self._store.keys(WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"), max_waiting):
+            until = by_clock if uses_wall_clock(key, ns_prefix) else monotonic
+            if key[-SUFFIX_BYTES - TIME_BYTES : -SUFFIX_BYTES] <= until:
+                yield key
+
+    def count_due_in_steps(self, namespace: bytes, after: bytes | None, until_us: int) -> Iterator[int]:
+        """Count the tasks that are due by ``until_us`` in chunks, yielding the running total after each
+        chunk.
+
+        The last value is the final count. The caller may pause between chunks, because no store iterator
+        stays open. ``after`` is an optional index position at which to start counting the tasks that have no
+        priority, group or limit key.
+        """
+        ns_prefix, total = namespace_prefix(namespace), 0
+        for start, hi in self._due_ranges(ns_prefix, after, until_us):
+            lo = start
+            while len(items := self._items((lo, hi), _COUNTED_PER_STEP, None)) == _COUNTED_PER_STEP:
+                lo, total = items[-1][0] + b"\0", total + len(items)
+                yield total
+            total += len(items)
+        now = ClusterMoment(until_us, until_us + self._offset_us)
+        lo, hi = WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"
+        while True:
+            items = self._items((lo, hi), _COUNTED_PER_STEP, None)
+            total += sum([is_waiting_task_due(value, now) for _, value, _ in items])
+            yield total
+            if len(items) < _COUNTED_PER_STEP:
+                return
+            lo = items[-1][0] + b"\0"
+
+    def may_become_due(self, namespace: bytes, from_us: int, until_us: int) -> bool:
+        """Return False if no task becomes due after ``from_us`` and by ``until_us``, without a scan."""
+        ns_prefix = namespace_prefix(namespace)
+        starts, ends = (self._due_ranges(ns_prefix, None, at_us) for at_us in (from_us, until_us))
+        ranges = [(lo, hi) for (_, lo), (_, hi) in zip(starts, ends, strict=True)]
+        # The tasks in lanes are not ordered by time.
+        ranges.append((WAITING + ns_prefix, WAITING + ns_prefix + b"\xff"))
+        return any(self._items(bounds, 1, None) for bounds in ranges)
+
+    def _due_ranges(self, ns_prefix: bytes, after: bytes | None, until_us: int) -> list[tuple[bytes, bytes]]:
+        """Return the index key ranges to scan for a namespace's due tasks.
+
+        Tasks that wait for a group, a limit key or a batch are not included. If ``after`` is given, the range
+        for priority 0 starts at that position.
+        """
+        # Skip the odd levels. They hold the heads of lanes, which are counted in their lane queues.
+        levels = range(0, LEVELS, 2) if self.has_levels(ns_prefix, LEVELS) else (0,)
+        return [
+            _between(kind, level_prefix(ns_prefix, level), None if level else after, until_us, ahead_us)
+            for level in levels
+            for kind, ahead_us in ((DUE, 0), (AT_TIME, self._offset_us))
+        ]
+
+    def scan_finished(
+        self, namespace: bytes, until_us: int, limit: int, *, dead: bool, skips_held: bool = False
+    ) -> tuple[list[bytes], bool]:
+        """Find finished tasks whose retention period is over, scanning dead and other tasks separately.
+
+        Examine up to ``limit`` tasks that finished before ``until_us``. Select the dead tasks if ``dead`` is
+        True, and all other tasks otherwise. Later calls skip the tasks that were not selected, but return the
+        selected tasks again until they are deleted. With ``skips_held``, a held task is not selected, and is
+        examined again after the next confirmation.
+
+        Returns:
+            The keys of the selected tasks, and True if more tasks may remain to be examined.
+        """
+        start = FINISH + namespace_prefix(namespace)
+        scan, confirmed = (namespace, dead), read_confirmed(self._store, namespace_prefix(namespace))
+        if scan in self._first_held and self._first_held[scan][1] != confirmed:
+            self._examined_to[scan] = min(self._examined_to.get(scan, start), self._first_held.pop(scan)[0])
+        lo, hi = self._examined_to.get(scan, start), start + time_bytes(until_us)
+        keys = [key for key, _, _ in self._items((lo, hi), limit, None)] if lo < hi else []
+        if not keys:
+            return [], False
+        task_keys = [split_index_key(key)[0] for key in keys]
+        weighed, records = tee(read_records(self._store, task_keys))
+        counts, selected = fill_step(weighed, limit), []
+        for position, record in enumerate(islice(records, len(counts))):
+            if record is None or (record[STATE_AT] == State.DEAD) != dead:
+                continue
+            if skips_held and is_held(task_keys[position], Record(record), confirmed):
+                self._first_held.setdefault(scan, (keys[position], confirmed))
+            else:
+                selected.append(position)
+        self._examined_to[scan] = keys[selected[0]] if selected else keys[len(counts) - 1] + b"\0"
+        return [task_keys[position] for position in selected], sum(counts) >= limit
+
+    def finished_before(self, namespace: bytes, until_us: int, limit: int) -> list[bytes]:
+        """Return the keys of up to ``limit`` tasks that finished before ``until_us``, earliest first."""
+        keys = self._finished(namespace, FINISH + namespace_prefix(namespace) + time_bytes(until_us), limit)
+        return [split_index_key(key)[0] for key in keys]
+
+    def _finished(self, namespace: bytes, hi: bytes, limit: int) -> list[bytes]:
+        """Return up to ``limit`` keys below ``hi`` from a namespace's finish-time index, earliest first."""
+        lo = self._finished_from.get(namespace, FINISH + namespace_prefix(namespace))
+        if lo >= hi:
+            return []
+        with closing(self._store.keys(lo, hi)) as keys:
+            found = list(islice(keys, limit))
+        if found:
+            self._finished_from[namespace] = found[0][:-SUFFIX_BYTES]
+        return found
+
+    def _read_due_items(
+        self, namespace: bytes, after: bytes | None, until_us: int, limit: int
+    ) -> list[_Item]:
+        """Return up to ``limit`` index entries that are due by ``until_us``, earliest first.
+
+        Tasks scheduled in monotonic time and in wall-clock time have separate indexes, which this method
+        merges.
+        """
+        ns_prefix = namespace_prefix(namespace)
+        monotonic = self._items(_between(DUE, ns_prefix, after, until_us, 0), limit, None)
+        end_cursor = cursor_before(namespace, min(until_us, _MAX_TIMESTAMP_US - 1) + 1)
+        if end_cursor <= self._times_from.get(namespace, b""):
+            return monotonic
+        bounds = _between(AT_TIME, ns_prefix, after, until_us, self._offset_us)
+        by_clock = self._items(bounds, limit, self._offset_us)
+        if by_clock:
+            if not monotonic:
+                return by_clock
+            return list(islice(merge(monotonic, by_clock, key=_get_cursor), limit))
+        # Skip the wall-clock index until its first entry is due or a new entry is inserted.
+        first_us = self._first_us(AT_TIME, ns_prefix, self._times_from.get(namespace), self._offset_us)
+        self._times_from[namespace] = cursor_before(
+            namespace, _MAX_TIMESTAMP_US if first_us is None else first_us
+        )
+        return monotonic
+
+    def _items(self, bounds: tuple[bytes, bytes], limit: int, offset_us: int | None) -> list[_Item]:
+        with closing(self._store.scan(*bounds)) as scan:
+            return [(key, value, offset_us) for key, value in islice(scan, limit)]
+
+    def _first_us(self, kind: bytes, ns_prefix: bytes, after: bytes | None, offset_us: int) -> int | None:
+        lo, hi = _between(kind, ns_prefix, after, _MAX_TIMESTAMP_US, offset_us)
+        with closing(self._store.keys(lo, hi)) as keys:
+            first = next(keys, None)
+        return None if first is None else split_index_key(first)[1] - offset_us
+
+
+def _between(
+    kind: bytes, ns_prefix: bytes, after: bytes | None, until_us: int, offset_us: int
+) -> tuple[bytes, bytes]:
+    """Return the key range ``[lo, hi)`` of the index entries after ``after`` that are due by ``until_us``.
+
+    ``after`` and ``until_us`` are in monotonic time, and ``offset_us`` converts them to the index's time.
+    ``ns_prefix`` is the key prefix of a namespace or of one of its index sections.
+    """
+    end_us = until_us + 1 + offset_us
+    hi = kind + ns_prefix + (time_bytes(end_us) if end_us < BIAS else b"\xff" * 9)
+    if after is None:
+        return kind + ns_prefix, hi
+    if offset_us:
+        at, end = len(ns_prefix), len(ns_prefix) + TIME_BYTES
+        time_us = int.from_bytes(after[at:end], "big") - BIAS + offset_us
+        after = ns_prefix + time_bytes(min(max(time_us, -BIAS), _MAX_TIMESTAMP_US)) + after[end:]
+    return kind + after + b"\0", hi
+
+
+def _due(key: bytes, value: bytes, offset_us: int | None) -> Due:
+    task_key, time_us = split_index_key(key)
+    if not value:
+        return Due(task_key, time_us, 0, None, offset_us)
+    token, expire_at = _VALUE.unpack(value)
+    return Due(task_key, time_us, token, None if expire_at == NONE else expire_at, offset_us)
+
+
+def _get_cursor(item: _Item) -> bytes:
+    return _due(*item).cursor

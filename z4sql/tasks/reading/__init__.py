@@ -1,0 +1,1 @@
+"""Read-only access to the task store, for the services, delivery and SQL."""

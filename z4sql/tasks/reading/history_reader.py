@@ -1,0 +1,115 @@
+"""Reads the history of changes from the task store."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from raftcore import Store
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.keys import (
+    HISTORY,
+    SEQUENCE_BITS,
+    decode_suffix,
+    encode_suffix,
+    format_id,
+    namespace_prefix,
+)
+from z4sql.tasks.formats.record import STATE_NAMES
+from z4sql.tasks.tables.history import MAX_LISTED_IDS, NUMBER, RETENTION_US, format_time_us, series_prefix
+
+_END: Final = bytes([HISTORY[0] + 1])
+_AFTER_SERIES: Final = b"\xff" * NUMBER.size
+
+
+class StoredChange(NamedTuple):
+    """A row of the history. ``namespace`` is empty if the row concerns the whole cluster."""
+
+    namespace: str
+    kind: str
+    row: pb.Change
+
+    def to_columns(self, clock: ClockSteps) -> dict[str, Any]:
+        """Return the columns of the SQL table ``changes``, with ``detail`` as a dictionary."""
+        row = self.row
+        detail, ids = json.loads(row.detail or "{}"), [format_id(*decode_suffix(one)) for one in row.ids]
+        is_single = len(ids) == 1
+        if row.states:
+            detail["states"] = {name: n for name, n in zip(STATE_NAMES, row.states, strict=True) if n}
+        if row.has_range and not is_single:
+            detail |= {"from": format_time_us(row.from_us), "to": format_time_us(row.to_us)}
+        if len(ids) > 1:
+            detail["task_ids"] = ids
+        if row.pointer:
+            detail["last_at"] = format_time_us(clock.to_wall_clock(row.last_us))
+        return {
+            "namespace": self.namespace or None,
+            "at": clock.to_wall_clock(row.at_us),
+            "kind": self.kind,
+            "user": row.user or None,
+            "address": row.address or None,
+            "reason": row.reason or None,
+            "task_id": ids[0] if is_single else None,
+            "tasks": row.tasks or None,
+            "detail": detail,
+        }
+
+
+def select_related(changes: Iterable[StoredChange], due_us: int, sequence: int) -> Iterator[StoredChange]:
+    """Yield the changes that may concern the task whose ID encodes ``due_us`` and ``sequence``."""
+    suffix, created_index = encode_suffix(due_us, sequence), sequence >> SEQUENCE_BITS
+    for change in changes:
+        row = change.row
+        if (
+            suffix in row.ids
+            or not row.has_range
+            or (row.index >= created_index and row.from_us <= due_us <= row.to_us and _is_partial(change))
+        ):
+            yield change
+
+
+def _is_partial(change: StoredChange) -> bool:
+    """Return True if a change affected tasks whose IDs its row does not list."""
+    return len(change.row.ids) == MAX_LISTED_IDS < change.row.tasks or not change.row.ids
+
+
+class HistoryReader:
+    """A reader for the history of changes in a task store."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def read(self, namespace: str) -> Iterator[StoredChange]:
+        """Yield the rows of a namespace, ordered by kind and then by age."""
+        start = HISTORY + namespace_prefix(namespace.encode())
+        for key, value in self._store.scan(start, start + b"\xff"):
+            kind = key[len(start) : -NUMBER.size - 2].decode()
+            yield StoredChange(namespace, kind, pb.Change.FromString(value))
+
+    def list_namespaces(self) -> Iterator[str]:
+        """Yield the names that have rows, including the empty name for those of the whole cluster."""
+        cursor, start = self._store.cursor(), HISTORY
+        while (item := cursor.seek(start)) is not None and (key := item[0]) < _END:
+            start = key[: 2 + key[1]] + b"\xff"
+            yield start[2:-1].decode()
+
+    def read_latest(self, namespace: str, kind: str) -> pb.Change | None:
+        """Return the newest row of a kind that concerns a whole namespace, or None if there is none."""
+        series = series_prefix(namespace_prefix(namespace.encode()), kind)
+        for _, value in islice(self._store.scan(series, series + _AFTER_SERIES, backwards=True), 1):
+            return pb.Change.FromString(value)
+        return None
+
+    def find_expired(self, now_us: int) -> Iterator[bytes]:
+        """Yield the keys of the rows whose retention has ended at the monotonic time ``now_us``."""
+        cursor = self._store.cursor()
+        item = cursor.seek(HISTORY)
+        while item is not None and (key := item[0]) < _END:
+            if pb.Change.FromString(item[1]).at_us <= now_us - RETENTION_US:
+                yield key
+                item = cursor.next()
+            else:
+                item = cursor.seek(key[: -NUMBER.size] + _AFTER_SERIES)

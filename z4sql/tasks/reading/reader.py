@@ -1,0 +1,618 @@
+"""Reads tasks, namespaces, schedules, quotas and members from the task store, and hashes its state."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from hashlib import blake2b
+from itertools import islice, takewhile
+from typing import NamedTuple
+
+from raftcore import Store, require
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import TaskHeld
+from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
+from z4sql.tasks.formats.keys import (
+    AT_TIME,
+    COUNTER,
+    DUE,
+    FINISH,
+    META,
+    MOVED,
+    NAMESPACE,
+    PAYLOAD,
+    RETAINED_PAYLOAD,
+    SUFFIX_BYTES,
+    TASK,
+    TIME_BYTES,
+    UNIQUE,
+    decode_suffix,
+    encode_suffix,
+    format_id,
+    key_range,
+    namespace_prefix,
+    parse_id,
+    time_bytes,
+)
+from z4sql.tasks.formats.model import (
+    MemberAddresses,
+    Task,
+    encode_field,
+    id_key,
+    validate_name,
+    validate_namespace,
+)
+from z4sql.tasks.formats.record import (
+    FINISHED,
+    FLAGS_AT,
+    STATE_AT,
+    Record,
+    State,
+    decode_order,
+    inline_payload,
+    read_header,
+)
+from z4sql.tasks.formats.weights import ELEMENT_BYTES, fill_step, read_records, weigh_record
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.ordering.lanes import Lane, lanes_in, limit_key_lane, read_lane
+from z4sql.tasks.reading.history_reader import HistoryReader
+from z4sql.tasks.reading.samples import TaskSampler
+from z4sql.tasks.schedules import (
+    Schedule,
+    load_schedule,
+    scan_histories,
+    scan_occurrences,
+    schedule_key,
+    schedule_names,
+    schedules_in,
+)
+from z4sql.tasks.tables.archives import Finish, finishes, read_archive_progress
+from z4sql.tasks.tables.holds import is_held, read_confirmed
+from z4sql.tasks.tables.namespaces import NamespaceSettings, decode_settings
+from z4sql.tasks.tables.quotas import Quota, quotas_covering, quotas_in
+from z4sql.tasks.tables.unique_keys import decode_holder
+from z4sql.tasks.transitions.table import decoded_counts, get_id_key
+
+APPLIED_KEY = META + b"applied"
+REPLAYING_KEY = META + b"replaying"
+"""Marks a state whose version is too old only because a new replica is still replaying the log."""
+FORMAT_KEY = META + b"format"
+"""The key of the cluster version, which determines the storage format.
+
+The value is in decimal digits, and is 0 before the first command.
+"""
+MEMBER_PREFIX = META + b"member/"
+SHARD_PREFIX = META + b"shard/"
+POSITION = struct.Struct("<QQq")
+"""The binary layout of the value of `APPLIED_KEY`: the last applied index, its term and its timestamp."""
+
+MAX_EXAMINED = 10_000
+"""The maximum number of tasks that are examined for one page."""
+_MAX_FILTERED = 250
+"""The maximum number of tasks that are decoded and compared with a `TaskFilter` for one page."""
+PAGE_BYTES = 2 << 20
+"""The limit on the weight of one page.
+
+A page may exceed it by one task.See `z4sql.tasks.formats.weights`.
+"""
+
+_SKIP_SPEEDUP = 16
+"""How many bytes of skipped records count as one byte of a page."""
+_MAX_TIMESTAMP_US = (1 << 63) - 1
+_FINISHES_PER_READ = 100
+_HASH_BATCH_SIZE = 64
+
+
+@dataclass(slots=True, frozen=True)
+class Page:
+    """One page of tasks in key order. ``after`` is the cursor for the next page, or None at the end."""
+
+    tasks: list[Task]
+    after: str | None
+
+
+class TaskFilter(NamedTuple):
+    """The fingerprint of the last failure and the name that a task must have. Empty values match any task."""
+
+    error_fingerprint: str = ""
+    task_name: str = ""
+
+    def matches(self, task: Task) -> bool:
+        name = task.metadata.get("task", task.namespace)
+        return self.error_fingerprint in ("", task.error_fingerprint) and self.task_name in ("", name)
+
+
+NO_FILTER = TaskFilter()
+
+
+def task_bounds(namespace: str, from_us: int, to_us: int) -> tuple[bytes, bytes]:
+    """Return the store keys ``[lo, hi)`` of a namespace's tasks with deliver_at in ``[from_us, to_us)``."""
+    lo, hi = key_range(namespace_prefix(namespace.encode()), from_us, to_us)
+    return TASK + lo, TASK + hi
+
+
+class FinishedTask(NamedTuple):
+    """A finished task, with its stored key, record and payload.
+
+    Its ``position`` is a sort key that orders tasks by finish time.
+    """
+
+    position: bytes
+    task_id: str
+    task_key: bytes
+    record: bytes
+    payload: bytes
+
+
+class TaskReader:
+    """A reader for the task store. Each call sees the most recently applied state."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    def clock(self) -> ClockSteps:
+        """Return the history of offsets that converts monotonic cluster time to wall-clock time."""
+        return read_clock(self._store)
+
+    def sampler(self) -> TaskSampler:
+        """Return a reader for bounded samples of tasks."""
+        return TaskSampler(self._store)
+
+    def history(self) -> HistoryReader:
+        """Return a reader for the history of changes."""
+        return HistoryReader(self._store)
+
+    def get(self, namespace: str, task_id: str, *, with_payload: bool = True) -> Task | None:
+        """Return the task with this ID, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace or the ID is invalid.
+        """
+        id_task_key = id_key(namespace, task_id)
+        moved = self._store.get(MOVED + id_task_key)
+        current_key = (
+            id_task_key if moved is None else id_task_key[:-SUFFIX_BYTES] + moved + id_task_key[-TIME_BYTES:]
+        )
+        task = self.task_at(current_key, with_payload=with_payload)
+        # The key that a task was moved to is not a valid ID for it.
+        return task if task is not None and task.id == task_id.upper() else None
+
+    def find_id(self, namespace: str, unique_key: str) -> str | None:
+        """Return the ID of the task that most recently acquired a unique key, or None if there is none.
+
+        The task may have been deleted since.
+
+        Raises:
+            InvalidTask: If the namespace or the key is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        value = self._store.get(UNIQUE + ns_prefix + validate_name("unique_key", unique_key))
+        holder = decode_holder(ns_prefix, value)
+        return None if holder is None else format_id(*decode_suffix(holder[-SUFFIX_BYTES:]))
+
+    def task_at(self, task_key: bytes, *, with_payload: bool = True) -> Task | None:
+        """Return the task stored under the key ``task_key``, or None.
+
+        The key of a rescheduled task differs from the key that its ID encodes.
+        """
+        record = self._store.get(TASK + task_key)
+        if record is None:
+            return None
+        return self._decode(task_key, record, self.clock(), with_payload=with_payload)
+
+    def records_at(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the encoded record for each task key, or None for a task that does not exist."""
+        return self._store.get_many([TASK + task_key for task_key in task_keys])
+
+    def fill_step(self, task_keys: Sequence[bytes], max_items: int) -> list[int]:
+        """Return the number of items of each leading task that fits a step.
+
+        See `z4sql.tasks.formats.weights`.
+        """
+        return fill_step(read_records(self._store, task_keys), max_items)
+
+    def read_payload(self, task_key: bytes, record: bytes) -> bytes:
+        """Return a task's payload, reading it from its separate key if it is not in ``record``."""
+        inline = inline_payload(record, read_header(record))
+        if inline is not None:
+            return inline
+        fields = Record(record)
+        payload = self._store.get(PAYLOAD + get_id_key(task_key, fields))
+        require(
+            payload is not None and len(payload) == fields.payload_length,
+            "the stored payload must have the length in its record",
+        )
+        assert payload is not None
+        return payload
+
+    def page(
+        self,
+        namespace: str,
+        from_us: int,
+        to_us: int,
+        *,
+        limit: int,
+        after: str | None = None,
+        states: frozenset[State] = frozenset(State),
+        wanted: TaskFilter = NO_FILTER,
+        with_payload: bool = True,
+    ) -> Page:
+        """Return one page of a namespace's tasks with deliver_at in ``[from_us, to_us)``, earliest first.
+
+        A page also ends at `PAGE_BYTES`, or after `MAX_EXAMINED` tasks were examined. It can therefore be
+        short or empty and still have a next page.
+
+        Args:
+            namespace: The namespace to read.
+            from_us: The inclusive lower bound of deliver_at.
+            to_us: The exclusive upper bound of deliver_at.
+            limit: The maximum number of tasks to return.
+            after: The cursor from the previous page. It remains valid if tasks are deleted.
+            states: The states of the tasks to include.
+            wanted: Further conditions on the tasks to include.
+            with_payload: If False, payloads are left empty.
+
+        Raises:
+            InvalidTask: If the namespace or the cursor is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        lo, hi = task_bounds(namespace, from_us, to_us)
+        if after is not None:
+            lo = max(lo, TASK + ns_prefix + encode_suffix(*parse_id(after)) + b"\0")
+        tasks: list[Task] = []
+        clock = self.clock()
+        last: bytes | None = None
+        size, max_decoded = 0, _MAX_FILTERED if any(wanted) else limit
+        with closing(self._store.scan(lo, hi)) as scan:
+            for examined, (key, record) in enumerate(scan):
+                if len(tasks) >= limit or not max_decoded or examined >= MAX_EXAMINED or size >= PAGE_BYTES:
+                    return Page(tasks, format_id(*decode_suffix(last)) if last is not None else None)
+                last = key[-SUFFIX_BYTES:]
+                if record[1] in states:
+                    task = self._decode(key[1:], record, clock, with_payload=with_payload)
+                    size, max_decoded = size + _count_page_bytes(task, record), max_decoded - 1
+                    if wanted.matches(task):
+                        tasks.append(task)
+                else:
+                    size += len(record) // _SKIP_SPEEDUP
+        return Page(tasks, None)
+
+    def archive(self, namespace: str) -> pb.Archive | None:
+        """Return the archive progress of a namespace, or None if it has no archive.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        return read_archive_progress(self._store, namespace_prefix(validate_namespace(namespace)))
+
+    def finishes(self, namespace: str, after: bytes, limit: int) -> tuple[list[FinishedTask], bytes | None]:
+        """Return up to ``limit`` tasks that finished after the position ``after``, in the order they
+        finished.
+
+        Each task is returned as it was when it finished. Fewer tasks are returned if their size reaches
+        `PAGE_BYTES`.
+
+        Returns:
+            The tasks and an end position. The end position is None if more finished tasks may be available.
+            Otherwise, all tasks before that position have been returned, and any task that finishes later
+            sorts after it.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        _, _, newest_us = self.applied()
+        end = time_bytes(newest_us)
+        found: list[FinishedTask] = []
+        size = 0
+        for position, current_key, data in islice(self._scan_finishes(ns_prefix, after, end), limit):
+            if size >= PAGE_BYTES:
+                return found, None
+            record = Record(data)
+            payload, original_key = record.payload, get_id_key(current_key, record)
+            if record.has_external_payload:
+                # Cluster version 3 did not copy the payload of a redriven task.
+                payload = (
+                    self._store.get(RETAINED_PAYLOAD + ns_prefix + position)
+                    or self._store.get(PAYLOAD + original_key)
+                    or b""
+                )
+            task_id = format_id(*decode_suffix(original_key[-SUFFIX_BYTES:]))
+            found.append(FinishedTask(position, task_id, current_key, data, payload))
+            size += weigh_record(data, with_failures=True) + len(payload)
+        return found, None if len(found) == limit else max(after, end)
+
+    def _scan_finishes(self, ns_prefix: bytes, after: bytes, until: bytes) -> Iterator[Finish]:
+        """Yield finished tasks. They are read in small batches, because a few large ones can fill a page."""
+        while batch := finishes(self._store, ns_prefix, after=after, until=until, limit=_FINISHES_PER_READ):
+            yield from batch
+            after = batch[-1].position
+
+    def has_finishes_after(self, namespace: str, position: bytes) -> bool:
+        """Return True if a task has finished after ``position``, even if `finishes` cannot return it yet."""
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        return bool(finishes(self._store, ns_prefix, after=position, until=b"\xff", limit=1))
+
+    def count(self, namespace: str, from_us: int = 0, to_us: int = _MAX_TIMESTAMP_US) -> int:
+        """Count the tasks of a namespace with deliver_at in ``[from_us, to_us)``."""
+        return sum(1 for _ in self._store.keys(*task_bounds(namespace, from_us, to_us)))
+
+    def counts(self, namespace: str) -> Mapping[State, int]:
+        """Return the number of tasks in each state of a namespace.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        return decoded_counts(self._store.get(COUNTER + namespace_prefix(validate_namespace(namespace))))
+
+    def counts_of_namespaces(self) -> dict[str, Mapping[State, int]]:
+        """Return the number of tasks in each state, for every namespace that has had a task."""
+        counters = self._store.scan(COUNTER, bytes([COUNTER[0] + 1]))
+        return {key[2:].decode(): decoded_counts(value) for key, value in counters}
+
+    def due_since_us(self, namespace: str, now_us: int) -> int | None:
+        """Return the due time of the oldest task that awaits delivery, or None if no task is due.
+
+        ``now_us`` and the result are wall-clock times.
+        """
+        due_us = self.first_due_us(namespace)
+        return None if due_us is None or due_us > now_us else due_us
+
+    def first_due_us(self, namespace: str) -> int | None:
+        """Return the wall-clock time of a namespace's next delivery or lease expiry, or None.
+
+        The time may be in the past. It has the clock's current offset even then, so that its distance from
+        the current time is the task's wait.
+        """
+        due_us = DueReader(self._store).first_waiting_us(namespace.encode())
+        return None if due_us is None else due_us + self.clock().offset_us
+
+    def first_dues_us(self) -> dict[str, int]:
+        """Return the wall-clock time of each namespace's next delivery or lease expiry, by namespace name.
+
+        Namespaces that have neither are omitted.
+        """
+        offset_us = self.clock().offset_us
+        found = DueReader(self._store).first_waiting_by_namespace()
+        return {name.decode(): due_us + offset_us for name, due_us in found.items()}
+
+    def count_due(self, namespace: str, until_us: int, max_count: int) -> int:
+        """Count a namespace's tasks that are due by the wall-clock time ``until_us``.
+
+        Counting stops at ``max_count``.
+        """
+        monotonic_us = until_us - self.clock().offset_us
+        return DueReader(self._store).count_due(namespace.encode(), monotonic_us, max_count)
+
+    def namespaces(self) -> dict[str, NamespaceSettings]:
+        """Return the settings of every namespace, by name."""
+        found = {}
+        for key, value in self._store.scan(NAMESPACE, bytes([NAMESPACE[0] + 1])):
+            found[key[2:].decode()] = decode_settings(value)
+        return found
+
+    def namespace_names(self, after: str, limit: int) -> list[str]:
+        """Return up to ``limit`` names of namespaces and patterns that follow ``after``, shortest first."""
+        keys = self._store.keys(
+            NAMESPACE + namespace_prefix(after.encode()) + b"\0", bytes([NAMESPACE[0] + 1])
+        )
+        return [key[2:].decode() for key in islice(keys, limit)]
+
+    def member(self, name: str) -> MemberAddresses | None:
+        """Return the addresses of a peer, or None if it has not registered."""
+        value = self._store.get(MEMBER_PREFIX + name.encode())
+        return None if value is None else _member(value)
+
+    def members(self) -> list[MemberAddresses]:
+        """Return the addresses of all registered peers, sorted by name."""
+        end = MEMBER_PREFIX[:-1] + bytes([MEMBER_PREFIX[-1] + 1])
+        return [_member(value) for _, value in self._store.scan(MEMBER_PREFIX, end)]
+
+    def applied(self) -> tuple[int, int, int]:
+        """Return the index and term of the last applied log entry, and the latest command timestamp."""
+        position = self._store.get(APPLIED_KEY)
+        return (0, 0, 0) if position is None else POSITION.unpack(position)
+
+    def settings(self, namespace: str) -> NamespaceSettings | None:
+        """Return the settings of a namespace, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        value = self._store.get(NAMESPACE + namespace_prefix(validate_namespace(namespace)))
+        return None if value is None else decode_settings(value)
+
+    def limit_keys(self, namespace: str, after: str, limit: int) -> list[Lane]:
+        """Return the limits and counters of up to ``limit`` limit keys that sort after ``after``.
+
+        Keys are sorted by length first. Only keys that have their own limits or unfinished tasks are
+        included.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace))
+        found = takewhile(
+            lambda lane: lane.is_limit_key, lanes_in(self._store, ns_prefix, limit_key_lane(after))
+        )
+        return list(islice(found, limit))
+
+    def lane(self, namespace: str, name: bytes = b"") -> Lane:
+        """Return the limits and counters of the group, limit key or batch with the encoded name ``name``.
+
+        If ``name`` is empty, return the rate limit state of the whole namespace.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        return read_lane(self._store, namespace_prefix(validate_namespace(namespace)), name)
+
+    def read_competing_lanes(self, group: Lane) -> list[Lane]:
+        """Return a group's lane in one namespace, and the other lanes that decide when its tasks start."""
+        lanes = [group]
+        if group.twin_name:
+            lanes.append(read_lane(self._store, group.ns_prefix, group.twin_name))
+        if group.is_gate:
+            home = read_lane(self._store, group.scope, group.name)
+            lanes += (home, *home.read_gates(self._store, 1))
+        return lanes
+
+    def count_fitting(self, from_key: bytes, to_key: bytes, limit: int) -> int:
+        """Return how many of the next ``limit`` tasks in a range of task keys fit the weight of one page."""
+        size = 0
+        with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
+            for count, (_, record) in enumerate(islice(scan, limit), 1):
+                if (size := size + weigh_record(record, with_failures=False)) >= PAGE_BYTES:
+                    return count
+        return limit
+
+    def find_flagged(self, namespace: str, flag: int, before: bytes, limit: int) -> tuple[list[Task], bytes]:
+        """Search a namespace for unfinished tasks that have a record flag, from the latest to the earliest.
+
+        Args:
+            namespace: The namespace to search.
+            flag: The flag, such as `FLAG_IN_BATCH`.
+            before: The position that the previous call returned, or empty bytes to start.
+            limit: The maximum number of tasks to examine.
+
+        Returns:
+            The tasks without their payloads, and the next position, which is empty at the end.
+        """
+        start = TASK + namespace_prefix(validate_namespace(namespace))
+        tasks, size, clock = list[Task](), 0, self.clock()
+        end = before or start + b"\xff" * (SUFFIX_BYTES + 1)
+        with closing(self._store.scan(start, end, backwards=True)) as scan:
+            for examined, (key, data) in enumerate(scan, 1):
+                if data[FLAGS_AT] & flag and data[STATE_AT] not in FINISHED:
+                    tasks.append(Task.from_record(key[1:], data, b"", clock))
+                    size += _count_page_bytes(tasks[-1], data)
+                else:
+                    size += len(data)
+                if examined == limit or size >= PAGE_BYTES:
+                    return tasks, key
+        return tasks, b""
+
+    def check_holds(self, from_key: bytes, to_key: bytes, limit: int) -> bytes:
+        """Examine up to ``limit`` tasks of a namespace. Return the next key, or ``to_key`` at the end.
+
+        Raises:
+            TaskHeld: If one of the tasks is held.
+        """
+        confirmed, size = read_confirmed(self._store, from_key[: 1 + from_key[0]]), 0
+        with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
+            for count, (key, data) in enumerate(scan):
+                if count == limit or size >= PAGE_BYTES:
+                    return key[1:]
+                size += len(data)
+                if is_held(key, Record(data), confirmed):
+                    raise TaskHeld(Task.from_record(key[1:], data, b"", self.clock()).id)
+        return to_key
+
+    def has_lanes(self, namespace: str) -> bool:
+        """Return True if any group, limit key or batch in a namespace has stored state."""
+        # Read two, because the first lane may be the unnamed one for the whole namespace.
+        first = islice(lanes_in(self._store, namespace_prefix(namespace.encode())), 2)
+        return any(lane.name for lane in first)
+
+    def read_lane(self, task: Task) -> Lane | None:
+        """Return the state of the group, limit key or batch that controls when a task may start.
+
+        Return None if the task depends on none of these.
+        """
+        record = self._store.get(TASK + task.task_key)
+        name = b"" if record is None else decode_order(record)[1:]
+        return self.lane(task.namespace, name) if name else None
+
+    def schedule(self, namespace: str, name: str) -> Schedule | None:
+        """Return a schedule, or None if it does not exist.
+
+        Raises:
+            InvalidTask: If the namespace or the name is invalid.
+        """
+        validate_namespace(namespace)
+        encode_field("name", name)
+        return load_schedule(self._store, schedule_key(namespace, name))
+
+    def schedules(self, namespace: str = "", after: bytes = b"") -> Iterator[Schedule]:
+        """Yield the schedules after the key ``after``, in one namespace or, if it is empty, in all.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        ns_prefix = namespace_prefix(validate_namespace(namespace)) if namespace else b""
+        return schedules_in(self._store, ns_prefix, after)
+
+    def schedule_histories(self) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
+        """Yield the namespace, name and run history of every schedule that has been due at least once."""
+        return scan_histories(self._store)
+
+    def late_schedules(self, until_us: int) -> Iterator[tuple[str, str]]:
+        """Yield the namespace and name of each schedule that was due by ``until_us``, the oldest first."""
+        for _, key in takewhile(lambda entry: entry[0] <= until_us, scan_occurrences(self._store)):
+            yield schedule_names(key)
+
+    def quotas(self, after: str = "") -> Iterator[Quota]:
+        """Yield the quotas whose names sort after ``after``, in order."""
+        return quotas_in(self._store, after.encode())
+
+    def quotas_covering(self, namespace: str) -> list[Quota]:
+        """Return the quotas that apply to a namespace, the most general one first.
+
+        If ``namespace`` is a wildcard pattern, return the quotas that apply to every namespace that matches
+        it.
+
+        Raises:
+            InvalidTask: If the name is invalid.
+        """
+        return quotas_covering(self._store, validate_namespace(namespace))
+
+    def state_hash(self, *, with_due_index: bool = True) -> str:
+        """Return a hash of all keys and values. Replicas at the same applied index have the same hash.
+
+        To compare with a query-only copy, which has no due or finish index, set ``with_due_index`` to False.
+        """
+        return self.hashed_state(with_due_index=with_due_index)[1]
+
+    def hashed_state(self, *, with_due_index: bool = True) -> tuple[int, str]:
+        """Return the applied index and the `state_hash` of one consistent snapshot.
+
+        This is slow, so call it in a thread. Entries may be applied concurrently.
+        """
+        applied = 0
+        state = blake2b(digest_size=16)
+        for number, (key, value) in enumerate(self._store.scan(b"", b"\xff")):
+            if not number % _HASH_BATCH_SIZE:
+                # Release the GIL, so that the event loop does not wait for the interpreter's switch interval.
+                time.sleep(0)
+            if key == APPLIED_KEY:
+                applied = POSITION.unpack(value)[0]
+            if key == REPLAYING_KEY or (not with_due_index and key.startswith((DUE, AT_TIME, FINISH))):
+                continue
+            state.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
+        return applied, state.hexdigest()
+
+    def _decode(
+        self, task_key: bytes, record: bytes, clock: ClockSteps, *, with_payload: bool = True
+    ) -> Task:
+        payload = self.read_payload(task_key, record) if with_payload else b""
+        return Task.from_record(task_key, record, payload, clock)
+
+
+def _count_page_bytes(task: Task, record: bytes) -> int:
+    """Return how many bytes a task counts toward the size limit of one page of a task listing."""
+    return weigh_record(record, with_failures=True) + len(task.payload) + ELEMENT_BYTES * len(task.events)
+
+
+def _member(value: bytes) -> MemberAddresses:
+    fields = pb.RegisterMember.FromString(value)
+    return MemberAddresses(
+        name=fields.name,
+        peer_address=fields.peer_address,
+        service_address=fields.service_address,
+        sql_address=fields.sql_address,
+        metrics_address=fields.metrics_address,
+        version=fields.version,
+    )

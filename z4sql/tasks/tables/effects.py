@@ -1,0 +1,80 @@
+"""The changes that the state machine reports to delivery, so that delivery need not interpret commands."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from z4sql.tasks.formats.keys import AT_TIME, BIAS, SUFFIX_BYTES, TIME_BYTES, time_bytes
+
+_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
+_AFTER_LEVEL: Final = b"\xff" * (TIME_BYTES + SUFFIX_BYTES + 1)
+
+
+class Insertion(NamedTuple):
+    """The new entries in one level of the monotonic or the wall-clock due-time index.
+
+    Attributes:
+        level: The key prefix of the level, as returned by `z4sql.tasks.formats.keys.level_prefix`.
+        index_keys: The keys of the entries, in order.
+        offset_us: The clock offset if the keys hold wall-clock times, otherwise None.
+    """
+
+    level: bytes
+    index_keys: Sequence[bytes]
+    offset_us: int | None
+
+    @property
+    def cursor(self) -> bytes:
+        """An index position before all of the new entries."""
+        first = self.index_keys[0]
+        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
+        return self.level + self._to_monotonic(first[_TIME]) + first[-SUFFIX_BYTES:-1]
+
+    @property
+    def times(self) -> set[bytes]:
+        """The due times of the new entries in monotonic cluster time, encoded as in storage keys."""
+        times = {key[_TIME] for key in self.index_keys}
+        return set(map(self._to_monotonic, times)) if self.offset_us else times
+
+    def _to_monotonic(self, time: bytes) -> bytes:
+        return time_bytes(int.from_bytes(time) - BIAS - self.offset_us) if self.offset_us else time
+
+
+class Effects:
+    """The changes that the applied log entries made since the last call of `clear`.
+
+    Each change is recorded where it is written. After a failed write, a reported change may not have
+    happened. Namespaces are identified by their key prefixes.
+
+    Attributes:
+        has_reader: True while delivery reads and clears the changes. Otherwise, `apply` clears them.
+        index_keys: The keys that were written to the due-time indexes.
+        namespaces: The namespaces that were created or changed (True) or deleted (False).
+        recounted: The namespaces whose number of tasks in some state, or of revoked leases, has changed.
+    """
+
+    def __init__(self) -> None:
+        self.has_reader = False
+        self.index_keys: list[bytes] = []
+        self.namespaces: dict[bytes, bool] = {}
+        self.recounted: set[bytes] = set()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.index_keys or self.namespaces or self.recounted)
+
+    def clear(self) -> None:
+        self.index_keys.clear()
+        self.namespaces.clear()
+        self.recounted.clear()
+
+    def group_insertions(self, offset_us: int) -> Iterator[Insertion]:
+        """Yield the new index entries by index and level. ``offset_us`` is the current clock offset."""
+        keys, start = sorted(self.index_keys), 0
+        while start < len(keys):
+            prefix = keys[start][: _TIME.start]
+            end = bisect_left(keys, prefix + _AFTER_LEVEL, start)
+            yield Insertion(prefix[1:], keys[start:end], offset_us if prefix.startswith(AT_TIME) else None)
+            start = end

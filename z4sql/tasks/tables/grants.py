@@ -1,0 +1,178 @@
+"""Stores the leases that are open, so that every leader can find a lease from its token alone.
+
+A *grant* is a set of leases that one command gave to one consumer. Its leases have consecutive tokens and
+share their terms: the duration, the attempt timeout and the consumer's session. A grant is written once, and
+a bit mask records which of its leases have ended. The number of writes therefore depends on the number of
+commands, not on the number of tasks.
+
+A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.transitions.revoked`) is still
+open. After its last lease has ended, a grant is retained for as long as a request ID, so that a repeated ack
+can be recognized.
+
+Grants are stored since cluster version 5. A lease that an earlier version granted can still be open, and has
+no grant.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from itertools import repeat
+from typing import Final
+
+from raftcore import Batch, Store
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.keys import ENDED_GRANT, GRANT, SEQUENCE_BITS, SUFFIX_BYTES
+from z4sql.tasks.tables.requests import RequestTable, decode_result
+
+_MASK: Final = b"m"
+"""The suffix that turns the key of a grant into the key of its bit mask."""
+
+
+class Grant:
+    """The leases that one command gave to one consumer in one namespace.
+
+    Attributes:
+        message: The parts of the grant that never change, as they are stored.
+        first_token: The token of the first task. The other tokens follow consecutively.
+        key: The storage key without its kind. It is the last token, so that a forward scan finds any token.
+        full_mask: The value of ``open_mask`` if every lease is open.
+        open_mask: Bit N is set if the lease of task N is open.
+    """
+
+    __slots__ = ("first_token", "full_mask", "key", "message", "open_mask")
+
+    def __init__(self, message: pb.Grant) -> None:
+        count = len(message.suffixes) // SUFFIX_BYTES
+        self.message = message
+        self.first_token = message.first_token
+        self.key = (self.first_token + count - 1).to_bytes(8)
+        self.open_mask = self.full_mask = (1 << count) - 1
+
+    @property
+    def terms(self) -> pb.LeaseTerms:
+        return self.message.terms
+
+    def get_task_key(self, token: int) -> bytes:
+        """Return the key of the task that was leased with ``token``, which must belong to this grant."""
+        at = (token - self.first_token) * SUFFIX_BYTES
+        return self.message.ns_prefix + self.message.suffixes[at : at + SUFFIX_BYTES]
+
+    def list_open_tokens(self) -> list[int]:
+        first, mask = self.first_token, self.open_mask
+        return [first + position for position in range(mask.bit_length()) if mask >> position & 1]
+
+
+def grants_in(store: Store) -> Iterator[Grant]:
+    """Yield the stored grants that have open leases, oldest first."""
+    grant = None
+    for key, value in store.scan(GRANT, bytes([GRANT[0] + 1])):
+        if grant is not None and key == GRANT + grant.key + _MASK:
+            grant.open_mask = int.from_bytes(value, "little")
+            continue
+        if grant is not None:
+            yield grant
+        grant = Grant(pb.Grant.FromString(value))
+    if grant is not None:
+        yield grant
+
+
+class GrantTable:
+    """The state machine's table of open leases, including changes that are not written yet.
+
+    Attributes:
+        by_token: The grant of each open lease. It lacks leases that were granted at cluster version 4.
+        is_stored: False while log entries of a cluster version without grants are applied.
+    """
+
+    def __init__(self, requests: RequestTable) -> None:
+        self.by_token: dict[int, Grant] = {}
+        self.is_stored = False
+        self._requests = requests
+        self._store: Store
+        self._batch: Batch
+
+    def open(self, store: Store) -> None:
+        """Load the grants from ``store``."""
+        self._store = store
+        self.by_token = {token: grant for grant in grants_in(store) for token in grant.list_open_tokens()}
+
+    def begin(self, batch: Batch) -> None:
+        """Use ``batch`` for all further writes."""
+        self._batch = batch
+
+    def add(self, terms: pb.LeaseTerms, task_keys: Sequence[bytes], tokens: Sequence[int]) -> None:
+        """Record new leases.
+
+        Args:
+            terms: The terms of the leases.
+            task_keys: The keys of the tasks.
+            tokens: The token of each task, or 0 if it was not leased. Tokens increase by one per position.
+        """
+        if not (self.is_stored and any(tokens)):
+            return
+        ns_prefix = min(task_keys)[:-SUFFIX_BYTES]
+        if not max(task_keys).startswith(ns_prefix):
+            for task_key, token in zip(task_keys, tokens, strict=True):
+                self.add(terms, [task_key], [token])
+            return
+        message = pb.Grant(
+            terms=terms,
+            first_token=tokens[0] or max(tokens) - tokens.index(max(tokens)),
+            ns_prefix=ns_prefix,
+            suffixes=b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys]),
+        )
+        grant = Grant(message)
+        self.by_token.update(zip(tokens, repeat(grant)))
+        if self.by_token.pop(0, None):
+            grant.open_mask = sum(1 << position for position, token in enumerate(tokens) if token)
+            self._put_mask(grant)
+        self._batch.put(GRANT + grant.key, message.SerializeToString())
+
+    def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
+        """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
+        ended: dict[Grant | None, list[int]] = defaultdict(list)
+        for token in leases:
+            ended[self.by_token.pop(token, None)].append(token)
+        for grant, tokens in ended.items():
+            if grant is None:
+                for token in tokens if self.is_stored else ():
+                    ns_prefix, suffix = leases[token][:-SUFFIX_BYTES], leases[token][-SUFFIX_BYTES:]
+                    message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
+                    self._retain(Grant(message), now_us)
+                continue
+            has_mask = grant.open_mask != grant.full_mask
+            if len(tokens) < grant.open_mask.bit_count():
+                grant.open_mask -= sum([1 << token - grant.first_token for token in tokens])
+                self._put_mask(grant)
+                continue
+            self._batch.delete(GRANT + grant.key)
+            if has_mask:
+                self._batch.delete(GRANT + grant.key + _MASK)
+            self._retain(grant, now_us)
+
+    def find_task_key(self, token: int) -> bytes | None:
+        """Return the key of the task for which ``token`` was reserved, or None if that is not known anymore.
+
+        This method is for leases that have ended. It reads only changes that have been written.
+        """
+        # A grant does not span log entries.
+        lo, hi = token.to_bytes(8), (token | (1 << SEQUENCE_BITS) - 1).to_bytes(8) + b"\0"
+        for kind in (ENDED_GRANT, GRANT):
+            with closing(self._store.scan(kind + lo, kind + hi)) as scan:
+                item = next(scan, None)
+            if item is not None:
+                grant = Grant(pb.Grant.FromString(item[1] if kind is GRANT else decode_result(item[1])))
+                if grant.first_token <= token:
+                    return grant.get_task_key(token)
+        return None
+
+    def _put_mask(self, grant: Grant) -> None:
+        mask = grant.open_mask
+        self._batch.put(GRANT + grant.key + _MASK, mask.to_bytes(mask.bit_length() // 8 + 1, "little"))
+
+    def _retain(self, grant: Grant, now_us: int) -> None:
+        """Store a grant whose leases have all ended, until the window of request IDs is over."""
+        data = grant.message.SerializeToString()
+        self._requests.remember(self._batch, ENDED_GRANT + grant.key, now_us, b"", data)

@@ -1,0 +1,267 @@
+"""The history of changes to tasks and namespaces, which the SQL table ``changes`` shows.
+
+A row is written in the same batch as its change, so it exists exactly if the change was committed. Rows
+contain no payloads, metadata or unique keys, and they outlive their namespace. They require cluster
+version 5.
+
+Two limits bound the history, and a new row evicts at most two old ones:
+
+- A *series* holds the rows of one kind in one namespace, and has at most `MAX_SERIES_ROWS` rows.
+- An *owner* has `MAX_OWNER_ROWS` slots for each kind, in all namespaces together. The owner of a row is its
+  user, or else the quota of its namespace. A tenant that creates many namespaces therefore evicts only its
+  own rows.
+
+The leader also deletes the rows that are older than `RETENTION_US`.
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from raftcore import Batch, Store
+from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.keys import HISTORY, HISTORY_INDEX, SUFFIX_BYTES, decode_suffix
+from z4sql.tasks.formats.record import Record, State
+from z4sql.tasks.tables.quotas import QuotaTable
+from z4sql.times import format_timestamp, to_datetime
+
+# These limits affect the replicated state, so they must be the same on all replicas.
+MAX_SERIES_ROWS: Final = 1_000
+MAX_OWNER_ROWS: Final = 10_000
+MAX_LISTED_IDS: Final = 100
+_MAX_LISTED_REQUESTS: Final = 5
+DAY_US: Final = 86_400_000_000
+RETENTION_US: Final = 90 * DAY_US
+KINDS: Final = (
+    *("canceled", "rescheduled", "run_now", "updated", "redriven", "deleted", "purged"),
+    *("removed_by_retention", "skipped", "replaced", "paused", "resumed", "namespace_deleted"),
+    *("limit_changed", "settings_changed", "quota_changed", "archive_changed"),
+    *("schedule_created", "schedule_changed", "schedule_paused", "schedule_resumed", "schedule_deleted"),
+    *("schedule_run", "overdue", "caught_up", "outage"),
+)
+"""The kinds of rows."""
+NUMBER: Final = struct.Struct(">Q")
+"""The end of a row's key, which is its position in its series."""
+_COUNTERS: Final = struct.Struct("<QI")
+"""The next number and the current length of a series."""
+_SERIES, _OWNER, _MERGED = (HISTORY_INDEX + letter for letter in (b"s", b"o", b"m"))
+_NO_AUTHOR: Final = pb.Author()
+
+
+def format_time_us(time_us: int) -> str:
+    """Format a wall-clock time for the details of a row."""
+    return format_timestamp(to_datetime(time_us))
+
+
+def series_prefix(ns_prefix: bytes, kind: str, variant: int = 0) -> bytes:
+    """Return the common start of the keys of a series. Each ``variant`` of a kind has a separate series."""
+    return b"%b%b%b\0%c" % (HISTORY, ns_prefix, kind.encode(), variant)
+
+
+def compare(before: Mapping[str, object], after: Mapping[str, object]) -> dict[str, object]:
+    """Return the old and the new value of each entry of ``after`` that differs from ``before``."""
+    return {
+        name: {"old": before.get(name), "new": new} for name, new in after.items() if before.get(name) != new
+    }
+
+
+def describe_duplicate(request: bytes, holder: bytes | None, clock_us: int) -> dict[str, object]:
+    """Return the details of a skipped create, given its record and that of its unique key's holder."""
+    detail: dict[str, object] = {"at": format_time_us(clock_us)}
+    if holder is not None:
+        new, old = Record(request), Record(holder)
+        # Comparing ciphertexts would be meaningless, or would reveal that the values are equal.
+        if not any(one.has_external_payload or b"z4enc:" in one.payload for one in (new, old)):
+            detail["same_payload"] = new.payload == old.payload
+    return detail
+
+
+class HistoryTable:
+    """Adds rows to the history while log entries are applied.
+
+    Attributes:
+        is_enabled: False below cluster version 5. Nothing is recorded then.
+        is_detailed: False below cluster version 6, which added duplicates and discarded steps.
+        author: The author of the command that is being applied.
+    """
+
+    def __init__(self, quotas: QuotaTable) -> None:
+        self.is_enabled = self.is_detailed = self._has_kinds = False
+        self.author = _NO_AUTHOR
+        self._quotas = quotas
+        self._store: Store
+        self._batch: Batch
+        self._unwritten: dict[bytes, bytes | None] = {}
+        self._index = self._now_us = 0
+
+    def begin(self, store: Store, batch: Batch) -> None:
+        """Use ``batch`` for all further writes. The previous batch must already be written to ``store``."""
+        self._store, self._batch = store, batch
+        self._unwritten.clear()
+
+    def start_command(self, author: pb.Author, index: int, now_us: int, cluster_version: int) -> None:
+        """Attribute further rows to a command in the log entry ``index``, at a monotonic time."""
+        self.is_enabled, self.is_detailed = cluster_version >= 5, cluster_version >= 6
+        self.author, self._index, self._now_us = author if self.is_enabled else _NO_AUTHOR, index, now_us
+        self._has_kinds = cluster_version >= 7
+
+    @property
+    def reason_kind(self) -> str:
+        """The kind of the author's reason. It is empty until every replica is certain to know it."""
+        return self.author.kind if self._has_kinds else ""
+
+    def record(self, ns_prefix: bytes, kind: str, detail: Mapping[str, object], tasks: int = 0) -> None:
+        """Add a row for a change that concerns a whole namespace."""
+        if self.is_enabled:
+            row = pb.Change(detail=json.dumps(detail), tasks=tasks)
+            self._add(ns_prefix, series_prefix(ns_prefix, kind), row)
+
+    def record_values(
+        self,
+        ns_prefix: bytes,
+        kind: str,
+        before: Mapping[str, object],
+        after: Mapping[str, object],
+        **subject: str,
+    ) -> None:
+        """Add a row with the values that have changed, if any have. ``subject`` names their object."""
+        if self.is_enabled and (changed := compare(before, after)):
+            self.record(ns_prefix, kind, {**subject, **changed})
+
+    def record_tasks(
+        self,
+        kind: str,
+        task_keys: Sequence[bytes],
+        id_keys: Sequence[bytes],
+        states: Sequence[int] = (),
+        *,
+        merge_key: bytes = b"",
+        detail: Mapping[str, object] | None = None,
+        lists_ids: bool = True,
+        describe_request: Callable[[], Mapping[str, object]] | None = None,
+    ) -> None:
+        """Record a change to tasks of one namespace.
+
+        Args:
+            kind: The kind of the row.
+            task_keys: The keys that the tasks had before the change.
+            id_keys: The keys that are encoded in their IDs.
+            states: The states that the tasks had before the change.
+            merge_key: Changes of the same kind with the same key share one row. The default is the author's
+                bulk call, if there is one.
+            detail: Further details for a new row.
+            lists_ids: Whether the row lists the first `MAX_LISTED_IDS` IDs.
+            describe_request: Returns the details of this request. A row lists `_MAX_LISTED_REQUESTS`.
+        """
+        if not (self.is_enabled and task_keys):
+            return
+        author = self.author
+        ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or author.call
+        is_automatic = (
+            author.reason and classify(ReasonKind, author.reason, self.reason_kind) in AUTOMATIC_KINDS
+        )
+        if not merge_key and kind != "deleted" and is_automatic:
+            merge_key = f"{self._now_us // DAY_US} {author.user}\0{author.reason}".encode()
+            lists_ids, detail = False, None
+        # Frequent changes of single tasks must not evict a bulk change, nor cleanup the loss of waiting work.
+        is_finished = kind == "deleted" and states[0] > State.LEASED
+        series = series_prefix(ns_prefix, kind, bool(merge_key) or is_finished)
+        pointer = _MERGED + series + merge_key if merge_key else b""
+        # Only the ID of a removed task is known, so the range must also cover the original delivery times.
+        keys = [*task_keys, *id_keys]
+        first_us, last_us = (decode_suffix(key[-SUFFIX_BYTES:])[0] for key in (min(keys), max(keys)))
+        if pointer and (key := self._read(pointer)):
+            row = pb.Change.FromString(self._read(key) or b"")
+            row.from_us, row.to_us = min(row.from_us, first_us), max(row.to_us, last_us)
+            row.last_us, row.index = self._now_us, self._index
+        else:
+            key, text = None, json.dumps(detail) if detail else ""
+            row = pb.Change(detail=text, from_us=first_us, to_us=last_us, has_range=True, pointer=pointer)
+        if describe_request and self.is_detailed and row.tasks < _MAX_LISTED_REQUESTS:
+            requests = json.loads(row.detail or "{}").get("requests", [])
+            row.detail = json.dumps({"requests": [*requests, describe_request()]})
+        row.tasks += len(task_keys)
+        for id_key in id_keys[: MAX_LISTED_IDS - len(row.ids)] if lists_ids else ():
+            if id_key[-SUFFIX_BYTES:] not in row.ids[-1:]:
+                row.ids.append(id_key[-SUFFIX_BYTES:])
+        if states:
+            counts = row.states or [0] * len(State)
+            row.states[:] = [count + states.count(state) for state, count in enumerate(counts)]
+        if key is None:
+            self._add(ns_prefix, series, row)
+        else:
+            self._put(key, row.SerializeToString())
+
+    def count_purged(self, ns_prefix: bytes) -> int:
+        """Return the number of tasks that the author's bulk call has purged from a namespace."""
+        key = self._read(_MERGED + series_prefix(ns_prefix, "purged", 1) + self.author.call)
+        return pb.Change.FromString(self._read(key) or b"").tasks if key else 0
+
+    def apply(self, command: pb.RecordChanges) -> None:
+        """Add the rows that the leader has prepared, and delete expired rows."""
+        for entry in command.entries:
+            self.record(entry.ns_prefix, entry.kind, json.loads(entry.detail))
+        for key in command.expired:
+            # The key may have been reused since the leader read it.
+            if pb.Change.FromString(self._read(key) or b"").at_us <= self._now_us - RETENTION_US:
+                self._delete(key)
+
+    def _add(self, ns_prefix: bytes, series: bytes, row: pb.Change) -> None:
+        author = self.author
+        row.user, row.address, row.reason = author.user, author.address, author.reason
+        row.at_us = row.last_us = self._now_us
+        row.index = self._index
+        number, length = _COUNTERS.unpack(self._read(_SERIES + series) or bytes(_COUNTERS.size))
+        self._put(_SERIES + series, _COUNTERS.pack(number + 1, length + 1))
+        slots = _OWNER + series[1 + len(ns_prefix) :] + self._find_owner(ns_prefix) + b"\xff"
+        freed = (
+            self._delete(series + NUMBER.pack(number - MAX_SERIES_ROWS)) if number >= MAX_SERIES_ROWS else b""
+        )
+        # A full series reuses its own slots, so that one busy namespace evicts nothing from the others.
+        row.slot = freed if freed.startswith(slots) else self._take_slot(slots)
+        key = series + NUMBER.pack(number)
+        self._put(key, row.SerializeToString())
+        self._put(row.slot, key)
+        if row.pointer:
+            self._put(row.pointer, key)
+
+    def _find_owner(self, ns_prefix: bytes) -> bytes:
+        if self.author.user:
+            return b"u" + self.author.user.encode()
+        return next(
+            (b"q" + quota.name for quota in self._quotas.covering(ns_prefix) if quota.name != b"*"), b""
+        )
+
+    def _take_slot(self, slots: bytes) -> bytes:
+        """Return the key of an owner's next slot, after deleting the row that occupied it."""
+        position = int.from_bytes(self._read(slots) or b"")
+        self._put(slots, ((position + 1) % MAX_OWNER_ROWS).to_bytes(2))
+        slot = slots + position.to_bytes(2)
+        if key := self._read(slot):
+            self._delete(key)
+        return slot
+
+    def _delete(self, key: bytes) -> bytes:
+        """Delete a row and the keys that refer to it. Return its slot, or empty bytes if it did not exist."""
+        if (value := self._read(key)) is None:
+            return b""
+        row, counters = pb.Change.FromString(value), _SERIES + key[: -NUMBER.size]
+        for deleted in filter(None, (key, row.slot, row.pointer)):
+            self._put(deleted, None)
+        number, length = _COUNTERS.unpack(self._read(counters) or b"")
+        self._put(counters, _COUNTERS.pack(number, length - 1) if length > 1 else None)
+        return row.slot
+
+    def _read(self, key: bytes) -> bytes | None:
+        return self._unwritten[key] if key in self._unwritten else self._store.get(key)
+
+    def _put(self, key: bytes, value: bytes | None) -> None:
+        if value is None:
+            self._batch.delete(key)
+        else:
+            self._batch.put(key, value)
+        self._unwritten[key] = value

@@ -1,0 +1,73 @@
+"""Protects a task from deletion until a consumer has reacted to its end.
+
+A task whose metadata has `HOLD_KEY` is *held* until it is done without a result, or until it has ended in
+another way and a consumer has confirmed a later position of ReadFinished. A Celery worker needs the task to
+fail its chord, and to report a result that did not fit into the key-value store.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from raftcore import Batch, Store
+from z4sql.proto.fields import HOLD_KEY
+from z4sql.tasks.formats.keys import CONFIRMED, SUFFIX_BYTES, time_bytes
+from z4sql.tasks.formats.record import FINISHED, Record, State
+
+HOLDS_SINCE: Final = 6
+"""The first cluster version that holds tasks."""
+_HOLD: Final = re.compile(f'"{HOLD_KEY}": (?<=[{{ ]"{HOLD_KEY}": )'.encode())
+"""Matches the key in stored metadata. A quote inside a JSON string would follow a backslash.
+
+The preceding character is checked last, because the search for a literal prefix is much faster.
+"""
+
+
+def is_held(task_key: bytes, record: Record, confirmed: bytes) -> bool:
+    """Return True if a task must not be deleted, given the confirmed position of its namespace."""
+    if (record.state == State.DONE and not record.result) or not _HOLD.search(record.metadata):
+        return False
+    return (
+        record.state not in FINISHED
+        or time_bytes(record.finished_at_us) + task_key[-SUFFIX_BYTES:] > confirmed
+    )
+
+
+def read_confirmed(store: Store, ns_prefix: bytes) -> bytes:
+    """Return the confirmed position of a namespace."""
+    return store.get(CONFIRMED + ns_prefix) or b""
+
+
+class HoldTable:
+    """The state machine's record of the confirmed position of each namespace.
+
+    Attributes:
+        is_enabled: Whether tasks are held, which is the case since cluster version 6.
+    """
+
+    def __init__(self) -> None:
+        self.is_enabled = False
+        self._confirmed: dict[bytes, bytes] = {}
+
+    def open(self, store: Store) -> None:
+        """Load the positions from ``store``."""
+        self._confirmed = {key[1:]: value for key, value in store.scan(CONFIRMED, bytes((CONFIRMED[0] + 1,)))}
+
+    def protects(self, task_key: bytes, record: Record) -> bool:
+        """Return True if the task must not be deleted."""
+        return self.is_enabled and is_held(
+            task_key, record, self._confirmed.get(task_key[:-SUFFIX_BYTES], b"")
+        )
+
+    def confirm(self, batch: Batch, ns_prefix: bytes, position: bytes, now_us: int) -> None:
+        """Release the tasks up to ``position``, but none that finishes after this command."""
+        position = min(position, time_bytes(now_us))
+        if position > self._confirmed.get(ns_prefix, b""):
+            self._confirmed[ns_prefix] = position
+            batch.put(CONFIRMED + ns_prefix, position)
+
+    def delete_namespace(self, batch: Batch, ns_prefix: bytes) -> None:
+        """Delete the position of a namespace."""
+        if self._confirmed.pop(ns_prefix, None) is not None:
+            batch.delete(CONFIRMED + ns_prefix)

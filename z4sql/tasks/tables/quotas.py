@@ -1,0 +1,301 @@
+"""Quotas, which limit the number and size of the tasks that a namespace or a pattern may store.
+
+Every stored task counts, in any state, until it is deleted. Its size is the length of its payload plus the
+length of its metadata as JSON. The quota of a pattern limits the sum over all matching namespaces, and a task
+must satisfy every quota that applies to it. Quotas are stored separately from namespace settings, so changing
+or deleting a namespace does not affect them. The task copies that `z4sql.tasks.tables.archives` retains also
+count.
+
+Usage is updated in the same atomic write as the tasks. A new quota takes its task count from the namespace
+counters, but it must scan the existing tasks to add up their sizes. The code calls this scan *measuring*, and
+spreads it over several log commands. Until the scan is complete, ``used_bytes`` is a lower bound.
+
+A *record* is data that can exist without a task: a namespace, a schedule, a unique key, or the state of a
+limit key or a batch. Records are counted only for quotas that limit them, and are measured in the same way
+(`z4sql.tasks.tables.quota_records`).
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftcore import Batch, Store
+from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.formats.keys import QUOTA, SUFFIX_BYTES
+from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
+from z4sql.tasks.formats.record import (
+    FLAG_EXTRAS,
+    FLAG_LARGE_RESULT,
+    FLAGS_AT,
+    REQUEST_FIELDS_OFFSET,
+    Record,
+    read_header,
+)
+
+NO_LIMIT: Final = -1
+_ANY: Final = b"*"
+_END: Final = bytes([QUOTA[0] + 1])
+_VALUE: Final = struct.Struct("<qqQQQ")
+_RECORDS: Final = struct.Struct("<8sqQH")
+"""The header that precedes `_VALUE` if a quota limits records. The scan's cursor follows it.
+
+The fields are `_RECORDS_MARKER`, the limit, the usage and the length of the cursor.
+"""
+_RECORDS_MARKER: Final = struct.pack("<q", -2)
+"""An invalid value of ``max_tasks``, which distinguishes `_RECORDS` from `_VALUE`."""
+_EXCEEDED: Final = b"\3"
+_LENGTHS: Final = struct.Struct("<II")
+"""The binary layout of the metadata length and payload length fields in a task record's header."""
+_MAX_CACHED_NAMESPACES: Final = 65_536
+
+
+@dataclass(slots=True)
+class Quota:
+    """The limits and the current usage of a namespace or a pattern.
+
+    Attributes:
+        name: The namespace or pattern in UTF-8, without a length prefix.
+        max_tasks: The maximum number of tasks, or `NO_LIMIT`.
+        max_bytes: The maximum total size of the tasks, or `NO_LIMIT`.
+        used_tasks: The number of stored tasks.
+        used_bytes: The total size of the stored tasks.
+        first_sequence: The sequence number of the first task that was created after the quota.
+        cursor: The next task key of the initial scan, which adds up the sizes of tasks that are older than
+            the quota. It is empty when the scan is complete.
+        max_records: The maximum number of records, or `NO_LIMIT`.
+        used_records: The number of records, or 0 if they are not limited.
+        records_cursor: The first storage key whose record has not been counted, or empty if all have been.
+    """
+
+    name: bytes
+    max_tasks: int = NO_LIMIT
+    max_bytes: int = NO_LIMIT
+    used_tasks: int = 0
+    used_bytes: int = 0
+    first_sequence: int = 0
+    cursor: bytes = b"\0"
+    max_records: int = NO_LIMIT
+    used_records: int = 0
+    records_cursor: bytes = b""
+
+    @property
+    def is_measuring(self) -> bool:
+        """True while the usage lacks some of the data that is older than the quota."""
+        return bool(self.cursor or self.records_cursor)
+
+    @property
+    def limits(self) -> dict[str, int | None]:
+        """The limits by name, with None for those that are not set."""
+        limits = {"max_tasks": self.max_tasks, "max_bytes": self.max_bytes, "max_records": self.max_records}
+        return {name: None if limit == NO_LIMIT else limit for name, limit in limits.items()}
+
+    def limit_records(self, max_records: int) -> None:
+        """Set or remove the limit on records. A new limit starts the scan of the existing records."""
+        if NO_LIMIT in (max_records, self.max_records):
+            self.used_records, self.records_cursor = 0, b"" if max_records == NO_LIMIT else b"\0"
+        self.max_records = max_records
+
+    def covers(self, namespace: bytes) -> bool:
+        """Return True if the quota applies to ``namespace``, which has no length prefix."""
+        return namespace.startswith(self.name[:-1]) if self.name.endswith(_ANY) else namespace == self.name
+
+    def is_measured(self, task_key: bytes) -> bool:
+        """Return True if this task's size is already counted in ``used_bytes``.
+
+        A new quota scans the existing tasks to add up their sizes. An existing task is counted only after the
+        scan has reached it.
+        """
+        return (
+            not self.cursor
+            or task_key < self.cursor
+            or int.from_bytes(task_key[-8:], "big") >= self.first_sequence
+        )
+
+    def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the key ranges that a new quota must still scan to add up the sizes of existing tasks."""
+        for start in self.key_prefixes():
+            if start[0] >= self.cursor[0]:
+                yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
+
+    def key_prefixes(self) -> list[bytes]:
+        """Return the prefixes of the encoded namespaces that the quota covers, in key order."""
+        # Keys start with the length of the namespace, so a pattern has one prefix for each length.
+        prefix = self.name.removesuffix(_ANY)
+        longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
+        return [bytes((length,)) + prefix for length in range(len(prefix), longest + 1)]
+
+
+def task_size(record: bytes) -> int:
+    """Return the number of bytes that a task counts toward a quota."""
+    flags = record[FLAGS_AT]
+    # Only a task that has events can have failures.
+    if flags & FLAG_LARGE_RESULT or (flags & FLAG_EXTRAS and read_header(record).events_length):
+        return Record(record).size_bytes
+    metadata_bytes, payload_bytes = _LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)
+    return int(metadata_bytes + payload_bytes)
+
+
+def find_violation(
+    quotas: Sequence[Quota], tasks: int, size_bytes: int, records: int = 0
+) -> QuotaExceeded | None:
+    """Check whether adding these numbers of tasks, bytes and records would exceed any of ``quotas``.
+
+    Return the error for the first exceeded limit, or None. Adding nothing is always allowed, even if the
+    usage is already above the limit.
+    """
+    for quota in quotas:
+        for field, limit, used, added in (
+            ("max_tasks", quota.max_tasks, quota.used_tasks, tasks),
+            ("max_bytes", quota.max_bytes, quota.used_bytes, size_bytes),
+            ("max_records", quota.max_records, quota.used_records, records),
+        ):
+            if added > 0 and limit != NO_LIMIT and used + added > limit:
+                return QuotaExceeded(quota.name.decode(), field, limit, used, added)
+    return None
+
+
+def quota_result(violation: QuotaExceeded) -> bytes:
+    """Encode the result of a change of settings, limits or a schedule that a quota has rejected."""
+    return _EXCEEDED + json.dumps(violation.args).encode()
+
+
+def check_quota_result(result: bytes) -> None:
+    """Raise `QuotaExceeded` if ``result`` was encoded by `quota_result`."""
+    if result.startswith(_EXCEEDED):
+        raise QuotaExceeded(*json.loads(result[1:]))
+
+
+def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:
+    """Yield the quotas whose names sort after ``after``, in order."""
+    for key, value in store.scan(QUOTA + after + b"\0", _END):
+        yield _decode(key[1:], value)
+
+
+def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
+    """Return the quotas that apply to a namespace, the most general one first.
+
+    If ``namespace`` is a wildcard pattern, return the quotas that apply to every namespace that matches it.
+    """
+    names = _covering_names(namespace)
+    values = store.get_many([QUOTA + name for name in names])
+    return [_decode(name, value) for name, value in zip(names, values, strict=True) if value is not None]
+
+
+def _covering_names(namespace: bytes) -> list[bytes]:
+    patterns = [namespace[:end] + _ANY for end in range(len(namespace.removesuffix(_ANY)) + 1)]
+    return patterns if namespace.endswith(_ANY) else [*patterns, namespace]
+
+
+def _decode(name: bytes, value: bytes) -> Quota:
+    quota = Quota(name)
+    if value.startswith(_RECORDS_MARKER):
+        _, quota.max_records, quota.used_records, length = _RECORDS.unpack_from(value)
+        end = _RECORDS.size + length
+        quota.records_cursor, value = value[_RECORDS.size : end], value[end:]
+    quota.max_tasks, quota.max_bytes, *usage = _VALUE.unpack_from(value)
+    quota.used_tasks, quota.used_bytes, quota.first_sequence = usage
+    quota.cursor = value[_VALUE.size :]
+    return quota
+
+
+def _encode(quota: Quota) -> bytes:
+    usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
+    value = _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor
+    if quota.max_records == NO_LIMIT:
+        return value
+    cursor = quota.records_cursor
+    return _RECORDS.pack(_RECORDS_MARKER, quota.max_records, quota.used_records, len(cursor)) + cursor + value
+
+
+class QuotaTable:
+    """The state machine's table of quotas, including changes that are not written yet.
+
+    Attributes:
+        by_name: All quotas by name. Performance-critical code skips its quota checks if this is empty.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[bytes, Quota] = {}
+        self._covering: dict[bytes, Sequence[Quota]] = {}
+        self._pattern_lengths: list[int] = []
+        self._changed: set[bytes] = set()
+
+    def open(self, store: Store) -> None:
+        """Load the quotas from ``store``."""
+        self.by_name = {quota.name: quota for quota in quotas_in(store)}
+        self._changed.clear()
+        self._reindex()
+
+    def covering(self, ns_prefix: bytes) -> Sequence[Quota]:
+        """Return the quotas that apply to a namespace, which is given with its length prefix."""
+        if not self.by_name:
+            return ()
+        found = self._covering.get(ns_prefix)
+        if found is None:
+            if len(self._covering) >= _MAX_CACHED_NAMESPACES:
+                self._covering.clear()
+            patterns = (
+                ns_prefix[1:length] + _ANY for length in self._pattern_lengths if length <= len(ns_prefix)
+            )
+            names = dict.fromkeys((*patterns, ns_prefix[1:]))
+            found = self._covering[ns_prefix] = [self.by_name[name] for name in names if name in self.by_name]
+        return found
+
+    def count(self, task_key: bytes, tasks: int, size_bytes: int) -> None:
+        """Add to the usage of every quota that covers the task with this key. Negative values subtract."""
+        for quota in self.covering(task_key[:-SUFFIX_BYTES]):
+            quota.used_tasks += tasks
+            if quota.is_measured(task_key):
+                quota.used_bytes += size_bytes
+            self._changed.add(quota.name)
+
+    def count_copies(self, ns_prefix: bytes, tasks: int, size_bytes: int) -> None:
+        """Update a namespace's quota usage for task copies that await archiving.
+
+        Negative values subtract. Unlike `count`, this always updates the size, because a new quota's initial
+        scan does not visit copies.
+        """
+        for quota in self.covering(ns_prefix):
+            quota.used_tasks += tasks
+            quota.used_bytes += size_bytes
+            self._changed.add(quota.name)
+
+    def limits_records(self, ns_prefix: bytes) -> bool:
+        """Return True if a quota limits the records of a namespace, which is given with its length prefix."""
+        return any(quota.max_records != NO_LIMIT for quota in self.covering(ns_prefix))
+
+    def count_records(self, key: bytes, records: int) -> None:
+        """Add to the usage of the quotas that limit the record with this storage key. Negatives subtract."""
+        for quota in self.covering(key[1 : 2 + key[1]]):
+            if quota.max_records != NO_LIMIT and (not quota.records_cursor or key < quota.records_cursor):
+                quota.used_records += records
+                self._changed.add(quota.name)
+
+    def put(self, quota: Quota) -> None:
+        """Store a new or changed quota. A quota without limits is deleted."""
+        count = len(self.by_name)
+        self._changed.add(quota.name)
+        if quota.max_tasks == quota.max_bytes == quota.max_records == NO_LIMIT:
+            self.by_name.pop(quota.name, None)
+        else:
+            self.by_name[quota.name] = quota
+        if len(self.by_name) != count:
+            self._reindex()
+
+    def write(self, batch: Batch) -> None:
+        """Put all changes into ``batch``. If the batch is not written, call `open` again."""
+        for name in self._changed:
+            quota = self.by_name.get(name)
+            if quota is None:
+                batch.delete(QUOTA + name)
+            else:
+                batch.put(QUOTA + name, _encode(quota))
+        self._changed.clear()
+
+    def _reindex(self) -> None:
+        self._covering.clear()
+        self._pattern_lengths = sorted({len(name) for name in self.by_name if name.endswith(_ANY)})

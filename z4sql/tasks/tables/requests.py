@@ -1,0 +1,208 @@
+"""Stores recent request IDs and their original results, which makes retries idempotent.
+
+Unique keys (`z4sql.tasks.tables.unique_keys`) and ended grants (`z4sql.tasks.tables.grants`) are stored in
+the same table.
+
+The deduplication window is measured with command stamps, so every replica expires the same IDs at the same
+log entry. An ID that is older than the window is treated as unknown, even if it has not been deleted yet.
+"""
+
+from __future__ import annotations
+
+import struct
+from heapq import merge
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftcore import Batch, Store
+from z4sql.tasks.formats.keys import BIAS, EXPIRY, REQUEST, UNIQUE, time_bytes
+from z4sql.tasks.tables.quotas import QuotaTable
+
+WINDOW_US: Final = 15 * 60 * 1_000_000
+MIN_EXPIRED_PER_COMMAND: Final = 256
+EXPIRED_PER_REQUEST: Final = 2
+"""How many expired request IDs are deleted for each new one, so that cleanup keeps up at any load."""
+EXPIRY_STEP_US: Final = 1_000_000
+"""The interval at which expired IDs are deleted since cluster version 5, in microseconds.
+
+Under a steady load, every log entry would otherwise scan the store to delete a single ID.
+"""
+_UNSCOPED = REQUEST + b"\0"
+_SCOPED = _UNSCOPED + b"\xff"
+_VALUE = struct.Struct("<qB")
+_TIME_BYTES = 8
+
+
+class KnownRequest(NamedTuple):
+    """The stored content hash and result of an applied request, which are used to handle retries."""
+
+    fingerprint: bytes
+    result: bytes
+
+
+def command_key(request_id: str, scope: bytes = b"") -> bytes:
+    """Return the storage key for the request ID of a whole command, as opposed to that of one task.
+
+    The key consists of `REQUEST`, a zero byte, the optional scope and the ID. In a `task_request_key`, the
+    second byte is the length of a namespace name and is never zero, so the two kinds of keys cannot collide.
+
+    ``scope`` is a hash of the request's namespaces. It is preceded by the byte 0xFF, which does not occur in
+    UTF-8. A key with a scope therefore cannot collide with the keys that cluster version 3 wrote without one.
+    """
+    return (_SCOPED + scope if scope else _UNSCOPED) + request_id.encode()
+
+
+def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
+    """Return the key for the request ID of a single task, which is scoped to its namespace."""
+    return REQUEST + ns_prefix + request_id.encode()
+
+
+def decode_result(value: bytes) -> bytes:
+    """Return the result in a value that `RequestTable.remember` stored."""
+    return value[_VALUE.size + _VALUE.unpack_from(value)[1] :]
+
+
+class RequestTable:
+    """The state machine's table of recent request IDs and unique keys, including unwritten changes."""
+
+    def __init__(self, quotas: QuotaTable) -> None:
+        self._quotas = quotas
+        self._store: Store
+        self._unwritten: dict[bytes, bytes | None] = {}
+        self._unwritten_since_us: int | None = None
+        self._expired_to = EXPIRY
+        self._oldest_us: int | None = None
+        """A lower bound for the timestamps of all stored request IDs, or None if no IDs are stored."""
+        self.expiry_step_us = 1
+        """`due` and `expire` round the time down to a multiple of this value."""
+        self.may_have_unscoped = False
+        """False if no `command_key` without a scope is stored, so that there is no need to look for one."""
+
+    def open(self, store: Store) -> None:
+        """Reset the table to the state in ``store``."""
+        self._store = store
+        self._unwritten.clear()
+        self._unwritten_since_us = None
+        self._expired_to = EXPIRY
+        self._oldest_us = self._next_expiry()
+        self.expiry_step_us = 1
+        self.may_have_unscoped = next(store.keys(_UNSCOPED, _SCOPED), None) is not None
+
+    def find(self, key: bytes, clock_us: int) -> KnownRequest | None:
+        """Return the request stored under ``key``, or None if it is unknown or expired at ``clock_us``."""
+        value = self.read(key)
+        if value is None:
+            return None
+        stamp_us, length = _VALUE.unpack_from(value)
+        if stamp_us + WINDOW_US <= clock_us:
+            return None
+        at = _VALUE.size
+        return KnownRequest(value[at : at + length], value[at + length :])
+
+    def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
+        """Store a request's content hash and result, so that retries within `WINDOW_US` are recognized.
+
+        ``clock_us`` is the current time.
+        """
+        self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
+        self.schedule_expiry(batch, key, clock_us)
+
+    def read(self, key: bytes) -> bytes | None:
+        """Return the raw value of a key, even if it has expired, or None if there is none."""
+        return self._unwritten[key] if key in self._unwritten else self._store.get(key)
+
+    def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
+        """Set the value of a key without scheduling its expiry. None deletes the key."""
+        if self._quotas.by_name and self._is_limited(key):
+            previous = self.read(key)
+            self._quotas.count_records(key, (value is not None) - (previous is not None))
+            if previous is not None:
+                # The entry of a reserved key could otherwise remain for years without being counted.
+                batch.delete(EXPIRY + time_bytes(_VALUE.unpack_from(previous)[0]) + key)
+        if value is None:
+            batch.delete(key)
+        else:
+            batch.put(key, value)
+        self._unwritten[key] = value
+
+    def clear(self, batch: Batch, prefix: bytes, max_count: int) -> bool:
+        """Delete up to ``max_count`` keys that start with ``prefix``.
+
+        Return True if fewer than ``max_count`` were found, which means that none remain.
+        """
+        unwritten = self._unwritten
+        stored = (key for key in self._store.keys(prefix, prefix + b"\xff") if key not in unwritten)
+        changed = [key for key, value in unwritten.items() if value is not None and key.startswith(prefix)]
+        # Merge in key order, so that the result does not depend on how entries were batched.
+        found = list(islice(merge(sorted(changed), stored), max_count))
+        for key in found:
+            self.put(batch, key, None)
+        return len(found) < max_count
+
+    def schedule_expiry(self, batch: Batch, key: bytes, stamp_us: int) -> None:
+        """Schedule a key for deletion `WINDOW_US` after the time ``stamp_us``.
+
+        The deletion is skipped if the key has been overwritten with a different timestamp by then.
+        """
+        batch.put(EXPIRY + time_bytes(stamp_us) + key, b"")
+        since_us, oldest_us = self._unwritten_since_us, self._oldest_us
+        if since_us is None or stamp_us < since_us:
+            self._unwritten_since_us = stamp_us
+        if oldest_us is None or stamp_us < oldest_us:
+            self._oldest_us = stamp_us
+
+    def due(self, clock_us: int) -> bool:
+        """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
+        oldest_us = self._oldest_us
+        return oldest_us is not None and oldest_us <= clock_us - clock_us % self.expiry_step_us - WINDOW_US
+
+    def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
+        """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
+
+        Each call resumes where the previous call stopped, so it does not revisit deletions that are still
+        unwritten.
+        """
+        end_us = clock_us - clock_us % self.expiry_step_us - WINDOW_US
+        end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
+        expired = list(islice(self._store.keys(self._expired_to, end), max_count))
+        for expiry in expired:
+            self._expired_to = expiry + b"\0"
+            batch.delete(expiry)
+            key = expiry[1 + _TIME_BYTES :]
+            if not self._matches_expiry(key, expiry):
+                continue
+            if self._is_limited(key):
+                self.put(batch, key, None)
+            else:
+                batch.delete(key)
+        known = [us for us in (self._next_expiry(), self._unwritten_since_us) if us is not None]
+        self._oldest_us = min(known, default=None)
+        return bool(expired)
+
+    def written(self) -> None:
+        """Clear the pending changes. Call this after they have been written to the store."""
+        if self._unwritten_since_us is not None:
+            # IDs with the same stamp sort by name, so a new one may be before the expiry cursor.
+            self._expired_to = min(self._expired_to, EXPIRY + time_bytes(self._unwritten_since_us))
+        self._unwritten.clear()
+        self._unwritten_since_us = None
+
+    def _is_limited(self, key: bytes) -> bool:
+        """Return True if ``key`` is a unique key that counts toward the ``max_records`` of a quota."""
+        return key.startswith(UNIQUE) and self._quotas.limits_records(key[1 : 2 + key[1]])
+
+    def _matches_expiry(self, key: bytes, expiry: bytes) -> bool:
+        """Return True if the expiry index entry ``expiry`` still applies to the value stored under ``key``.
+
+        It does not apply if the request ID has been reused since the entry was written.
+        """
+        if key in self._unwritten:
+            return False
+        value = self._store.get(key)
+        return value is not None and EXPIRY + time_bytes(_VALUE.unpack_from(value)[0]) + key == expiry
+
+    def _next_expiry(self) -> int | None:
+        first = next(self._store.keys(self._expired_to, EXPIRY + b"\xff" * 9), None)
+        if first is None:
+            return None
+        return int.from_bytes(first[1 : 1 + _TIME_BYTES], "big") - BIAS

@@ -1,0 +1,1 @@
+"""The state transitions of a task, which every replica applies identically."""

@@ -1,0 +1,90 @@
+"""Stores the leases that were taken from handlers which may still be running."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from raftcore import Batch, Store
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.keys import REVOKED, SUFFIX_BYTES
+from z4sql.tasks.formats.record import Record, State
+from z4sql.tasks.ordering.lanes import LaneTable
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.grants import GrantTable
+
+
+class RevokedLeases:
+    """The leases of tasks that were canceled, deleted or timed out while they were running.
+
+    A worker may still be running such a task. The lease therefore still counts against concurrency limits. It
+    ends when the consumer acks or nacks the task, or when it expires. The task's own record no longer refers
+    to the lease.
+    """
+
+    def __init__(self, lanes: LaneTable, grants: GrantTable, effects: Effects) -> None:
+        self._effects = effects
+        self.leases: dict[int, pb.RevokedLease] = {}
+        """The revoked leases by token."""
+        self.counts: Counter[bytes] = Counter()
+        """The number of revoked leases in each namespace, by the namespace's key prefix."""
+        self.is_enabled = False
+        """True if revoked leases are tracked.
+
+        Below cluster version 4, canceling a task ends its lease instead.
+        """
+        self.has_kinds = False
+        """True if a revoked lease stores its kind, which it does since cluster version 7."""
+        self._lanes = lanes
+        self._grants = grants
+        self._new: set[int] = set()
+        self._batch: Batch
+
+    def open(self, store: Store) -> None:
+        """Load the revoked leases from ``store``."""
+        found = store.scan(REVOKED, bytes([REVOKED[0] + 1]))
+        self.leases = {int.from_bytes(key[1:]): pb.RevokedLease.FromString(value) for key, value in found}
+        self.counts = Counter(lease.task_key[:-SUFFIX_BYTES] for lease in self.leases.values())
+        self._new &= self.leases.keys()
+
+    def begin(self, batch: Batch) -> None:
+        """Use ``batch`` for all further writes."""
+        self._batch = batch
+
+    def add(self, task_key: bytes, record: Record, kind: str, reason: str, at_us: int = 0) -> None:
+        """Record a task's lease as revoked, if the task is leased.
+
+        Call this before the lease fields of ``record`` are cleared. ``at_us`` is the time of the failure
+        that a timeout stores.
+        """
+        if record.state != State.LEASED:
+            return
+        if not self.is_enabled:
+            self._grants.end({record.lease_token: task_key}, self._lanes.now.monotonic_us)
+            return
+        lease = self.leases[record.lease_token] = pb.RevokedLease(
+            task_key=task_key, order=record.order, until_us=record.lease_until_us, reason=reason
+        )
+        if self.has_kinds:
+            lease.kind, lease.at_us = kind, at_us
+        self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
+        self._new.add(record.lease_token)
+        self.counts[task_key[:-SUFFIX_BYTES]] += 1
+        self._lanes.occupy(task_key, lease.order)
+
+    def end(self, token: int) -> None:
+        """Delete a revoked lease, so that it no longer counts against concurrency limits."""
+        lease = self.leases.pop(token)
+        self._batch.delete(REVOKED + token.to_bytes(8))
+        self._new.discard(token)
+        ns_prefix = lease.task_key[:-SUFFIX_BYTES]
+        self.counts[ns_prefix] -= 1
+        self._effects.recounted.add(ns_prefix)
+        if not self.counts[ns_prefix]:
+            del self.counts[ns_prefix]
+        self._lanes.ended(lease.task_key, lease.order)
+        self._grants.end({token: lease.task_key}, self._lanes.now.monotonic_us)
+
+    def take_new(self) -> set[int]:
+        """Return the tokens of the leases that were revoked since the last call. Ended leases are omitted."""
+        new, self._new = self._new, set()
+        return new

@@ -1,0 +1,537 @@
+"""Reads and changes tasks while log entries are applied, including changes not yet written.
+
+A changed task is put into the batch together with all dependent keys: its due and finish index entries, its
+payload, the mapping from its ID to its current key, and its namespace's counters. A batch cannot be read, so
+changed records also stay in memory until it is written.
+"""
+
+from __future__ import annotations
+
+import struct
+import weakref
+from collections.abc import Collection, Generator, Mapping, Sequence
+from contextlib import closing
+from heapq import merge
+from itertools import islice
+from typing import Final
+
+from raftcore import Batch, Store, require
+from z4sql.proto.fields import Extra
+from z4sql.tasks import accelerator
+from z4sql.tasks.formats.keys import (
+    AT_TIME,
+    COUNTER,
+    DUE,
+    FINISH,
+    MOVED,
+    PAYLOAD,
+    SUFFIX_BYTES,
+    TASK,
+    TIME_BYTES,
+    count_by_namespace,
+    decode_suffix,
+    format_id,
+    index_key,
+    time_bytes,
+)
+from z4sql.tasks.formats.record import (
+    DUE_VALUE,
+    FINISHED,
+    FLAG_AWAITS_BATCH,
+    FLAG_BY_CLOCK,
+    FLAG_IN_BATCH,
+    FLAG_MOVED,
+    FLAGS_AT,
+    NONE,
+    Order,
+    Record,
+    State,
+    due_value,
+    read_header,
+)
+from z4sql.tasks.ordering.lanes import LaneTable
+from z4sql.tasks.tables.archives import ArchiveTable
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.history import HistoryTable
+from z4sql.tasks.tables.holds import HoldTable
+from z4sql.tasks.tables.quotas import Quota, QuotaTable, task_size
+from z4sql.tasks.tables.unique_keys import UniqueKeys
+from z4sql.tasks.transitions.revoked import RevokedLeases
+
+_VALUE: Final = struct.Struct(f"<{len(State)}Q")
+_END: Final = bytes([COUNTER[0] + 1])
+MAX_MEASURED_TASKS: Final = 2_000
+"""The maximum number of existing tasks that one SetQuota command scans to compute a new quota's usage.
+
+The value affects the replicated state, so it must be the same on all replicas.
+"""
+_MEASURED_TASK_BYTES: Final = 2_048
+"""The size for which a record counts as one more of those tasks. It affects the replicated state too."""
+
+
+class CounterTable:
+    """The number of tasks in each state, for every namespace.
+
+    The counters are written atomically with the tasks, so they are always exact. They are also held in
+    memory, so counting a new task costs only an addition. Namespace names start with a length byte, as in
+    storage keys.
+    """
+
+    def __init__(self, effects: Effects) -> None:
+        self._effects = effects
+        self._counts: dict[bytes, list[int]] = {}
+        self._changed: set[bytes] = set()
+
+    def open(self, store: Store) -> None:
+        """Load the counters from ``store``."""
+        self._counts = {key[1:]: list(_VALUE.unpack(value)) for key, value in store.scan(COUNTER, _END)}
+        self._changed.clear()
+
+    def created(self, name: bytes, count: int) -> None:
+        """Add ``count`` new tasks to the scheduled count of a namespace."""
+        self._get_counts_for_update(name)[State.SCHEDULED] += count
+
+    def moved(self, name: bytes, before: int, after: int, count: int = 1) -> None:
+        """Record that ``count`` tasks changed from the state ``before`` to the state ``after``."""
+        counts = self._get_counts_for_update(name)
+        counts[before] -= count
+        counts[after] += count
+
+    def deleted(self, name: bytes, state: int) -> None:
+        """Record that one task in this state was deleted."""
+        self._get_counts_for_update(name)[state] -= 1
+
+    def delete_namespace(self, batch: Batch, name: bytes) -> None:
+        """Delete the counters of a namespace, which must have no tasks."""
+        require(
+            not any(self._counts.pop(name, ())), "cannot delete the counters of a namespace that has tasks"
+        )
+        self._changed.discard(name)
+        batch.delete(COUNTER + name)
+
+    def write(self, batch: Batch) -> None:
+        """Put the changed counters into ``batch``. Call `written` after the batch is written."""
+        for name in self._changed:
+            batch.put(COUNTER + name, _VALUE.pack(*self._counts[name]))
+
+    def written(self) -> None:
+        self._effects.recounted |= self._changed
+        self._changed.clear()
+
+    def leased(self, name: bytes) -> int:
+        counts = self._counts.get(name)
+        return 0 if counts is None else counts[State.LEASED]
+
+    def counts(self, name: bytes) -> Mapping[State, int]:
+        """Return the number of tasks in each state. All counts are 0 for an unknown namespace."""
+        counts = self._counts.get(name)
+        return decoded_counts(None if counts is None else _VALUE.pack(*counts))
+
+    def total(self, quota: Quota) -> int:
+        """Return the number of tasks in all namespaces that a quota covers."""
+        return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(name[1:]))
+
+    def _get_counts_for_update(self, name: bytes) -> list[int]:
+        self._changed.add(name)
+        counts = self._counts.get(name)
+        if counts is None:
+            counts = self._counts[name] = [0] * len(State)
+        return counts
+
+
+def decoded_counts(value: bytes | None) -> Mapping[State, int]:
+    """Decode a stored counter value into task counts by state. None decodes to all zeros."""
+    return dict(zip(_STATES, _VALUE.unpack(value) if value else [0] * len(_STATES), strict=True))
+
+
+_STATES: Final = tuple(State)
+_INDEXES: Final = tuple(FINISH if state in FINISHED else DUE for state in State)
+_INDEXES_BY_CLOCK: Final = (AT_TIME, *_INDEXES[1:])
+
+
+def get_index_prefix(state: int, flags: int) -> bytes:
+    """Return the one-byte key prefix of the index that lists tasks with this state and these flags."""
+    return (_INDEXES_BY_CLOCK if flags & FLAG_BY_CLOCK else _INDEXES)[state]
+
+
+class TaskTable:
+    """Reads and writes tasks while log entries are applied. Reads include changes that are not written yet.
+
+    If ``indexed`` is False, the due-time and finish-time indexes are not maintained. This suits a copy of the
+    state that only serves SQL queries.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        counters: CounterTable,
+        lanes: LaneTable,
+        unique_keys: UniqueKeys,
+        archives: ArchiveTable,
+        *,
+        quotas: QuotaTable,
+        grants: GrantTable,
+        revoked: RevokedLeases,
+        history: HistoryTable,
+        holds: HoldTable,
+        effects: Effects,
+        indexed: bool,
+    ) -> None:
+        self._index_keys = effects.index_keys
+        self.quotas = quotas
+        self.grants = grants
+        self.history = history
+        self.revoked = revoked
+        self.lanes = lanes
+        self.unique_keys = unique_keys
+        self.archives = archives
+        self.holds = holds
+        self.cluster_version = 0
+        """The cluster version under which the current command is applied."""
+        self._store = store
+        self._counters = counters
+        self._indexed = indexed
+        self._batch: Batch
+        self._records: dict[bytes, bytes | None] = {}
+        self._moved: dict[bytes, bytes | None] = {}
+        self._payloads: dict[bytes, bytes] = {}
+        self.unwritten_bytes = 0
+        """The approximate size of the changed tasks held in memory, in bytes."""
+
+    def begin(self, batch: Batch) -> None:
+        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
+        self._batch = batch
+        self.archives.begin(batch)
+        self.history.begin(self._store, batch)
+        self.grants.begin(batch)
+        self.revoked.begin(batch)
+        # A reference cycle would keep every applied batch in memory until the next garbage collection.
+        table = weakref.proxy(self)
+        self.unique_keys.begin(batch, lambda id_key: table.find(table.resolve_key(id_key)))
+        self._records.clear()
+        self._moved.clear()
+        self._payloads.clear()
+        self.unwritten_bytes = 0
+
+    @property
+    def changed(self) -> Mapping[bytes, bytes | None]:
+        """The records changed in this batch, by task key. None marks a deleted task.
+
+        New tasks are included only if they were passed to `cache_new`.
+        """
+        return self._records
+
+    def cache_new(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+        """Keep new tasks in memory, so that lookups find them before the write batch reaches the store."""
+        self._records.update(zip(task_keys, records, strict=True))
+        self.unwritten_bytes += sum(map(len, records))
+
+    def find(self, task_key: bytes) -> bytes | None:
+        """Return the record stored under the task key ``task_key``, or None."""
+        if task_key in self._records:
+            return self._records[task_key]
+        return self._store.get(TASK + task_key)
+
+    def find_many(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
+        """Return the current record for each task key, or None for a task that does not exist."""
+        if not self._records:
+            return self._store.get_many([TASK + task_key for task_key in task_keys])
+        records = self._records
+        missing = [task_key for task_key in task_keys if task_key not in records]
+        stored = dict(
+            zip(missing, self._store.get_many([TASK + task_key for task_key in missing]), strict=True)
+        )
+        return [records[task_key] if task_key in records else stored[task_key] for task_key in task_keys]
+
+    def resolve_key(self, id_key: bytes) -> bytes:
+        """Return a task's current storage key, given the key that corresponds to its ID.
+
+        The two keys differ only if the task was rescheduled. This does not check that the task exists.
+        """
+        moved = self._moved[id_key] if id_key in self._moved else self._store.get(MOVED + id_key)
+        return id_key if moved is None else id_key[:-SUFFIX_BYTES] + moved + id_key[-TIME_BYTES:]
+
+    def walk(self, lo: bytes, hi: bytes, count: int) -> Generator[tuple[bytes, bytes]]:
+        """Yield the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
+        if lo >= hi:
+            return
+        records = self._records
+        changed = [
+            (task_key, record)
+            for task_key, record in records.items()
+            if record is not None and lo <= task_key < hi
+        ]
+        changed.sort()
+        with closing(self._store.scan(TASK + lo, TASK + hi)) as scan:
+            stored = ((key[1:], record) for key, record in scan if key[1:] not in records)
+            yield from islice(merge(stored, changed), count)
+
+    def measure(self, quota: Quota, *, counts_bytes: bool) -> None:
+        """Continue the initial scan that adds the sizes of existing tasks to a new quota's usage.
+
+        Each call examines at most `MAX_MEASURED_TASKS` tasks, and saves its position in ``quota.cursor``.
+        If ``counts_bytes`` is set, a large record counts as several tasks.
+        """
+        remaining = MAX_MEASURED_TASKS
+        for lo, hi in quota.unmeasured_ranges():
+            with closing(self.walk(lo, hi, remaining)) as found:
+                for task_key, data in found:
+                    quota.used_bytes += 0 if quota.is_measured(task_key) else task_size(data)
+                    remaining -= 1 + counts_bytes * (len(data) // _MEASURED_TASK_BYTES)
+                    if remaining <= 0:
+                        quota.cursor = task_key + b"\0"
+                        return
+        quota.cursor = b""
+
+    def put_new(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
+        """Put new tasks and their index entries into the batch.
+
+        The caller must update the counters, and must call `cache_new` if the tasks may be looked up.
+        """
+        put = self._batch.put
+        for task_key, data, order in zip(task_keys, records, orders, strict=True):
+            put(TASK + task_key, data)
+            if not order and self._indexed:
+                put(key := initial_index_key(task_key, data), due_value(data))
+                self._index_keys.append(key)
+            if data[FLAGS_AT] & FLAG_IN_BATCH:
+                self.lanes.get_batch(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
+        self.lanes.wait(task_keys, records, orders)
+
+    def release_callback(self, task_key: bytes, data: bytes) -> bytes:
+        """Unblock a task that waits for a batch, if the batch has finished and the namespace's limits allow
+        it.
+
+        The task receives the batch's result, and is then queued like any other task. Return the task's
+        record, which is unchanged if the task must keep waiting.
+        """
+        record = Record(data)
+        result = self.lanes.release(task_key, record)
+        if result is None:
+            return data
+        record.extras[Extra.BATCH_RESULT] = result.encode()
+        record.flags &= ~FLAG_AWAITS_BATCH
+        data = record.encode()
+        self._batch.put(TASK + task_key, data)
+        self.cache_new([task_key], [data])
+        self.lanes.wait([task_key], [data], [record.order])
+        return data
+
+    def put(self, task_key: bytes, record: Record, *, previous: bytes = b"") -> None:
+        """Store a changed task, and update the indexes, queues and counters that depend on it.
+
+        If the task's key has changed, pass the old key as ``previous``.
+        """
+        data, batch = record.encode(), self._batch
+        batch.put(TASK + task_key, data)
+        self._records[task_key] = data
+        self.unwritten_bytes += len(data)
+        state, was_state = record.state, record.was_state
+        if state != was_state:
+            self._counters.moved(task_key[:-SUFFIX_BYTES], was_state, state)
+            if record.flags & FLAG_IN_BATCH and (state in FINISHED) != (was_state in FINISHED):
+                self.lanes.get_batch(task_key, record).update_member(record, self.lanes.now.monotonic_us)
+        if order := record.order:
+            self.lanes.changed(task_key, record, data, previous or task_key, order)
+        if self._indexed:
+            at_us, was_at_us = record.index_time_us, record.was_at_us
+            index, was_index = (
+                get_index_prefix(state, record.flags),
+                get_index_prefix(was_state, record.was_flags),
+            )
+            was_indexed, is_indexed = (
+                _is_indexed_directly(record, was_state),
+                _is_indexed_directly(record, state),
+            )
+            if was_indexed and not (is_indexed and at_us == was_at_us and index is was_index):
+                batch.delete(index_key(was_index, task_key, was_at_us))
+            if is_indexed:
+                batch.put(
+                    key := index_key(index, task_key, at_us), b"" if index is FINISH else due_value(data)
+                )
+                if index is not FINISH:
+                    self._index_keys.append(key)
+
+    def put_encoded(
+        self, records: Mapping[bytes, bytes], old_index_entries: Sequence[bytes], index: bytes, time: bytes
+    ) -> None:
+        """Store tasks that were just leased or acknowledged. This is a faster form of `put`.
+
+        The caller must update the counters with `count`.
+
+        Args:
+            records: The new records by task key.
+            old_index_entries: The index keys to delete. Omit those that `LaneTable` manages.
+            index: The one-byte key prefix of the index that receives the new entries.
+            time: The encoded time of the new entries.
+        """
+        put, delete = self._batch.put, self._batch.delete
+        self._records.update(records)
+        self.unwritten_bytes += sum(map(len, records.values()))
+        # Each kind of key has its own loop, because RocksDB inserts a key faster next to the previous one.
+        for task_key, data in records.items():
+            put(TASK + task_key, data)
+        if not self._indexed:
+            return
+        for key in old_index_entries:
+            delete(key)
+        for task_key, data in records.items():
+            key = b"".join((index, task_key[:-SUFFIX_BYTES], time, task_key[-SUFFIX_BYTES:]))
+            put(key, data[DUE_VALUE] if index is DUE else b"")
+            if index is DUE:
+                self._index_keys.append(key)
+
+    def count(self, task_keys: Collection[bytes], before: State, after: State) -> None:
+        """Update the counters for tasks that changed from the state ``before`` to the state ``after``."""
+        for ns_prefix, count in count_by_namespace(task_keys, SUFFIX_BYTES).items():
+            self._counters.moved(ns_prefix, before, after, count)
+
+    def move(self, task_key: bytes, record: Record, deliver_at_us: int) -> bytes:
+        """Store a changed record under the key for a new delivery time, and return that key.
+
+        A separately stored payload remains under the key that the task's ID encodes.
+        """
+        origin = get_id_key(task_key, record)
+        target = task_key[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + task_key[-TIME_BYTES:]
+        if target == task_key:
+            self.put(task_key, record)
+            return task_key
+        # The task may cross the cursor of a quota that is being measured.
+        self.quotas.count(task_key, 0, -record.size_bytes)
+        self.quotas.count(target, 0, record.size_bytes)
+        self._batch.delete(TASK + task_key)
+        self._records[task_key] = None
+        if self._indexed and _is_indexed_directly(record, record.was_state):
+            self._batch.delete(_previous_index_key(task_key, record))
+        if target == origin:
+            record.origin_us = NONE
+            self._batch.delete(MOVED + origin)
+            self._moved[origin] = None
+        else:
+            record.origin_us = decode_suffix(origin[-SUFFIX_BYTES:])[0]
+            self._moved[origin] = time_bytes(deliver_at_us)
+            self._batch.put(MOVED + origin, time_bytes(deliver_at_us))
+        self.put(target, record, previous=task_key)
+        return target
+
+    def replace(
+        self, task_key: bytes, previous: Record, record: Record, deliver_at_us: int, payload: bytes | None
+    ) -> None:
+        """Replace the scheduled task ``previous`` with ``record``, under the same ID.
+
+        ``payload`` is the new payload if it is stored separately from the record, otherwise None.
+        """
+        origin = get_id_key(task_key, previous)
+        self.remove(task_key, previous, is_replaced=True)
+        target = origin[:-SUFFIX_BYTES] + time_bytes(deliver_at_us) + origin[-TIME_BYTES:]
+        if target != origin:
+            record.origin_us = decode_suffix(origin[-SUFFIX_BYTES:])[0]
+            self._moved[origin] = time_bytes(deliver_at_us)
+            self._batch.put(MOVED + origin, time_bytes(deliver_at_us))
+        if payload is not None:
+            self.put_large_payload(origin, payload)
+        data = record.encode()
+        self.put_new([target], [data], [record.order])
+        self.cache_new([target], [data])
+        self._counters.created(target[:-SUFFIX_BYTES], 1)
+        self.quotas.count(target, 1, record.size_bytes)
+
+    def put_payload(self, task_key: bytes, record: Record, payload: bytes) -> None:
+        """Replace a task's payload, inline or under its separate key. Call `put` for the record afterward."""
+        was_external = record.has_external_payload
+        record.set_payload(payload)
+        if record.has_external_payload:
+            self.put_large_payload(get_id_key(task_key, record), payload)
+        elif was_external:
+            self._batch.delete(PAYLOAD + get_id_key(task_key, record))
+
+    def put_large_payload(self, id_key: bytes, payload: bytes) -> None:
+        """Store a payload that is too large for its record."""
+        self._batch.put(PAYLOAD + id_key, payload)
+        self._payloads[id_key] = payload
+
+    def retain_for_archive(self, task_key: bytes, record: Record) -> None:
+        """Save a copy of a finished task that is about to be redriven, if it has not been archived yet."""
+        if not self.archives.needs_copy(task_key, record):
+            return
+        payload = None
+        if record.has_external_payload and self.archives.counts_copies:
+            origin = get_id_key(task_key, record)
+            payload = self._payloads.get(origin) or self._store.get(PAYLOAD + origin)
+            self.unwritten_bytes += record.payload_length
+        self.archives.retain(task_key, record, payload)
+
+    def remove(
+        self, task_key: bytes, record: Record, *, is_retired: bool = False, is_replaced: bool = False
+    ) -> None:
+        """Delete a task together with its payload, index entries and other dependent keys.
+
+        Args:
+            task_key: The task's key.
+            record: The task's record.
+            is_retired: True if the task's retention period has ended. The unique key of a done or dead task
+                then stays reserved until the task's unique_for period is over.
+            is_replaced: True if another task takes over this task's ID.
+        """
+        self.revoked.add(task_key, record, "deleted", "the task was deleted")
+        delete = self._batch.delete
+        delete(TASK + task_key)
+        self._records[task_key] = None
+        origin = get_id_key(task_key, record)
+        if record.has_external_payload:
+            delete(PAYLOAD + origin)
+        if origin != task_key:
+            delete(MOVED + origin)
+            self._moved[origin] = None
+        if order := record.order:
+            self.lanes.removed(task_key, record, order)
+        if record.flags & FLAG_IN_BATCH:
+            progress = self.lanes.get_batch(task_key, record)
+            progress.remove_member(record, self.lanes.now.monotonic_us, is_replaced=is_replaced)
+        if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
+            keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
+            now_us = self.lanes.now.monotonic_us
+            self.unique_keys.deleted(origin, name, now_us, keeps_period=keeps_period)
+        if self._indexed and _is_indexed_directly(record, record.was_state):
+            delete(_previous_index_key(task_key, record))
+        self._counters.deleted(task_key[:-SUFFIX_BYTES], record.was_state)
+        if self.quotas.by_name:
+            self.quotas.count(task_key, -1, -record.size_bytes)
+
+
+def initial_index_key(task_key: bytes, record: bytes) -> bytes:
+    """Return the key under which a newly created task is listed in the due-time index."""
+    header = read_header(record)
+    return index_key(get_index_prefix(header.state, header.flags), task_key, header.next_attempt_at_us)
+
+
+def get_id_key(task_key: bytes, record: Record) -> bytes:
+    """Return the storage key that the task had when it was created, which corresponds to its ID.
+
+    A large payload stays under this key even if the task is rescheduled.
+    """
+    if record.origin_us == NONE:
+        return task_key
+    return task_key[:-SUFFIX_BYTES] + time_bytes(record.origin_us) + task_key[-TIME_BYTES:]
+
+
+def decode_task_id(task_key: bytes, record: bytes) -> str:
+    """Return the ID of the task with this key and record, even if the task was rescheduled."""
+    deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
+    if record[FLAGS_AT] & FLAG_MOVED:
+        deliver_at_us = Record(record).origin_us
+    return (accelerator.loops.format_id if accelerator.loops else format_id)(deliver_at_us, sequence)
+
+
+def _is_indexed_directly(record: Record, state: int) -> bool:
+    """Return True if `TaskTable`, rather than `LaneTable`, indexes this task while it is in ``state``.
+
+    `LaneTable` maintains the entries of scheduled tasks with a priority, group, limit key or awaited batch.
+    """
+    return state != State.SCHEDULED or not record.order
+
+
+def _previous_index_key(task_key: bytes, record: Record) -> bytes:
+    """Return the index key that the task had before its record was modified."""
+    return index_key(get_index_prefix(record.was_state, record.was_flags), task_key, record.was_at_us)

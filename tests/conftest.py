@@ -27,7 +27,7 @@ from tests.documents.named_tests import read_module_markers
 from tests.follower_lag import sitecustomize
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster
-from z4sql.client.worker_log import log as worker_log
+from z4sql.client.runtime.worker_log import log as worker_log
 from z4sql.testing import TestCluster
 
 # CI images often disable bytecode caching. That makes a peer start 50% slower, and the tests start hundreds.

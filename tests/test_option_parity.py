@@ -20,8 +20,8 @@ from z4sql.cli.base.output import task_json
 from z4sql.cli.tasks import export, produce
 from z4sql.cli.z4t import make_parser
 from z4sql.client import AsyncClient, Namespace, NewTask, Task, Worker
-from z4sql.client.namespaces import AsyncNamespaces
-from z4sql.client.schedules import AsyncSchedules
+from z4sql.client.resources.namespaces import AsyncNamespaces
+from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
 from z4sql.tasks._pb import command_pb2

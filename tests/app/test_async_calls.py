@@ -34,10 +34,9 @@ from z4sql.client import (
     WaitTimeout,
     change_reason,
     current_attempt,
-    grpc_connection,
-    http_connection,
 )
-from z4sql.client.discovery import Discovery
+from z4sql.client.connections import grpc_connection, http_connection
+from z4sql.client.connections.discovery import Discovery
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system

@@ -31,8 +31,8 @@ from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Attempt, Conflict, Retry, Snooze, Task, TaskFailed, current_attempt
+from z4sql.client.runtime.worker_log import log as worker_log
 from z4sql.client.serialization.equality import ValueChanged, check_equal
-from z4sql.client.worker_log import log as worker_log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import OMITTED_TEXT
 

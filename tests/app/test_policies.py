@@ -212,7 +212,9 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
     if source.returncode:
         pytest.skip(f"release {release} is not in the repository")
     # Release 0.5.0 uses this function and this method of the client.
-    monkeypatch.setattr("z4sql.client.compatibility.read_latest", lambda read: read(True), raising=False)
+    monkeypatch.setattr(
+        "z4sql.client.connections.compatibility.read_latest", lambda read: read(True), raising=False
+    )
     monkeypatch.setattr(Client, "schedule", property(lambda client: client.schedules.set), raising=False)
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102

@@ -936,7 +936,7 @@ def test_task_list_shows_the_next_attempt_of_a_rescheduled_task(run: Run, client
 def test_help_imports_no_slow_libraries() -> None:
     code = (
         "import sys; from z4sql.cli.z4t import make_parser; make_parser().format_help();"
-        "slow = 'grpc', 'google.protobuf', 'asyncio', 'z4sql.client.connection';"
+        "slow = 'grpc', 'google.protobuf', 'asyncio', 'z4sql.client.connections.connection';"
         "print([m for m in slow if m in sys.modules])"
     )
     done = subprocess.run(

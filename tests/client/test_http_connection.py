@@ -10,7 +10,7 @@ import pytest
 from tests.ports import free_address
 from z4sql.client import Closed, InvalidArgument, Z4Error
 from z4sql.client.access import Access
-from z4sql.client.http_connection import BlockingConnection, run_blocking
+from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster

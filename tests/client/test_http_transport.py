@@ -12,8 +12,8 @@ import pytest
 import uvloop
 
 from tests.waiting import HANG_TIMEOUT_S
+from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.errors import Code
-from z4sql.client.http_connection import run_blocking
 from z4sql.client.transports.async_http import AsyncHttpTransport
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import HttpTransport

@@ -42,7 +42,9 @@ async def proxy(cluster: TestCluster) -> AsyncIterator[BreakingProxy]:
 @pytest.fixture(autouse=True)
 def hide_advertised_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make clients ignore the addresses that peers advertise, so that they cannot bypass a failed proxy."""
-    monkeypatch.setattr("z4sql.client.discovery.Discovery.addresses", property(lambda self: self.endpoints))
+    monkeypatch.setattr(
+        "z4sql.client.connections.discovery.Discovery.addresses", property(lambda self: self.endpoints)
+    )
 
 
 @asynccontextmanager
@@ -164,7 +166,7 @@ if __name__ == "__main__":
     worker.run()
 """
 HIDE = """
-from z4sql.client.discovery import Discovery
+from z4sql.client.connections.discovery import Discovery
 Discovery.addresses = property(lambda self: self.endpoints)
 """
 CONSUME = """

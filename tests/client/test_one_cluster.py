@@ -20,7 +20,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.base.errors import USAGE
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, ClusterMismatch, Outcome, Unavailable
-from z4sql.client.discovery import Discovery, ProbeResult
+from z4sql.client.connections.discovery import Discovery, ProbeResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.forwarding import Dialer
@@ -102,7 +102,7 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
     peers: list[PeerProcess], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # An endpoint that is slow because the machine is busy must not count as unreachable.
-    monkeypatch.setattr("z4sql.client.discovery._PROBE_GRACE_S", 30.0)
+    monkeypatch.setattr("z4sql.client.connections.discovery._PROBE_GRACE_S", 30.0)
     monkeypatch.setattr("z4sql.cli.base.connection.RESPONSE_TIMEOUT_S", 30.0)
     endpoints = [peer.service_address for peer in peers]
     names = [*endpoints, *map(cluster_id, peers)]

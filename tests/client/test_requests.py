@@ -30,7 +30,7 @@ from z4sql.client import (
     Tls,
     Unavailable,
 )
-from z4sql.client.batcher import Batcher, Created, split_requests
+from z4sql.client.connections.batcher import Batcher, Created, split_requests
 from z4sql.client.model import to_lease_ms
 from z4sql.proto import z4_pb2 as pb
 

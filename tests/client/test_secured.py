@@ -20,7 +20,7 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile, Unavailable
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connections.connection import ClusterConnection
 
 pytestmark = pytest.mark.system
 

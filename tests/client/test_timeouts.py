@@ -11,7 +11,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from z4sql.client import AsyncClient, Client, OutcomeUnknown, Unavailable
-from z4sql.client.discovery import Discovery, Search
+from z4sql.client.connections.discovery import Discovery, Search
 from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.testing import TestCluster

@@ -28,7 +28,7 @@ from z4sql.archive.parquet import SCHEMA
 from z4sql.backup.format import BackupInfo
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.client.blocking import Blocking
-from z4sql.client.command_line import Parser, format_value
+from z4sql.client.runtime.command_line import Parser, format_value
 from z4sql.proto import z4_pb2
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc import auth

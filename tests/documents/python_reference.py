@@ -17,10 +17,10 @@ from itertools import pairwise
 
 _PACKAGES = ("z4sql.app", "z4sql.client", "z4sql.testing")
 _CLIENT_PARTS = {
-    "AsyncKeys": "z4sql.client.keys",
-    "AsyncNamespaces": "z4sql.client.namespaces",
-    "AsyncQuotas": "z4sql.client.quotas",
-    "AsyncSchedules": "z4sql.client.schedules",
+    "AsyncKeys": "z4sql.client.resources.keys",
+    "AsyncNamespaces": "z4sql.client.resources.namespaces",
+    "AsyncQuotas": "z4sql.client.resources.quotas",
+    "AsyncSchedules": "z4sql.client.resources.schedules",
 }
 """The classes of the client's attributes, which are public although the package does not export them."""
 _SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:\n* {4}.*\n?)+)", re.MULTILINE)

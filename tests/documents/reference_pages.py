@@ -23,7 +23,7 @@ from tests.documents.named_tests import VERIFICATION_PAGE, label_tests
 from tests.documents.pages import DOCS, ROOT
 from tests.documents.python_reference import render_python
 from z4sql.cli.base.parser import create_common_flags
-from z4sql.client.command_line import Parser, format_value
+from z4sql.client.runtime.command_line import Parser, format_value
 from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from z4sql.client.compatibility import find_upgrade_error
+from z4sql.client.connections.compatibility import find_upgrade_error
 from z4sql.proto import since
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.message_types import get_request_type

@@ -13,7 +13,7 @@ from tests.follower_lag.sitecustomize import LAG_US
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client
-from z4sql.client.http_connection import BlockingConnection
+from z4sql.client.connections.http_connection import BlockingConnection
 
 pytestmark = pytest.mark.system
 

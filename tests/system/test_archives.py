@@ -37,7 +37,7 @@ from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask, Z4Error
 from z4sql.client.access import Access
-from z4sql.client.grpc_connection import GrpcConnection
+from z4sql.client.connections.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
 

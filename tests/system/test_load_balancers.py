@@ -24,7 +24,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer, readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, Client, Outcome, TaskFailed
 from z4sql.client.access import Access
-from z4sql.client.http_connection import AsyncHttpConnection, run_blocking
+from z4sql.client.connections.http_connection import AsyncHttpConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

@@ -378,7 +378,7 @@ def test_duplicate_is_named_for_a_task_that_succeeded(
 ) -> None:
     client, port = cluster.client, cluster.sql_port
     *_, original = settle(client, "prices", "a:1", 3)
-    monkeypatch.setattr("z4sql.client.origins._release", "v 2")
+    monkeypatch.setattr("z4sql.client.runtime.origins._release", "v 2")
     copy = client.create("prices", payload=client.get("prices", original).payload)
     client.create("prices", payload=client.get("prices", original).payload, metadata={"task": "other"})
     text = explain(port, "prices", original)
@@ -433,7 +433,7 @@ def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_sched
 ) -> None:
     client, ids = cluster.client, []
     for release in ("first", "second"):
-        monkeypatch.setattr("z4sql.client.origins._release", release)
+        monkeypatch.setattr("z4sql.client.runtime.origins._release", release)
         ids += [
             client.create("again", request_id="r"),
             client.create("again", unique_key="k", on_existing="replace"),

@@ -30,16 +30,16 @@ from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4Error
-from z4sql.client.hook_checks import (
+from z4sql.client.connections.http_connection import run_blocking
+from z4sql.client.model import to_timedelta
+from z4sql.client.runtime.hook_checks import (
     check_manager_factory,
     check_middleware,
     is_generator,
     read_signature,
 )
-from z4sql.client.http_connection import run_blocking
-from z4sql.client.loops import call_in_thread, find_running_loop
-from z4sql.client.model import to_timedelta
-from z4sql.client.origins import Parent, declare_release, running_parent
+from z4sql.client.runtime.loops import call_in_thread, find_running_loop
+from z4sql.client.runtime.origins import Parent, declare_release, running_parent
 
 if TYPE_CHECKING:
     from z4sql.client import Worker

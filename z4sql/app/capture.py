@@ -34,9 +34,9 @@ from z4sql.client import (
     WaitTimeout,
 )
 from z4sql.client.errors import invalid
-from z4sql.client.loops import call_in_thread, find_running_loop
 from z4sql.client.model import to_timedelta
-from z4sql.client.origins import add_origin
+from z4sql.client.runtime.loops import call_in_thread, find_running_loop
+from z4sql.client.runtime.origins import add_origin
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import TaskState
 

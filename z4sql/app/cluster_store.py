@@ -15,7 +15,7 @@ from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Task, WaitT
 from z4sql.client.async_client import WAIT_GRACE_S
 from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import to_arguments
-from z4sql.client.namespaces import AsyncNamespaces
+from z4sql.client.resources.namespaces import AsyncNamespaces
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

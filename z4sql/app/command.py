@@ -15,7 +15,7 @@ from typing import NoReturn
 
 from z4sql.app.application import App
 from z4sql.client import Worker, Z4Error
-from z4sql.client.command_line import Parser
+from z4sql.client.runtime.command_line import Parser
 from z4sql.client.workers.attempt_logs import FallbackHandler
 from z4sql.client.workers.options import (
     LOG_FORMAT,

@@ -21,8 +21,8 @@ from google.protobuf.empty_pb2 import Empty
 from z4sql.app.functions import StoreOwner, TaskFunction
 from z4sql.app.injection import QueuedCall
 from z4sql.client import AccessDenied, AsyncClient, NewTask, NotFound, PreconditionFailed, Task, Z4Error
-from z4sql.client.hook_checks import check_call, is_async, is_generator
 from z4sql.client.model import to_arguments
+from z4sql.client.runtime.hook_checks import check_call, is_async, is_generator
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import HOLD_KEY
 from z4sql.proto.rpcs import Rpc

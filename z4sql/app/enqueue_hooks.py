@@ -7,8 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from z4sql.client import NewTask
-from z4sql.client.hook_checks import check_call, is_async, is_generator, list_hooks
-from z4sql.client.origins import MetadataWithOrigin, is_origin_enabled
+from z4sql.client.runtime.hook_checks import check_call, is_async, is_generator, list_hooks
+from z4sql.client.runtime.origins import MetadataWithOrigin, is_origin_enabled
 
 EnqueueHook = Callable[[dict[str, str]], object]
 """A function that adds entries to the metadata of a new task."""

@@ -16,10 +16,10 @@ from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import HOOK_HOLD, TaskPolicy
 from z4sql.client import Conflict, InvalidArgument, NewTask, NotFound, Snooze, Task
-from z4sql.client.hook_checks import is_async, is_generator
-from z4sql.client.http_connection import run_blocking
+from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.model import encode_result, to_timedelta, to_timeout_s
-from z4sql.client.origins import find_origin
+from z4sql.client.runtime.hook_checks import is_async, is_generator
+from z4sql.client.runtime.origins import find_origin
 from z4sql.client.serialization.results import report_unstorable
 from z4sql.client.serialization.serializer import Serializer
 from z4sql.proto.fields import OnExisting

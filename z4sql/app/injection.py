@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 from functools import partial, update_wrapper
 from typing import Any
 
-from z4sql.client.hook_checks import read_signature
+from z4sql.client.runtime.hook_checks import read_signature
 
 
 class QueuedCall:

@@ -39,7 +39,7 @@ from z4sql.client import (
     Z4Error,
     change_reason,
 )
-from z4sql.client.origins import build_worker_name
+from z4sql.client.runtime.origins import build_worker_name
 from z4sql.proto.fields import HOLD_KEY, CatchUp, Overlap
 
 CHECK_INTERVAL_S = 15.0

@@ -36,8 +36,8 @@ from z4sql.cli.base.parser import Commands, create_common_flags, format_example
 from z4sql.cli.base.terminal import escape_controls
 from z4sql.cli.cluster import backup
 from z4sql.cli.tasks import archive, push
-from z4sql.client.command_line import Parser
 from z4sql.client.errors import Z4Error
+from z4sql.client.runtime.command_line import Parser
 from z4sql.versions import RELEASE
 
 _TOPICS: Final = {

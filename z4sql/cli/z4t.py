@@ -18,7 +18,7 @@ from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, redact_stderr, report
 from z4sql.cli.base.parser import VERSION_TEXT, create_common_flags, format_example
 from z4sql.cli.base.terminal import escaped_output
 from z4sql.client.access import change_reason
-from z4sql.client.command_line import Parser
+from z4sql.client.runtime.command_line import Parser
 
 _TOPICS: Final = {
     "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),

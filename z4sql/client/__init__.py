@@ -18,7 +18,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 # gRPC reads this variable when it is imported. Its fork handlers start threads in the child process, which
-# can abort it, so the clients use HTTP there instead (see `z4sql.client.forks`).
+# can abort it, so the clients use HTTP there instead (see `z4sql.client.runtime.forks`).
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 
 if TYPE_CHECKING:
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
         WaitTimeout,
         Z4Error,
     )
-    from z4sql.client.keys import Key, KeyLease, Mirror
     from z4sql.client.model import (
         BatchResult,
         ConnectedConsumer,
@@ -64,9 +63,10 @@ if TYPE_CHECKING:
         Task,
         TaskEvent,
     )
-    from z4sql.client.origins import without_origin
-    from z4sql.client.quotas import Quota
-    from z4sql.client.schedules import Schedule, ScheduleOutcome
+    from z4sql.client.resources.keys import Key, KeyLease, Mirror
+    from z4sql.client.resources.quotas import Quota
+    from z4sql.client.resources.schedules import Schedule, ScheduleOutcome
+    from z4sql.client.runtime.origins import without_origin
     from z4sql.client.workers.attempts import Attempt, current_attempt
     from z4sql.client.workers.tracing import current_traceparent
     from z4sql.client.workers.worker import Worker
@@ -134,7 +134,8 @@ __all__ = [
 ]
 
 _MODULES = (
-    *("errors", "access", "model", "cluster_info", "origins", "keys", "quotas", "schedules"),
+    *("errors", "access", "model", "cluster_info", "runtime.origins"),
+    *("resources.keys", "resources.quotas", "resources.schedules"),
     *("async_client", "client"),
     *(
         "consumer.blocking",

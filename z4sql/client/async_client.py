@@ -17,16 +17,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, cast
 
 from z4sql.client.access import Access, Tls, TokenFile, resolve_endpoints
-from z4sql.client.batcher import Batcher, BatchSender, Created
 from z4sql.client.cluster_info import ClusterInfo
-from z4sql.client.connection import BulkCall, ClusterConnection
+from z4sql.client.connections.batcher import Batcher, BatchSender, Created
+from z4sql.client.connections.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     TaskFailed,
     Unavailable,
     WaitTimeout,
     invalid,
 )
-from z4sql.client.keys import AsyncKeys
 from z4sql.client.model import (
     MAX_UINT32,
     NewTask,
@@ -37,17 +36,18 @@ from z4sql.client.model import (
     to_ms,
     to_timeout_s,
 )
-from z4sql.client.namespaces import AsyncNamespaces
-from z4sql.client.origins import add_origin, build_worker_name
-from z4sql.client.quotas import AsyncQuotas
-from z4sql.client.schedules import AsyncSchedules
+from z4sql.client.resources.keys import AsyncKeys
+from z4sql.client.resources.namespaces import AsyncNamespaces
+from z4sql.client.resources.quotas import AsyncQuotas
+from z4sql.client.resources.schedules import AsyncSchedules
+from z4sql.client.runtime.origins import add_origin, build_worker_name
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import BulkChange, OnExisting, TaskState
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
+    from z4sql.client.connections.grpc_connection import GrpcConnection
     from z4sql.client.consumer.consumer import AsyncConsumer
-    from z4sql.client.grpc_connection import GrpcConnection
 
 _LONG_POLL_S: Final = 2.0
 """The duration of one long poll in `wait`, in seconds.
@@ -133,7 +133,7 @@ class AsyncClient:
         await self._connection.close()
 
     def _create_connection(self, endpoints: Sequence[str], access: Access) -> ClusterConnection:
-        from z4sql.client.grpc_connection import GrpcConnection
+        from z4sql.client.connections.grpc_connection import GrpcConnection
 
         return GrpcConnection(endpoints, access)
 

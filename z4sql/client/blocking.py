@@ -12,9 +12,9 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 from weakref import finalize
 
+from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.errors import Closed
-from z4sql.client.forks import check_threads
-from z4sql.client.http_connection import run_blocking
+from z4sql.client.runtime.forks import check_threads
 
 A = TypeVar("A")
 P = ParamSpec("P")

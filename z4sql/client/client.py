@@ -23,22 +23,22 @@ from typing import (
 
 from z4sql.client.access import Access, Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
-from z4sql.client.batcher import Batcher, ThreadBatcher
 from z4sql.client.blocking import Blocking, LoopThread, Runner, blocking_call, blocking_iterator
+from z4sql.client.connections.batcher import Batcher, ThreadBatcher
+from z4sql.client.connections.http_connection import AsyncHttpConnection, BlockingConnection
 from z4sql.client.errors import Closed
-from z4sql.client.http_connection import AsyncHttpConnection, BlockingConnection
-from z4sql.client.keys import AsyncKeys, KeyLease, Mirror
-from z4sql.client.loops import LoopLocal
 from z4sql.client.model import KeyChange
-from z4sql.client.namespaces import AsyncNamespaces
-from z4sql.client.quotas import AsyncQuotas
-from z4sql.client.schedules import AsyncSchedules
+from z4sql.client.resources.keys import AsyncKeys, KeyLease, Mirror
+from z4sql.client.resources.namespaces import AsyncNamespaces
+from z4sql.client.resources.quotas import AsyncQuotas
+from z4sql.client.resources.schedules import AsyncSchedules
+from z4sql.client.runtime.loops import LoopLocal
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
+    from z4sql.client.connections.grpc_connection import GrpcConnection
     from z4sql.client.consumer.blocking import Consumer
     from z4sql.client.consumer.consumer import AsyncConsumer
-    from z4sql.client.grpc_connection import GrpcConnection
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ class _InlineClient(AsyncClient):
 
     def get_streaming(self) -> tuple[GrpcConnection, LoopThread]:
         """Return this process's gRPC connection and the thread in which it must be used."""
-        from z4sql.client.grpc_connection import GrpcConnection
+        from z4sql.client.connections.grpc_connection import GrpcConnection
 
         if self._is_closed:
             raise Closed

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.client import Client
-from z4sql.client.loops import read_in_thread
+from z4sql.client.runtime.loops import read_in_thread
 
 _OPEN_TIMEOUT_S: Final = 10.0
 

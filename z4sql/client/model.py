@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from z4sql.client.errors import invalid
-from z4sql.client.origins import MetadataWithOrigin
+from z4sql.client.runtime.origins import MetadataWithOrigin
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import (
     MAX_METADATA_BYTES,

@@ -30,8 +30,8 @@ from z4sql.times import format_duration
 
 if TYPE_CHECKING:
     from z4sql.client import AsyncClient, Client
-    from z4sql.client.discovery import ProbeResult
-    from z4sql.client.http_connection import BlockingConnection
+    from z4sql.client.connections.discovery import ProbeResult
+    from z4sql.client.connections.http_connection import BlockingConnection
     from z4sql.client.transports.base import AttemptFailed
     from z4sql.proto import z4_pb2 as pb
 
@@ -234,8 +234,8 @@ def _rank(info: pb.ClusterInfo) -> tuple[bool, bool, int]:
 
 def probe_each(options: argparse.Namespace, addresses: Collection[str]) -> dict[str, ProbeResult]:
     """Probe members concurrently, and return the responses by address."""
-    from z4sql.client.discovery import ProbeResult
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.discovery import ProbeResult
+    from z4sql.client.connections.http_connection import run_blocking
 
     connection = get_connection(options)
     with ThreadPoolExecutor(len(addresses) or 1) as threads:

@@ -85,9 +85,9 @@ def _save(options: argparse.Namespace, file: str) -> None:
         raise CommandError("missing backup file name", USAGE)
     import grpc
 
-    from z4sql.client.connection import Retries
+    from z4sql.client.connections.connection import Retries
+    from z4sql.client.connections.http_connection import run_blocking
     from z4sql.client.errors import Code
-    from z4sql.client.http_connection import run_blocking
     from z4sql.client.transports.grpc import decode_failure
     from z4sql.rpc.errors import SHARD_MISSING
 

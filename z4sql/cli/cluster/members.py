@@ -35,8 +35,8 @@ from z4sql.proto.rpcs import Rpc
 if TYPE_CHECKING:
     from google.protobuf.message import Message
 
-    from z4sql.client.connection import R
-    from z4sql.client.http_connection import BlockingConnection
+    from z4sql.client.connections.connection import R
+    from z4sql.client.connections.http_connection import BlockingConnection
     from z4sql.proto import z4_pb2 as pb
 
 _TIMEOUT_S = 60.0
@@ -140,7 +140,7 @@ def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None
 
 
 def _info(options: argparse.Namespace) -> None:
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.http_connection import run_blocking
     from z4sql.proto import z4_pb2 as pb
 
     # Accept a peer that belongs to no cluster, so that the output can show the reason.
@@ -313,7 +313,7 @@ def call_admin(
         CommandError: No endpoint is usable, or the call failed.
     """
     from z4sql.client import OutcomeUnknown, Unavailable, Z4Error
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.http_connection import run_blocking
 
     address = wait_for_leader(options) if needs_leader else choose_endpoint(options)
     if needs_leader or address not in read_endpoints(options):
@@ -376,7 +376,7 @@ def check(target: str, timeout_s: float, connection: BlockingConnection | None =
         The exit code: 0 if the states are equal, 1 if they differ, and 4 if a member is unavailable or they
         could not be compared within `timeout_s` seconds.
     """
-    from z4sql.client.http_connection import BlockingConnection
+    from z4sql.client.connections.http_connection import BlockingConnection
 
     connection = connection or BlockingConnection([target], Access())
     deadline = time.monotonic() + timeout_s
@@ -492,7 +492,7 @@ def _fetch_all_states(target: str, deadline: float, connection: BlockingConnecti
 
 def _find_obstacle(connection: BlockingConnection, member: str, address: str, deadline: float) -> str:
     """Return why a member cannot report its state, or an empty string if its address is verified."""
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.http_connection import run_blocking
     from z4sql.client.transports.base import AttemptFailed
 
     if not address:
@@ -540,7 +540,7 @@ def _call_member(
     *,
     deadline: float,
 ) -> R:
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.http_connection import run_blocking
 
     timeout_s = max(0.1, min(_CALL_TIMEOUT_S, deadline - time.monotonic()))
     return run_blocking(connection.send(address, rpc, request, response, timeout_s))

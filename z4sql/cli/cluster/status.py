@@ -105,7 +105,7 @@ def _fetch_cluster_info(options: argparse.Namespace) -> pb.ClusterInfo:
         CommandError: If the responding peer does not know the members, because it has just joined or is
             repairing its log.
     """
-    from z4sql.client.http_connection import run_blocking
+    from z4sql.client.connections.http_connection import run_blocking
     from z4sql.proto import z4_pb2 as pb
 
     timeout_s = options.timeout_s or TIMEOUT_S

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from z4sql.archive.archiver import Archiver
     from z4sql.archive.delta import DeltaDestination
     from z4sql.archive.destination import Destination
-    from z4sql.client.grpc_connection import GrpcConnection
+    from z4sql.client.connections.grpc_connection import GrpcConnection
 
 _NO_MATCH_WARNING: Final = """\
 WARNING: NO ROWS MATCH THE CONDITION, SO NOTHING WAS ERASED.
@@ -172,7 +172,7 @@ async def _run(options: argparse.Namespace) -> int:
         OSError: If a file operation fails.
     """
     from z4sql.archive.archiver import Archiver
-    from z4sql.client.grpc_connection import GrpcConnection
+    from z4sql.client.connections.grpc_connection import GrpcConnection
 
     if not options.every:
         raise CommandError("--every: must be greater than 0, such as 10m", USAGE)

@@ -8,13 +8,13 @@ import math
 from collections.abc import AsyncIterator
 from typing import Final, Self
 
+from z4sql.client.connections.grpc_connection import GrpcConnection
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.leases import AsyncDelivery, LeaseTable
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import POLL_S
 from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.client.errors import Z4Error
-from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.proto import z4_pb2 as pb
 
 _CLOSE_TIMEOUT_S: Final = 5.0

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 from z4sql.client.consumer.leases import AsyncDelivery
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.errors import Z4Error
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 
 _INTERVAL_S: Final = 0.2
 """The minimum time between two progress updates of a task, in seconds.

@@ -10,15 +10,15 @@ from typing import Final
 
 import grpc
 
-from z4sql.client.compatibility import check_cluster_version
+from z4sql.client.connections.compatibility import check_cluster_version
+from z4sql.client.connections.grpc_connection import GrpcConnection
 from z4sql.client.consumer.inbox import Inbox
 from z4sql.client.consumer.leases import LeaseTable
 from z4sql.client.consumer.stalls import POLL_S, SUSPECT_S
 from z4sql.client.errors import Z4Error
-from z4sql.client.grpc_connection import GrpcConnection
 from z4sql.client.lease_loss import lease_clock_s
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.transports.grpc import decode_failure
-from z4sql.client.worker_log import log
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

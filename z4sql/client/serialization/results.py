@@ -10,8 +10,8 @@ import json
 from typing import Any, Final
 
 from z4sql.client.model import Task
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.serialization.equality import to_json
-from z4sql.client.worker_log import log
 
 _NOT_STORED: Final = "z4_not_stored"
 _MAX_REASON_CHARACTERS: Final = 2_000

@@ -15,7 +15,7 @@ from types import GenericAlias, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Self, get_args, get_origin, get_type_hints
 
 from z4sql.client.errors import PublicText
-from z4sql.client.hook_checks import read_signature
+from z4sql.client.runtime.hook_checks import read_signature
 from z4sql.client.serialization.annotations import is_record, walk
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.results import (

@@ -18,7 +18,7 @@ from http.client import HTTPException, HTTPResponse
 from typing import Final, TypeVar, cast
 
 from z4sql.client.access import Metadata
-from z4sql.client.loops import call_in_thread, read_in_thread
+from z4sql.client.runtime.loops import call_in_thread, read_in_thread
 from z4sql.client.transports import http
 
 T = TypeVar("T")

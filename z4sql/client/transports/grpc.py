@@ -17,8 +17,8 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from z4sql.client.access import Metadata, Tls
 from z4sql.client.errors import Closed, Code
-from z4sql.client.forks import claim_grpc
-from z4sql.client.loops import read_in_thread
+from z4sql.client.runtime.forks import claim_grpc
+from z4sql.client.runtime.loops import read_in_thread
 from z4sql.client.transports.base import AttemptFailed
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, ExitStack
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
-from z4sql.client.loops import find_running_loop
+from z4sql.client.runtime.loops import find_running_loop
 
 async_handler_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar(
     "async_handler_loop", default=None

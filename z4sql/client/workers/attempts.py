@@ -27,11 +27,11 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from z4sql.client.consumer.leases import AsyncDelivery, TimedOut, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
-from z4sql.client.hook_checks import is_async, is_generator
-from z4sql.client.loops import find_running_loop
 from z4sql.client.model import Task
-from z4sql.client.origins import Parent, running_parent
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.hook_checks import is_async, is_generator
+from z4sql.client.runtime.loops import find_running_loop
+from z4sql.client.runtime.origins import Parent, running_parent
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.async_middleware import AsyncMiddleware
 from z4sql.client.workers.attempt_logs import AttemptLog, capture_logs
 from z4sql.client.workers.concealment import conceal_error

@@ -11,7 +11,7 @@ from typing import Final
 from z4sql.client.client import Client
 from z4sql.client.errors import AccessDenied, PublicText, Snooze, Z4Error
 from z4sql.client.model import Task
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 
 _MIN_SNOOZE_S: Final = 1.0

@@ -17,8 +17,8 @@ from contextlib import (
 )
 from typing import Any
 
-from z4sql.client.loops import find_running_loop
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.loops import find_running_loop
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import Attempt
 
 

@@ -22,7 +22,7 @@ from z4sql.client.errors import (
     format_error,
     validate_delay,
 )
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempt_logs import AttemptLog
 from z4sql.client.workers.deploys import Incompatible
 from z4sql.client.workers.steps import REFUSAL_NOTE_PREFIX, STEP_NOTE_PREFIX, Sleep, Suspended

@@ -24,7 +24,7 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar
 from z4sql.client.consumer.leases import INTERRUPTED, TimedOut, format_timeout
 from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
 from z4sql.client.model import Task, encode_result
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import Attempt, cancel_asyncio_task, running_attempt
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.failures import copy_error, find_verdict, is_failure, release_frames, report_failure

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from typing import Final, Protocol, cast
 
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import Attempt, running_attempt
 from z4sql.client.workers.handlers import DaemonThreads
 

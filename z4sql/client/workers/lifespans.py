@@ -10,7 +10,7 @@ from contextvars import Context
 from typing import Final
 
 from z4sql.client.errors import format_error
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import lifespan_value
 from z4sql.client.workers.health import HealthMonitor
 

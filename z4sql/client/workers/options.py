@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Final, TypedDict, cast
 
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.runner import BURST_IDLE_S
 from z4sql.client.workers.worker import Worker
 

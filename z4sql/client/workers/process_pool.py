@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.health import HealthMonitor
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S
 from z4sql.client.workers.processes import Process, ProcessCall, ProcessExited, ProcessStartFailed, Template

@@ -34,7 +34,7 @@ from weakref import WeakSet
 
 from z4sql.client.errors import HandlerVerdict, Snooze, format_error
 from z4sql.client.model import Task
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempt_logs import decode_shared_log
 from z4sql.client.workers.attempts import Attempt, current_attempt, lifespan_value, running_attempt

@@ -23,7 +23,7 @@ from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery, LeaseRenewe
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import Attempt, WrappedHandler
 from z4sql.client.workers.deploys import Incompatible
 from z4sql.client.workers.django_connections import enlarge_pools

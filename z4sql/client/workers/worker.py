@@ -25,12 +25,12 @@ from z4sql.client.access import Tls, TokenFile
 from z4sql.client.async_client import AsyncClient
 from z4sql.client.consumer.credit import MAX_PREFETCH
 from z4sql.client.errors import NotFound, Z4Error
-from z4sql.client.forks import check_threads
-from z4sql.client.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
-from z4sql.client.loops import find_running_loop
 from z4sql.client.model import MAX_UINT32, Task, to_ms, to_timedelta
-from z4sql.client.origins import build_worker_name, declare_release
-from z4sql.client.worker_log import log
+from z4sql.client.runtime.forks import check_threads
+from z4sql.client.runtime.hook_checks import check_call, check_manager_factory, check_middleware, is_generator
+from z4sql.client.runtime.loops import find_running_loop
+from z4sql.client.runtime.origins import build_worker_name, declare_release
+from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempts import Middleware, WrappedHandler
 from z4sql.client.workers.django_connections import manage_connections

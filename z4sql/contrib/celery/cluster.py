@@ -13,7 +13,8 @@ from celery import current_task
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access, Tls, TokenFile, change_reason, resolve_endpoints
-from z4sql.client.connection import R
+from z4sql.client.connections.connection import R
+from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
 from z4sql.client.errors import (
     Closed,
     NotFound,
@@ -23,7 +24,6 @@ from z4sql.client.errors import (
     Unavailable,
     error_from_status,
 )
-from z4sql.client.http_connection import BlockingConnection, run_blocking
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from z4sql.client.errors import AccessDenied, NotFound, Z4Error
-from z4sql.client.origins import build_worker_name
+from z4sql.client.runtime.origins import build_worker_name
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.leases import RETRY_DELAY_S, Leases
 from z4sql.proto import z4_pb2 as pb

@@ -24,7 +24,7 @@ from kombu.utils.functional import maybe_list
 
 from z4sql.client.access import set_reason
 from z4sql.client.errors import AccessDenied, NotFound, PreconditionFailed
-from z4sql.client.origins import Parent, parent_finders
+from z4sql.client.runtime.origins import Parent, parent_finders
 from z4sql.contrib.celery import envelopes, large_values
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.contrib.celery.delivery import Delivery

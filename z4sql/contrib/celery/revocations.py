@@ -16,7 +16,7 @@ from kombu.serialization import loads
 
 from z4sql.client.access import current_reason, set_reason
 from z4sql.client.errors import AccessDenied, InvalidArgument, NotFound, PreconditionFailed
-from z4sql.client.origins import build_worker_name
+from z4sql.client.runtime.origins import build_worker_name
 from z4sql.contrib.celery.cluster import Cluster, new_request_id
 from z4sql.contrib.celery.envelopes import Envelope
 from z4sql.proto import z4_pb2 as pb

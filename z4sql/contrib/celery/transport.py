@@ -21,7 +21,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from z4sql.client.errors import AccessDenied, Conflict, InvalidArgument, NotFound, QuotaExceeded, Z4Error
-from z4sql.client.origins import ORIGIN_KEYS, add_origin
+from z4sql.client.runtime.origins import ORIGIN_KEYS, add_origin
 from z4sql.contrib.celery import envelopes, large_values, retries, revocations
 from z4sql.contrib.celery.broadcasts import Binding, Subscription, broadcast
 from z4sql.contrib.celery.cluster import DEFAULT_PORT, TRANSIENT_ERRORS, Cluster, new_request_id

@@ -25,11 +25,11 @@ from django.utils.module_loading import import_string
 
 from z4sql.client import AsyncClient, Client, InvalidArgument, NewTask, NotFound, Retry, Snooze
 from z4sql.client import Task as StoredTask
+from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.errors import format_error
-from z4sql.client.hook_checks import is_generator, read_signature
-from z4sql.client.http_connection import run_blocking
 from z4sql.client.lazy_client import LazyClient
 from z4sql.client.model import encode_result, to_arguments
+from z4sql.client.runtime.hook_checks import is_generator, read_signature
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.results import (
     check_note,

@@ -17,11 +17,11 @@ from urllib.parse import urlencode
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access
-from z4sql.client.connection import ClusterConnection, R, Retries
-from z4sql.client.discovery import Search
+from z4sql.client.connections.connection import ClusterConnection, R, Retries
+from z4sql.client.connections.discovery import Search
 from z4sql.client.errors import ClusterMismatch
-from z4sql.client.loops import LoopLocal
 from z4sql.client.model import KeyChange
+from z4sql.client.runtime.loops import LoopLocal
 from z4sql.client.transports.async_http import AsyncHttpTransport
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import HttpTransport

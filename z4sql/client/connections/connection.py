@@ -15,8 +15,8 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from z4sql.client.access import Access, Metadata, TokenFile, current_reason
-from z4sql.client.compatibility import UPGRADE_INCOMPLETE, find_upgrade_error
-from z4sql.client.discovery import Discovery, ProbeResult
+from z4sql.client.connections.compatibility import UPGRADE_INCOMPLETE, find_upgrade_error
+from z4sql.client.connections.discovery import Discovery, ProbeResult
 from z4sql.client.errors import (
     Closed,
     ClusterMismatch,
@@ -27,7 +27,7 @@ from z4sql.client.errors import (
     Unavailable,
     Z4Error,
 )
-from z4sql.client.origins import describe_producer
+from z4sql.client.runtime.origins import describe_producer
 from z4sql.client.transports.base import AttemptFailed, Transport
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import AUTOMATIC_KINDS

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from types import EllipsisType
 from typing import Any, Final
 
-from z4sql.client.connection import BulkCall, ClusterConnection
+from z4sql.client.connections.connection import BulkCall, ClusterConnection
 from z4sql.client.errors import (
     invalid,
 )

@@ -12,12 +12,12 @@ import grpc
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access, TokenFile
-from z4sql.client.connection import ClusterConnection, R, Retries
-from z4sql.client.discovery import ProbeResult, Search
+from z4sql.client.connections.connection import ClusterConnection, R, Retries
+from z4sql.client.connections.discovery import ProbeResult, Search
+from z4sql.client.connections.http_connection import AsyncHttpConnection
 from z4sql.client.errors import Closed, ClusterMismatch, InvalidArgument, Unavailable
-from z4sql.client.forks import can_use_grpc, claim_grpc
-from z4sql.client.http_connection import AsyncHttpConnection
-from z4sql.client.loops import find_running_loop
+from z4sql.client.runtime.forks import can_use_grpc, claim_grpc
+from z4sql.client.runtime.loops import find_running_loop
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.grpc import GrpcTransport
 from z4sql.proto.rpcs import Rpc

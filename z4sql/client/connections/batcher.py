@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from z4sql.client.compatibility import UPGRADE_INCOMPLETE, has_new_option
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connections.compatibility import UPGRADE_INCOMPLETE, has_new_option
+from z4sql.client.connections.connection import ClusterConnection
 from z4sql.client.errors import (
     AccessDenied,
     InvalidArgument,

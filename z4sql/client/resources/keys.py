@@ -24,7 +24,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import Final, Self
 
-from z4sql.client.connection import ClusterConnection, Retries
+from z4sql.client.connections.connection import ClusterConnection, Retries
 from z4sql.client.errors import (
     AccessDenied,
     Code,
@@ -318,7 +318,7 @@ class AsyncKeys:
         """
         import grpc
 
-        from z4sql.client.grpc_connection import GrpcConnection
+        from z4sql.client.connections.grpc_connection import GrpcConnection
         from z4sql.client.transports.grpc import decode_failure
 
         assert isinstance(self._connection, GrpcConnection)

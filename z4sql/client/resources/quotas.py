@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from types import EllipsisType
 from typing import Any
 
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connections.connection import ClusterConnection
 from z4sql.client.model import build_message, encode_limit
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from typing import Literal, cast
 
-from z4sql.client.connection import ClusterConnection
+from z4sql.client.connections.connection import ClusterConnection
 from z4sql.client.model import build_message, to_datetime, to_ms
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import CatchUp, Overlap, TaskState

@@ -1,0 +1,1 @@
+"""The parts of the client that manage keys, namespaces, quotas and schedules."""

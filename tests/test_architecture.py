@@ -50,8 +50,7 @@ LAYERS = {
     "arguments": "proto",
     "access": "",
     "tasks": "raftcore versions times urls proto",
-    "pause_journal": "tasks",
-    "changefeed": "h2rpc raftcore tasks pause_journal",
+    "changefeed": "h2rpc raftcore tasks",
     "runtime": "raftcore versions tasks",
     "client": "versions urls proto",
     "contrib": "",
@@ -73,7 +72,7 @@ LAYERS = {
     "sql.lowering": "arguments sql.errors sql.memory sql.values sql.context sql.parser sql.catalog "
     "sql.binder sql.planner",
     "sql.engine": "sql.errors sql.memory sql.lowering",
-    "sql.scan": "h2rpc raftcore versions times arguments proto changefeed pause_journal tasks archive "
+    "sql.scan": "h2rpc raftcore versions times arguments proto changefeed tasks archive "
     "sql.errors sql.values sql.context sql.catalog sql.planner",
     "sql.executor": "raftcore tasks archive sql.errors sql.memory sql.values sql.context sql.parser "
     "sql.catalog sql.binder sql.planner sql.lowering sql.engine sql.scan",

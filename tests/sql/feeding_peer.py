@@ -12,7 +12,7 @@ from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from tests.tasks.stores import CREATED_US, open_machine
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.changefeed import ChangeFeed
+from z4sql.changefeed.feed import ChangeFeed
 from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands import CommandBuilder

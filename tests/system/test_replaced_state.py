@@ -19,7 +19,7 @@ from raftcore.storage.kv import Store
 from tests.ports import free_address
 from tests.system.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.changefeed import ChangeFeed
+from z4sql.changefeed.feed import ChangeFeed
 from z4sql.cluster.peer_state import PeerState
 from z4sql.server.feed_source import FeedSource
 from z4sql.sql.scan.follower import SqlReplica

@@ -139,7 +139,7 @@ class TaskLease:
     """The event loop time at which the task was sent."""
     sent: bool = False
     weight_bytes: int = 0
-    """The approximate weight of the task's record (see `z4sql.tasks.formats.weights`), or 0 if it was not read."""
+    """The approximate weight of the task's record (`z4sql.tasks.formats.weights`), or 0 if it is unread."""
     settling: bool = False
     started: bool | None = None
     """Whether the consumer has started the task, or None if the consumer does not report task starts.

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftcore import Entry, Host, Index, RaftError
 from z4sql.access.users import Grant
-from z4sql.changefeed import PeerStalled
+from z4sql.changefeed.feed import PeerStalled
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.errors import CallError
 from z4sql.services.explanations import Explainer
@@ -19,7 +19,7 @@ from z4sql.web.overview import Overview
 
 
 class FeedSource:
-    """Implements `z4sql.changefeed.FollowedPeer` for the task shard of this peer."""
+    """Implements `z4sql.changefeed.feed.FollowedPeer` for the task shard of this peer."""
 
     def __init__(
         self, host: Host, state: PeerState, live: LiveTables, overview: Overview, explainer: Explainer

@@ -14,7 +14,7 @@ from h2rpc.sockets import CannotListen
 from raftcore import FORMATION_WAIT_S, PRIVATE, HostClocks, ReplicaStatus
 from raftcore.cluster.registry import HostRecord
 from z4sql.backup.restore import STAGING_DIRECTORY, WATERMARK_FILE
-from z4sql.changefeed import ChangeFeed
+from z4sql.changefeed.feed import ChangeFeed
 from z4sql.cluster.clock_sync import ClockSynchronizer
 from z4sql.cluster.registration import Registration
 from z4sql.rpc.grpc_services import build_listener_config, direct_calls

@@ -23,8 +23,9 @@ from tests.sql.service import create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.task_log import opened
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql import changefeed, pause_journal
-from z4sql.changefeed import ChangeFeed
+from z4sql.changefeed import feed as changefeed
+from z4sql.changefeed import pause_journal
+from z4sql.changefeed.feed import ChangeFeed
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import STATE_VIEWS
 from z4sql.sql.context import Consistency, StatementContext

@@ -550,7 +550,10 @@ class QueryService:
 
 
 def _build_arguments(source: str, planned: Plan, context: StatementContext) -> tuple[str, ...]:
-    """Return the strings that select the rows of a live table. See `z4sql.changefeed.FollowedPeer.rows`."""
+    """Return the strings that select the rows of a live table.
+
+    See `z4sql.changefeed.feed.FollowedPeer.rows`.
+    """
     if source in planned.explained:
         return encode_request(planned.explained[source], context)
     patterns = select_patterns(planned.views.get(source), context)

@@ -43,7 +43,7 @@ import structlog
 
 from h2rpc.sockets import socket_name
 from raftcore import Corrupt, Entry, RaftError, Stalled, StorageError, decode_entries, verify_in_background
-from z4sql.changefeed import (
+from z4sql.changefeed.feed import (
     APPLIED,
     CONTACT,
     CONTACT_INTERVAL_S,
@@ -56,7 +56,7 @@ from z4sql.changefeed import (
     frame,
     read_frame,
 )
-from z4sql.pause_journal import INDEX_FILE
+from z4sql.changefeed.pause_journal import INDEX_FILE
 from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.sql.scan.builder import MIN_FREE_DISK_DIVISOR, QueryActivity
 from z4sql.sql.scan.column_cache import (

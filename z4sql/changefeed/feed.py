@@ -9,7 +9,7 @@ Each frame wakes the subscriber's process, so entries are sent in batches if the
 A linearizable read sends the batch immediately.
 
 A subscriber that is not using its copy can pause the feed. It then receives only heartbeats, and later
-resumes from a new checkpoint. During the pause, `z4sql.pause_journal` records where tasks change.
+resumes from a new checkpoint. During the pause, `z4sql.changefeed.pause_journal` records where tasks change.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ import structlog
 
 from h2rpc.sockets import socket_name
 from raftcore import Entry, Index, RaftError, Stalled, StateDamaged, encode_entry
-from z4sql.pause_journal import PauseJournal
+from z4sql.changefeed.pause_journal import PauseJournal
 from z4sql.tasks.machine import TaskMachine
 
 FEED_VERSION: Final = 7

@@ -9,7 +9,7 @@ import pytest
 from tests.tasks.task_log import TaskLog
 from z4sql.client import InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
-from z4sql.services.creation.creator import build_command
+from z4sql.services.creation.creator import new_task
 from z4sql.services.creation.responses import rejection_error
 
 pytestmark = pytest.mark.fast
@@ -31,7 +31,7 @@ def test_client_and_server_reject_the_same_combinations_of_options() -> None:
     for values in product(*CHOICES.values()):
         task = NewTask("a.n", **dict(zip(CHOICES, values, strict=True)))
         batch = pb.CreateTasksRequest(tasks=[task._to_request()])
-        command = build_command(builder, batch.SerializeToString(), batch.tasks, with_etags=False)
+        command = builder.create_tasks([new_task(task) for task in batch.tasks])
         if not command.invalid:
             task.validate()
             continue

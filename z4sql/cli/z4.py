@@ -48,16 +48,6 @@ _TOPICS: Final = {
 }
 
 
-class _PrintServerVersion(argparse.Action):
-    """The argparse action for ``--version``. It also prints which implementation a peer would run."""
-
-    def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
-        from z4sql.tasks import accelerator
-
-        print(f"{parser.prog} {RELEASE}\ntask loops: {accelerator.status}")
-        parser.exit()
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code: 0 for success, 1 for failure, 2 for invalid usage."""
     with redact_stderr(arguments):
@@ -77,12 +67,7 @@ def make_parser() -> argparse.ArgumentParser:
         epilog=format_example("z4 demo"),
         allow_abbrev=False,
     )
-    parser.add_argument(
-        "--version",
-        action=_PrintServerVersion,
-        nargs=0,
-        help="print the version, and whether the C accelerator is in use",
-    )
+    parser.add_argument("--version", action="version", version=f"z4 {RELEASE}", help="print the version")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_server(
         _add_command(commands, "server", _server, "run a peer", "--peer-id peer1 --bootstrap-cluster")

@@ -24,7 +24,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed
 from z4sql.rpc.limits import check_limits
-from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
@@ -324,14 +323,6 @@ def encode_history(data: bytes, clock: ClockSteps) -> bytes:
 def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
     record, task_key = delivery.record, delivery.task_key
-    if loops := accelerator.loops:
-        wall_clock_record = (
-            bytes(_read_wall_clock_header(delivery)) + record[HEADER_BYTES:] if delivery.clock else record
-        )
-        if task := loops.encode_task(
-            delivery.task_id, task_key, wall_clock_record, delivery.payload, etag(record)
-        ):
-            return task
     header, at = _read_wall_clock_header(delivery), HEADER_BYTES
     metadata = record[at : (at := at + header.metadata_length)]
     owner = record[at : (at := at + header.lease_owner_length)]
@@ -405,8 +396,6 @@ def encode_large_varint(number: int) -> bytes:
     This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
     high bits is cached.
     """
-    if loops := accelerator.loops:
-        return loops.varint(number)
     low = number & _LOW_MASK
     if low == number:
         return varint(number)

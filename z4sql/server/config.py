@@ -657,7 +657,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
 
 _LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:(\d+)")
 _LINKED: Final = r"_SERVICE_(HOST|PORT(_\w+)?)|_PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
-_OTHER_VARIABLES: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE", "ACCELERATOR")
+_OTHER_VARIABLES: Final = ("ENDPOINT", "TOKEN", "TOKEN_FILE")
 
 
 def _is_link(variable: str, environment: Mapping[str, str]) -> bool:

@@ -27,7 +27,6 @@ from z4sql.server.metrics_publisher import MetricsPublisher
 from z4sql.server.peer_trust import PeerTrust
 from z4sql.server.security import Security
 from z4sql.server.wiring import build_cluster, build_services, build_web
-from z4sql.tasks import accelerator
 from z4sql.tasks.formats.model import MemberAddresses
 from z4sql.versions import RELEASE
 from z4sql.web.app import metrics_app
@@ -247,7 +246,6 @@ def _log_start(settings: Settings) -> None:
     _log.info(
         "peer_starting",
         version=RELEASE,
-        task_loops=accelerator.status,
         peer=settings.peer_id,
         new=not (log_dir.is_dir() and any(log_dir.iterdir())),
         db_data_dir=str(settings.db_data_dir.absolute()),

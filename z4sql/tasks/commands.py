@@ -19,8 +19,6 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import IntEnum
 from functools import lru_cache, partial
 from hashlib import blake2b
-from itertools import compress
-from typing import cast
 
 import numpy as np
 
@@ -30,9 +28,7 @@ from z4sql.proto.fields import (
     MAX_METADATA_BYTES,
     MAX_METADATA_PAIRS,
     MAX_PAYLOAD_BYTES,
-    MAX_REQUEST_ID_BYTES,
 )
-from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, RequestIdReused
 from z4sql.tasks.formats.events import encode_creator_entry, truncate_utf8
@@ -344,10 +340,9 @@ class CreateCommand:
         at = CREATED.size
         trailer = result[at + _ITEM_BYTES * len(self._accepted) :]
         limits = json.loads(trailer) if trailer else []
-        format_task_id = accelerator.loops.format_id if accelerator.loops else format_id
         for position in self._accepted:
             outcome, task_key = result[at], result[at + 1 : at + 17]
-            task_id = format_task_id(*decode_suffix(task_key))
+            task_id = format_id(*decode_suffix(task_key))
             if outcome <= _KNOWN:
                 ids[position] = task_id
             elif outcome == ItemOutcome.CONFLICT:
@@ -363,46 +358,14 @@ class CreateCommand:
             at += _ITEM_BYTES
 
 
-class _AcceleratedCreate(CreateCommand):
-    """A `CreateCommand` that was encoded by the C extension. All of its tasks are valid."""
-
-    __slots__ = ("_encoded", "_prefixes")
-
-    def __init__(
-        self,
-        data: bytes,
-        tasks: Sequence[accelerator.EncodedTask],
-        prefixes: Sequence[bytes],
-        *,
-        etags: Sequence[str],
-        clock_us: int,
-    ) -> None:
-        super().__init__(data, (), list(range(len(tasks))), {}, etags=etags, clock_us=clock_us)
-        self._encoded = tasks
-        self._prefixes = prefixes
-
-    def counts(self, created: CreateResult) -> Mapping[str, int]:
-        counts = Counter(compress(self._prefixes, created.ids))
-        return {prefix[1:].decode(): count for prefix, count in counts.items()}
-
-    def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
-        # A retry receives the result of the original command, which measured its delays from an earlier time.
-        shift_us = clock_us - self._clock_us
-        return [
-            due_us if by_clock else due_us + shift_us for _, _, due_us, by_clock, _, _, _, _ in self._encoded
-        ]
-
-
 def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
     """Return the IDs of new tasks, given their delivery times.
 
     The tasks have consecutive sequence numbers, starting at ``first``.
     """
-    count, loops = len(delivery_times_us), accelerator.loops
-    if loops or count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
-        return list(
-            map(loops.format_id if loops else format_id, delivery_times_us, range(first, first + count))
-        )
+    count = len(delivery_times_us)
+    if count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
+        return list(map(format_id, delivery_times_us, range(first, first + count)))
     sequences = np.uint64(first) + np.arange(count, dtype=np.uint64)
     text = format_ids(np.array(delivery_times_us, np.int64), sequences).tobytes().decode()
     return [text[at : at + ID_CHARACTERS] for at in range(0, len(text), ID_CHARACTERS)]
@@ -575,57 +538,6 @@ class CommandBuilder:
         etags = [etag(record).hex() for record in stored] if with_etags else ()
         return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
 
-    def create_accelerated(
-        self,
-        batch: bytes,
-        request_id: str,
-        *,
-        with_etags: bool,
-        batch_ids: Sequence[str] = (),
-        creators: Sequence[str] = (),
-    ) -> CreateCommand | None:
-        """Build the same command as `create_tasks` directly from an encoded request, with the accelerator.
-
-        Args:
-            batch: An encoded CreateTasksRequest that protobuf has accepted. Only its tasks are read.
-            request_id: Makes the whole command idempotent.
-            with_etags: Whether to compute the etags of the new tasks.
-            batch_ids: See `create_tasks`.
-            creators: See `create_tasks`.
-
-        Returns:
-            The command, or None if the caller must use `create_tasks`. That is the case if the accelerator is
-            not in use, or if anything in the request is invalid or unusual.
-        """
-        if accelerator.loops is None or len(request_id.encode()) > MAX_REQUEST_ID_BYTES:
-            return None
-        stamp, offset_us = self.stamp_us(), self.offset_us()
-        tasks = accelerator.loops.encode_new_tasks(batch, stamp, offset_us)
-        if not tasks:
-            return None
-        task_keys, records, _, by_clock, timings, orders, request_ids, contents = zip(*tasks, strict=True)
-        envelope = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
-        command = envelope.create_tasks
-        command.task_keys.extend(task_keys)
-        command.records.extend(stored := _add_creators(records, creators, envelope.version))
-        command.by_clock = any(by_clock)
-        if offset_us:
-            command.clock_us = stamp + offset_us
-        if any(orders):
-            command.orders.extend(orders)
-        for position in compress(range(len(tasks)), request_ids):
-            request = command.requests[position]
-            request.id, request.fingerprint = request_ids[position].decode(), digest(contents[position])
-        prefixes = [task_key[:-TIME_BYTES] for task_key in task_keys]
-        if request_id:
-            envelope.fingerprint = _batch_fingerprint(command, timings, records, {})
-            envelope.request_scope = _request_scope(set(prefixes))
-        if batch_ids:
-            _add_batches(envelope, batch_ids, task_keys, timings, records)
-        etags = [etag(record).hex() for record in stored] if with_etags else ()
-        data = envelope.SerializeToString()
-        return _AcceleratedCreate(data, tasks, prefixes, etags=etags, clock_us=stamp + offset_us)
-
     def set_namespace(
         self, namespace: str, change: SettingsChange, request_id: str = "", targets: Sequence[str] = ()
     ) -> bytes:
@@ -793,8 +705,7 @@ def _add_creators(records: Sequence[bytes], creators: Sequence[str], cluster_ver
     if cluster_version < 7 or not any(creators):
         return records
     entries = [*map(encode_creator_entry, creators)] * (len(records) if len(creators) == 1 else 1)
-    stored = [*map(accelerator.loops.add_creator, records, entries)] if accelerator.loops else [None]
-    return cast("list[bytes]", stored) if all(stored) else [*map(add_creator, records, entries)]
+    return [*map(add_creator, records, entries)]
 
 
 def _add_tasks(

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import pytest
 from hypothesis import example, given
@@ -31,7 +30,6 @@ from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
 from z4sql.services.creation.stream_order import Position, StreamOrder
-from z4sql.tasks import accelerator
 from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.record import State
@@ -65,11 +63,10 @@ class Call(NamedTuple):
 
 
 class Round(NamedTuple):
-    """Concurrent calls, the time that passes before them, and whether the leader has the accelerator."""
+    """Concurrent calls, and the time that passes before them."""
 
     calls: list[Call]
     after_us: int = 1_000
-    is_accelerated: bool = True
 
 
 class Leader:
@@ -138,11 +135,10 @@ async def compare(rounds: Sequence[Round]) -> None:
     with tempfile.TemporaryDirectory() as directory:
         merging, separate = Leader(Path(directory, "merging")), Leader(Path(directory, "separate"))
         try:
-            for calls, after_us, is_accelerated in rounds:
+            for calls, after_us in rounds:
                 merging.log.now_us = separate.log.now_us = separate.log.now_us + after_us
                 expected = [outcome for call in calls for outcome in await separate.run([call])]
-                with patch.object(accelerator, "loops", accelerator.loops if is_accelerated else None):
-                    assert await merging.run(calls) == expected
+                assert await merging.run(calls) == expected
             for namespace in ("a", "b", "full"):
                 assert merging.machine.counts(namespace) == separate.machine.counts(namespace)
         finally:
@@ -159,7 +155,7 @@ def draw_rounds(draw: st.DrawFn) -> list[Round]:
     known = draw(st.lists(st.builds(Call, tasks, batch_ids, st.booleans()), min_size=2, max_size=6))
     calls = st.lists(st.sampled_from(known), min_size=1, max_size=8)
     delays = st.sampled_from((1_000, 7_000_000, WINDOW_US))
-    return draw(st.lists(st.builds(Round, calls, delays, st.booleans()), min_size=2, max_size=5))
+    return draw(st.lists(st.builds(Round, calls, delays), min_size=2, max_size=5))
 
 
 EVERY_TASK = [Call((number,), f"id {number}") for number in range(len(TASKS))]
@@ -168,7 +164,7 @@ EVERY_TASK = [Call((number,), f"id {number}") for number in range(len(TASKS))]
 @given(draw_rounds())
 @example([Round(EVERY_TASK), Round(EVERY_TASK), Round(EVERY_TASK[:4])])
 @example([Round(EVERY_TASK * 2), *(Round([call]) for call in EVERY_TASK)])
-@example([Round(EVERY_TASK[:4] * 2), Round(EVERY_TASK, is_accelerated=False)])
+@example([Round(EVERY_TASK[:4] * 2), Round(EVERY_TASK)])
 def test_concurrent_calls_have_the_outcomes_of_separate_commands(rounds: list[Round]) -> None:
     """A call that runs alone has a command without merged batches, which is the reference for every retry."""
     asyncio.run(compare(rounds))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +30,7 @@ from z4sql.rpc.errors import (
 )
 from z4sql.rpc.forwarding import LeaderResponse
 from z4sql.rpc.limits import MAX_BATCH_METADATA_BYTES
-from z4sql.rpc.messages import parse, timestamp_us, varint
+from z4sql.rpc.messages import parse, timestamp_us
 from z4sql.rpc.methods import as_call_error, check_version, resolve
 from z4sql.rpc.write_window import WriteWindow, weigh
 from z4sql.services.context import ServiceContext
@@ -38,7 +38,6 @@ from z4sql.services.creation.admission import BYTES_PER_US, FREE_BYTES, Admissio
 from z4sql.services.creation.batching import OpenBatch
 from z4sql.services.creation.forwarder import (
     GROUP_BYTES,
-    TASKS_TAG,
     CreateCallback,
     CreateResult,
     Forwarder,
@@ -54,7 +53,7 @@ from z4sql.services.creation.responses import (
 )
 from z4sql.services.creation.stream_order import Position
 from z4sql.tasks import commands
-from z4sql.tasks.commands import CommandBuilder, CreateCommand
+from z4sql.tasks.commands import CreateCommand
 from z4sql.tasks.costs import estimate_cost_us
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import NewTask, check_sizes
@@ -104,10 +103,6 @@ class _PendingTask:
     def tasks(self) -> Sequence[pb.CreateTaskRequest]:
         return (self.request,)
 
-    def encode(self) -> bytes:
-        """Return the request as an encoded CreateTasksRequest."""
-        return TASKS_TAG + varint(len(self.data)) + self.data
-
     def report(self, created: commands.CreateResult, position: int) -> None:
         """Complete the request, whose task is at `position` in a command with the result `created`."""
         problem = created.problems.get(position)
@@ -136,9 +131,6 @@ class _PendingBatch:
     creators: Sequence[str]
     """The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`."""
     charged_us: int = 0
-
-    def encode(self) -> bytes:
-        return self.data
 
     def report(self, created: commands.CreateResult, position: int) -> None:
         """Complete a batch of one task. See `_PendingTask.report`."""
@@ -316,21 +308,16 @@ class Creator:
         first = group[0]
         batch = first if len(group) == 1 and isinstance(first, _PendingBatch) else None
         if batch is not None:
-            command = build_command(
-                self._builder,
-                batch.data,
-                batch.tasks,
+            command = self._builder.create_tasks(
+                [new_task(task) for task in batch.tasks],
                 batch.batch_id,
                 with_etags=batch.with_etags,
                 creators=batch.creators,
             )
         else:
             batch_ids = [*map(_get_batch_id, group)]
-            command = build_command(
-                self._builder,
-                # Concatenated messages form one message that has the tasks of all.
-                b"".join([pending.encode() for pending in group]),
-                (pending.tasks[0] for pending in group),
+            command = self._builder.create_tasks(
+                [new_task(pending.tasks[0]) for pending in group],
                 with_etags=any(map(_needs_etags, group)),
                 batch_ids=batch_ids if any(batch_ids) else (),
                 creators=[pending.creators[0] for pending in group],
@@ -523,32 +510,6 @@ def _wrap_for_retry(done: CreateCallback) -> CreateCallback:
         done(outcome_unknown() if is_not_applied else outcome)
 
     return ended
-
-
-def build_command(
-    builder: CommandBuilder,
-    batch: bytes,
-    tasks: Iterable[pb.CreateTaskRequest],
-    request_id: str = "",
-    *,
-    with_etags: bool,
-    batch_ids: Sequence[str] = (),
-    creators: Sequence[str] = (),
-) -> CreateCommand:
-    """Build the log command that creates a batch of tasks.
-
-    `batch` is the encoded CreateTasksRequest, and `tasks` holds the same tasks in decoded form. See
-    `CommandBuilder.create_tasks` for the other arguments.
-    """
-    return builder.create_accelerated(
-        batch, request_id, with_etags=with_etags, batch_ids=batch_ids, creators=creators
-    ) or builder.create_tasks(
-        [new_task(task) for task in tasks],
-        request_id,
-        with_etags=with_etags,
-        batch_ids=batch_ids,
-        creators=creators,
-    )
 
 
 def new_task(request: pb.CreateTaskRequest) -> NewTask:

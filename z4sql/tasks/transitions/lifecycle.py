@@ -21,7 +21,6 @@ from typing import Final, NamedTuple, TypeVar, assert_never
 from raftcore import require
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport, ReasonKind
 from z4sql.proto.fields import Extra
-from z4sql.tasks import accelerator
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import QuotaExceeded, TaskHeld, UnsupportedCommand
 from z4sql.tasks.formats.clock_steps import ClusterMoment
@@ -417,19 +416,14 @@ def lease(table: TaskTable, command: pb.Lease, now: ClusterMoment, token: int) -
     old_index_entries: list[bytes] = []
     expired: set[bytes] = set()
     counted: set[bytes] = set()
-    limited, loops, (stamp_us, clock_us) = table.lanes.limited, accelerator.loops, now
+    limited, (stamp_us, clock_us) = table.lanes.limited, now
     items = zip(task_keys, table.find_many(task_keys), command.next_attempt_at_us, strict=True)
     for ordinal, (task_key, found, next_attempt_at_us) in enumerate(items):
         if found is None or task_key in taken or task_key in expired:
             continue
         is_callback = found[FLAGS_AT] & FLAG_AWAITS_BATCH
         data = _release_if_due(table, task_key, next_attempt_at_us, now) if is_callback else found
-        record = (
-            loops
-            and loops.apply_lease(
-                data, next_attempt_at_us, token + ordinal, owner, until_us, stamp_us, clock_us
-            )
-        ) or apply_lease(
+        record = apply_lease(
             data,
             next_attempt_at_us,
             token + ordinal,
@@ -509,7 +503,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
     done: dict[bytes, bytes] = {}
     old_index_entries: list[bytes] = []
     errors, results, failures = command.errors, command.results, command.failures
-    detailed, loops = {*errors, *results}, accelerator.loops
+    detailed = {*errors, *results}
     revoked, starts = table.revoked.leases, list(command.started_us)
     ended: dict[int, bytes] = {}
     items = zip(
@@ -531,7 +525,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         data = apply_start(data, starts[position]) if starts and starts[position] else data
         is_plain = position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH
         if number == _ACK and is_plain:
-            acked = (loops and loops.apply_ack(data, token, stamp_us)) or apply_ack(data, token, stamp_us)
+            acked = apply_ack(data, token, stamp_us)
             if acked is not None:
                 done[task_key] = acked[0]
                 ended[token] = task_key

@@ -17,7 +17,6 @@ from typing import Final
 
 from raftcore import Batch, Store, require
 from z4sql.proto.fields import Extra
-from z4sql.tasks import accelerator
 from z4sql.tasks.formats.keys import (
     AT_TIME,
     COUNTER,
@@ -521,7 +520,7 @@ def decode_task_id(task_key: bytes, record: bytes) -> str:
     deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
     if record[FLAGS_AT] & FLAG_MOVED:
         deliver_at_us = Record(record).origin_us
-    return (accelerator.loops.format_id if accelerator.loops else format_id)(deliver_at_us, sequence)
+    return format_id(deliver_at_us, sequence)
 
 
 def _is_indexed_directly(record: Record, state: int) -> bool:

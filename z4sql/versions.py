@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-RELEASE: Final = "0.6.0"
+RELEASE: Final = "0.7.0.dev0"
 """The version of this program. The package metadata reads it from this line."""
 
 
@@ -40,20 +40,14 @@ RELEASES: Final = (
     Release("0.3.0", 4, 1),
     Release("0.4.0", 5, 1),
     Release("0.5.0", 6, 1),
-    Release(RELEASE, 7, 1),
+    Release("0.6.0", 7, 1),
+    Release(RELEASE, 8, 1),
 )
 """All releases up to this one, oldest first."""
 NEWEST: Final = RELEASES[-1].cluster_version
 """The cluster version of a new cluster."""
 OLDEST: Final = RELEASES[-2].cluster_version
-"""The oldest cluster version that this release can open or write."""
-OLDEST_RESTORED: Final = 5
-"""The oldest cluster version whose backups this release can restore. A restore raises it to `OLDEST`."""
-OLDEST_REPLAYED: Final = RELEASES[0].cluster_version
-"""The oldest command format version that this release can apply.
-
-It is older than `OLDEST` because the Raft log can hold entries from before an upgrade.
-"""
+"""The oldest cluster version of a data directory, a log entry or a backup that this release accepts."""
 
 
 def describe_required_release(cluster_version: int) -> str:

@@ -24,7 +24,6 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.replica import ReplicaLimits
-from tests.tasks.task_log import strip_newer_fields
 from z4sql.delivery.consumer import CloseReason, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
@@ -42,7 +41,7 @@ from z4sql.tasks.tables.grants import GrantTable
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange, lease_outcome
 from z4sql.tasks.transitions.revoked import RevokedLeases
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST
 
 T = TypeVar("T")
 
@@ -244,8 +243,6 @@ class World:
             raise PayloadTooLarge
         if self.random.random() < self.busy_share:
             raise Busy
-        if self.cluster_version() < OLDEST:
-            command = strip_newer_fields(command)
         self._pending.append((command, done))
         self._schedule()
 

@@ -195,8 +195,6 @@ def _list_columns() -> Iterator[str]:
 
 def _list_formats() -> Iterator[str]:
     yield f"cluster versions {versions.OLDEST} to {versions.NEWEST}"
-    yield f"backups since cluster version {versions.OLDEST_RESTORED}"
-    yield f"log entries since cluster version {versions.OLDEST_REPLAYED}"
     yield f"peer protocol {versions.RELEASES[-1].peer_protocol}"
     yield f"task record {RECORD_VERSION}"
     yield from (f"encrypted value {one.decode()}" for one in (encryption.LEGACY_PREFIX, encryption._PREFIX))

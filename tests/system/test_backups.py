@@ -34,7 +34,7 @@ from z4sql.cli.cluster import backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.cluster.shards import KEYS
-from z4sql.versions import NEWEST, OLDEST_RESTORED, RELEASE, RELEASES
+from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
 pytestmark = pytest.mark.system
 
@@ -144,9 +144,7 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             assert provided.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
 
 
-@pytest.mark.parametrize(
-    "release", [one.name for one in RELEASES[:-1] if one.cluster_version >= OLDEST_RESTORED]
-)
+@pytest.mark.parametrize("release", [one.name for one in RELEASES[:-1] if one.cluster_version >= OLDEST])
 def test_backup_of_an_earlier_release_is_restored(tmp_path: Path, release: str) -> None:
     file = tmp_path / "b"
     with LocalCluster(tmp_path / "old", free_ports(1), sql=False) as old:

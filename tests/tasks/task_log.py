@@ -7,11 +7,10 @@ from pathlib import Path
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands import CommandBuilder, CreateCommand, CreateResult
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST
 
 START_US = 1_650_000_000_000_000
 
@@ -20,19 +19,6 @@ def opened(path: Path, *, with_due_index: bool = True) -> TaskMachine:
     machine = TaskMachine(path, with_due_index=with_due_index)
     machine.open()
     return machine
-
-
-def strip_newer_fields(data: bytes) -> bytes:
-    """Return a command as the release of its cluster version wrote it. The builder no longer does so."""
-    command = pb.Command.FromString(data)
-    if command.version < 4:
-        command.ClearField("request_scope")
-    if command.HasField("lease"):
-        command.lease.ClearField("report_start")
-    if command.HasField("settle"):
-        command.settle.ClearField("started_us")
-        command.settle.ClearField("failures")
-    return data if command.version >= 5 else command.SerializeToString()
 
 
 class TaskLog:
@@ -45,8 +31,6 @@ class TaskLog:
         self.builder = CommandBuilder(lambda: self.now_us, lambda: 0, lambda: self.cluster_version)
 
     def add(self, *commands: bytes, kind: EntryKind = EntryKind.COMMANDS, term: int = 1) -> Entry:
-        if self.cluster_version < OLDEST:
-            commands = tuple(map(strip_newer_fields, commands))
         data = encode_group(commands) if kind is EntryKind.COMMANDS else b""
         entry = Entry(Term(term), Index(len(self.entries) + 1), kind, data)
         self.entries.append(entry)

@@ -81,12 +81,8 @@ def test_consecutive_releases_use_the_same_peer_protocol() -> None:
     assert {release.peer_protocol for release in RELEASES[-2:]} == {frames.VERSION}
 
 
-@pytest.mark.parametrize("version", range(versions.OLDEST_REPLAYED, OLDEST))
-def test_new_replica_can_restart_while_it_replays_older_entries(tmp_path: Path, version: int) -> None:
-    log, steady, restarted = TaskLog(), opened(tmp_path / "a"), opened(tmp_path / "b")
-    for log.cluster_version in range(version, NEWEST + 1):
-        restarted.apply([log.add(log.builder.create_tasks([NewTask("n")]).data or b"")])
-        restarted.close()
-        assert restarted.open() == len(log.entries)
-    steady.apply(log.entries)
-    assert list(restarted.store.scan(b"", b"\xff")) == list(steady.store.scan(b"", b"\xff"))
+def test_older_log_entry_stops_machine_before_it_changes_the_state(tmp_path: Path) -> None:
+    machine, log = opened(tmp_path / "state"), TaskLog(OLDEST - 1)
+    with pytest.raises(UnsupportedCommand, match=f"cluster version {OLDEST - 1}"):
+        log.create(machine, [NewTask("n")])
+    assert not list(machine.store.scan(b"", b"\xff"))

@@ -281,7 +281,7 @@ def apply_schedule_skips(history: History, witness: TaskMachine, number: int) ->
         log.execute_command(witness, commands.create_due_tasks(schedule))
 
 
-@pytest.mark.parametrize("release", [release.name for release in RELEASES])
+@pytest.mark.parametrize("release", [release.name for release in RELEASES[-1:]])
 def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
     machine = opened(tmp_path / "state")
     parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]

@@ -59,7 +59,7 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in
 from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
-from z4sql.versions import NEWEST, OLDEST, OLDEST_RESTORED, describe_required_release
+from z4sql.versions import NEWEST, OLDEST, describe_required_release
 
 _MAX_EXAMINED: Final = 10_000
 _NEVER_US: Final = (1 << 63) - 1
@@ -200,7 +200,7 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
 
     Raises:
         InvalidBackup: If the backup is incomplete or damaged.
-        RecoveryError: If a directory is not empty, the backup needs a newer release, or storage fails.
+        RecoveryError: If a directory is not empty, the backup needs another release, or storage fails.
         OSError: If a file cannot be read or written.
     """
     for directory in (state_dir, log_dir):
@@ -324,8 +324,8 @@ def _install_backup(
 
 
 def _check_version(info: BackupInfo) -> None:
-    """Raise `RecoveryError` if the backup's cluster version is too new for this release."""
-    if info.cluster_version > NEWEST:
+    """Raise `RecoveryError` if the backup's cluster version is not supported by this release."""
+    if not OLDEST <= info.cluster_version <= NEWEST:
         raise RecoveryError(
             f"the backup has cluster version {info.cluster_version}; "
             f"{describe_required_release(info.cluster_version)}"
@@ -352,7 +352,7 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
     Returns:
         A `Seed` with the log index and term at which the new cluster starts, and the number of due tasks.
     """
-    machine = TaskMachine(state, oldest_version=OLDEST_RESTORED)
+    machine = TaskMachine(state)
     machine.open()
     with closing(machine):
         if machine.applied_index != info.applied_index:
@@ -364,8 +364,6 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
         builder = CommandBuilder(
             lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version
         )
-        if 0 < machine.command_version < OLDEST:
-            _apply(machine, [builder.raise_cluster_version(OLDEST)])
         _release_all_leases(machine, builder, paused=paused)
         machine.prepare_bootstrap(FIRST_NODE, Index(machine.applied_index + _MAX_LATER_ENTRIES))
         due = sum(DueReader(machine.store).count_due(name, monotonic_us) for name in _namespaces(machine))

@@ -93,7 +93,6 @@ from z4sql.tasks.reading.reader import (
     FORMAT_KEY,
     MEMBER_PREFIX,
     POSITION,
-    REPLAYING_KEY,
     SHARD_PREFIX,
 )
 from z4sql.tasks.schedules import ScheduleTable, count_schedule_records
@@ -126,7 +125,7 @@ from z4sql.tasks.transitions.lifecycle import (
 )
 from z4sql.tasks.transitions.revoked import RevokedLeases
 from z4sql.tasks.transitions.table import CounterTable, TaskTable, initial_index_key
-from z4sql.versions import NEWEST, OLDEST, OLDEST_REPLAYED, describe_required_release
+from z4sql.versions import NEWEST, OLDEST, describe_required_release
 
 _SEQUENCE = struct.Struct(">Q")
 _MAX_TASKS = 1 << SEQUENCE_BITS
@@ -187,7 +186,6 @@ class TaskMachine:
         with_due_index: False for a copy that only serves queries. It never delivers tasks, so it has neither
             a due-time index nor a finish index.
         observer: Is notified of every task that is created, changed, moved or removed.
-        oldest_version: The oldest cluster version at which the state can be opened.
     """
 
     syncs_while_applying = True
@@ -200,10 +198,8 @@ class TaskMachine:
         *,
         with_due_index: bool = True,
         observer: ChangeObserver | None = None,
-        oldest_version: int = OLDEST,
     ) -> None:
         self.directory = path
-        self._oldest_version = oldest_version
         self._store: Store | None = None
         self.with_due_index = with_due_index
         self.observer = observer
@@ -248,7 +244,7 @@ class TaskMachine:
 
         A new cluster starts with the newest version that its founding peer supports.
         """
-        return max(self.command_version or NEWEST, OLDEST)
+        return self.command_version or NEWEST
 
     @property
     def store(self) -> Store:
@@ -393,8 +389,7 @@ class TaskMachine:
         """
         stored = self.store.get(FORMAT_KEY) or b"1"
         version = int(stored) if stored.isdigit() else NEWEST + 1
-        oldest = self._oldest_version if self.store.get(REPLAYING_KEY) is None else OLDEST_REPLAYED
-        if version and not oldest <= version <= NEWEST:
+        if version and not OLDEST <= version <= NEWEST:
             raise UnsupportedFormat(
                 f"{self.directory} has cluster version {version}; {describe_required_release(version)}"
             )
@@ -535,10 +530,6 @@ class _ApplyBatch:
         machine = self._machine
         if machine.applied_index == 0 or self._cluster_version != machine.command_version:
             self._batch.put(FORMAT_KEY, b"%d" % self._cluster_version)
-            if 0 < self._cluster_version < OLDEST:
-                self._batch.put(REPLAYING_KEY, b"")
-            elif 0 < machine.command_version < OLDEST:
-                self._batch.delete(REPLAYING_KEY)
         self._counters.write(self._batch)
         self._quotas.write(self._batch)
         self._lanes.write(self._batch)
@@ -1193,7 +1184,7 @@ def _parse(data: bytes) -> pb.Command:
         command = pb.Command.FromString(data)
     except DecodeError as error:
         raise UnsupportedCommand(f"cannot decode command: {error}") from error
-    if not OLDEST_REPLAYED <= command.version <= NEWEST:
+    if not OLDEST <= command.version <= NEWEST:
         raise UnsupportedCommand(
             f"the log has cluster version {command.version}; {describe_required_release(command.version)}"
         )

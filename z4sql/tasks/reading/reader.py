@@ -77,8 +77,6 @@ from z4sql.tasks.tables.unique_keys import decode_holder
 from z4sql.tasks.transitions.table import decoded_counts, get_id_key
 
 APPLIED_KEY = META + b"applied"
-REPLAYING_KEY = META + b"replaying"
-"""Marks a state whose version is too old only because a new replica is still replaying the log."""
 FORMAT_KEY = META + b"format"
 """The key of the cluster version, which determines the storage format.
 
@@ -589,7 +587,7 @@ class TaskReader:
                 time.sleep(0)
             if key == APPLIED_KEY:
                 applied = POSITION.unpack(value)[0]
-            if key == REPLAYING_KEY or (not with_due_index and key.startswith((DUE, AT_TIME, FINISH))):
+            if not with_due_index and key.startswith((DUE, AT_TIME, FINISH)):
                 continue
             state.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
         return applied, state.hexdigest()

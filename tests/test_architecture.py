@@ -57,7 +57,7 @@ LAYERS = {
     "contrib.celery": "versions proto client contrib",
     "contrib.django": "proto client",
     "app": "proto client",
-    "diagnostics": "arguments times proto client",
+    "diagnostics": "raftcore arguments times proto access tasks client",
     "archive": "arguments urls proto client",
     "delivery": "raftcore proto tasks",
     "sql.errors": "",

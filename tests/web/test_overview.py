@@ -20,6 +20,7 @@ from tests.services.contexts import build_context
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.diagnostics.namespaces import FirstDueCache
 from z4sql.rpc.errors import CallError
 from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.tasks.formats.model import NewTask
@@ -27,7 +28,7 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.testing import TestCluster
 from z4sql.web import overview
 from z4sql.web.cluster_history import ClusterHistory
-from z4sql.web.overview import FirstDueCache, Overview
+from z4sql.web.overview import Overview
 from z4sql.web.sql import SqlQueries
 
 pytestmark = pytest.mark.system

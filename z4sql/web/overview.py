@@ -12,11 +12,8 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from itertools import islice
-from random import random
 from typing import Any, Final, NamedTuple
 
 import structlog
@@ -26,32 +23,22 @@ from starlette.responses import Response
 
 from raftcore import StorageError
 from z4sql.access.users import EVERYTHING, Grant
-from z4sql.diagnostics.alerts import (
-    MIN_FAILING_TASKS,
-    Alert,
-    BlockedLane,
-    ErrorGroup,
-    OverdueNamespace,
-    check_blocked_lanes,
-    check_errors,
-    check_overdue,
-    check_pause,
-    check_quota,
-    create_incompatibility_alert,
-    create_late_schedule_alert,
-    create_long_attempt_alert,
-    create_skipping_schedule_alert,
-    create_unserved_alert,
+from z4sql.diagnostics.alerts import Alert, BlockedLane, ErrorGroup
+from z4sql.diagnostics.checks import Activity, Workload, compute_alerts
+from z4sql.diagnostics.namespaces import (
+    MAX_EXAMINED,
+    FirstDueCache,
+    NamespaceStatus,
+    find_overdue,
+    read_namespaces,
 )
 from z4sql.rpc.auth import OVERVIEW, Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import require_open
 from z4sql.services.context import ServiceContext
-from z4sql.services.live_tables import MAX_CONSUMER_ROWS, LiveRows, LiveTables
+from z4sql.services.live_tables import LiveRows, LiveTables
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import SKIP_CAUSES, find_error
-from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_timestamp
 from z4sql.web.cluster_history import ClusterHistory
 from z4sql.web.gateway import CONTENT_TYPE
@@ -82,8 +69,6 @@ _MAX_CACHED_VIEWS: Final = 64
 _MAX_CHARTED: Final = 20
 """Maximum number of namespaces in the charts. Those with overdue tasks come first, then the largest."""
 _MAX_LISTED: Final = 12
-_MAX_QUERIED: Final = 200
-"""Maximum number of namespaces in one SQL statement."""
 _MAX_ERROR_ROWS: Final = 200
 """The LIMIT of the statement `_ERRORS`."""
 _RETRY_MS: Final = 500
@@ -96,32 +81,6 @@ _WINDOW: Final = timedelta(seconds=_SLOTS * _STEP_S)
 _HOUR: Final = timedelta(hours=1)
 _EARLIEST: Final = datetime(1000, 1, 1, tzinfo=UTC)
 _RECENT: Final = timedelta(minutes=10)
-_LATE_US: Final = 1_000_000
-_DUE_TTL_US: Final = 300_000_000
-"""Average lifetime of a cache entry for a namespace's earliest due time, in microseconds.
-
-An entry is discarded sooner if the namespace's task counts change.
-"""
-_MAX_SINGLE_READS: Final = 500
-"""Maximum number of namespaces whose earliest due times are read one by one.
-
-If more cache entries are outdated, a single scan of all namespaces is faster.
-"""
-_LATE: Final = timedelta(microseconds=_LATE_US)
-"""How long a task must have been due before the overview reports it as overdue."""
-_MAX_OVERDUE: Final = 100_000
-"""Maximum number of overdue tasks that are counted, across all namespaces."""
-_RECENT_SKIP_US: Final = 86_400_000_000
-"""How long the overview shows an alert after a schedule skips a run, in microseconds.
-
-The alert disappears sooner if two later runs create their tasks.
-"""
-_MAX_CHECKED_SCHEDULES: Final = 10_000
-_LATE_SCHEDULE_US: Final = 10_000_000
-"""How late a schedule must be before the overview shows an alert, in microseconds.
-
-The value is longer than a leader election, so that elections cause no alerts.
-"""
 
 _CHART: Final = (
     "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV {step_s} AS slot, state, attempts > 0 AS tried,"
@@ -174,21 +133,6 @@ _log = structlog.get_logger()
 
 
 @dataclass(slots=True, frozen=True)
-class _Namespace:
-    name: str
-    paused: bool
-    tasks: Mapping[State, int]
-    due_since: datetime | None
-    """The due time of the oldest overdue task, or None if there is none or the namespace is paused."""
-    settings: NamespaceSettings
-
-    @property
-    def size(self) -> int:
-        """The number of scheduled, leased and dead tasks."""
-        return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
-
-
-@dataclass(slots=True, frozen=True)
 class _Charts:
     """The data for the overview's charts, which covers the hours around the time `at` and comes from SQL."""
 
@@ -209,6 +153,10 @@ class _Charts:
     step_s: int = _STEP_S
     counted: tuple[int, int] = (0, 0)
     """The total number of tasks and the number of finished tasks at the time these charts were computed."""
+    is_complete: bool = False
+    """Whether the charts are current, so that the console need not repeat its request early."""
+    problem: str = ""
+    """See `_View.problem`."""
 
     @property
     def window(self) -> timedelta:
@@ -341,132 +289,46 @@ class Overview:
         return cached
 
     async def _compute(self, view: _View, user: str, grant: Grant) -> bytes:
-        now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
         reader = require_open(self._state.reader())
+        workload = await self._read_workload(reader, grant)
+        charts = await self._load_charts(view, user, workload)
+        activity = Activity(charts.errors, charts.attempted, charts.held_up)
+        alerts, notes = await asyncio.to_thread(compute_alerts, reader, grant, workload, activity)
+        notes += _list_omissions(workload, charts)
+        return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes)
+
+    async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:
+        now = datetime.fromtimestamp(self._clock.now_us() / 1e6, UTC)
         try:
-            namespaces = await asyncio.to_thread(_read_namespaces, reader, grant, now, self._dues)
+            namespaces = await asyncio.to_thread(read_namespaces, reader, grant, now, self._dues)
         except StorageError:
             problem = "this peer is installing a snapshot; retry shortly"
             raise CallError(StatusCode.UNAVAILABLE, problem, reason="STARTING", retry_ms=_RETRY_MS) from None
-        notes: list[str] = []
-        consumers = await self._consumers(grant, notes)
-        waiting = await asyncio.to_thread(_find_overdue, reader, namespaces, consumers, now)
-        first = {entry.namespace: None for entry in waiting}
-        largest = [entry.name for entry in namespaces if not entry.paused]
-        charted = [*first, *(name for name in largest if name not in first)][:_MAX_CHARTED]
-        # Search for errors in the namespaces with the most dead tasks and then the largest, even if others
-        # are overdue.
-        dead = {entry.name: entry.tasks[State.DEAD] for entry in namespaces}
-        for_errors = sorted(largest, key=lambda name: -dead[name])[:_MAX_QUERIED]
-        counted = _count_tasks(namespaces)
+        consumers: dict[str, list[Row]] | None = None
+        if (connected := await self._live.rows("consumers", grant.patterns)) is not None:
+            consumers = {}
+            for row in connected.rows:
+                consumers.setdefault(row["namespace"], []).append(row)
+        overdue = await asyncio.to_thread(find_overdue, reader, namespaces, consumers, now)
+        return Workload(now, namespaces, overdue, consumers, connected is None or not connected.is_truncated)
+
+    async def _load_charts(self, view: _View, user: str, workload: Workload) -> _Charts:
+        """Return the cached charts of `view`. If they are due, first wait briefly for their refresh."""
+        now, counted = workload.at, _count_tasks(workload.namespaces)
         if view.refresh_task is None and time.monotonic() - view.refresh_at_s > _MAX_REFRESH_S:
             view.charts = None  # Nobody has looked for a while. Old counts and errors would appear current.
-        charts = view.charts or _Charts(now)
-        if view.refresh_task is None and time.monotonic() >= (
-            view.early_refresh_at_s if charts.is_outdated(counted) else view.refresh_at_s
-        ):
-            scope = _ChartScope(charted, for_errors, largest[:_MAX_QUERIED])
+        is_outdated = (view.charts or _Charts(now)).is_outdated(counted)
+        refresh_at_s = view.early_refresh_at_s if is_outdated else view.refresh_at_s
+        if view.refresh_task is None and time.monotonic() >= refresh_at_s:
+            scope = _choose_scope(workload)
             view.refresh_task = asyncio.create_task(self._refresh_charts(view, user, scope, counted, now))
         if view.refresh_task is not None:
             await asyncio.wait((view.refresh_task,), timeout=_CHARTS_WAIT_S)
         charts = view.charts or _Charts(now)
         is_complete = view.charts is not None and not view.problem and not charts.is_outdated(counted)
         if not is_complete and not view.problem:
-            view.started_s = 0.0
-        overdue = {entry.namespace: entry for entry in waiting}
-        blocked = [lane for lane in charts.held_up if lane.namespace not in overdue]
-        alerts = (
-            check_overdue(waiting, now)
-            + check_blocked_lanes(blocked)
-            + _check_long_attempts(consumers or {})
-            + _check_incompatibilities(consumers or {})
-            + check_errors(charts.errors, charts.attempted)
-        )
-        reported = {alert.about for alert in alerts}
-        unreported = [entry for entry in namespaces if entry.name not in reported]
-        alerts += await asyncio.to_thread(_check_unserved, reader, unreported, consumers or {})
-        alerts += await asyncio.to_thread(_check_schedules, reader, grant, self._clock.now_us(), notes)
-        alerts += await asyncio.to_thread(_check_pauses_and_quotas, reader, grant, namespaces, now)
-        if len(largest) > _MAX_QUERIED:
-            notes.append(
-                "Errors, overdue alerts and the tasks done in the last hour each cover at most "
-                f"{_MAX_QUERIED} of {len(largest):,} namespaces."
-            )
-        if charts.has_more_errors:
-            notes.append("Only the most frequent errors are shown and checked for alerts.")
-        alerts = [*self._history.list_alerts(), *sorted(alerts, key=lambda alert: -alert.tasks)]
-        alert_kinds = {name: alert.kind for alert in reversed(alerts) for name in alert.namespaces}
-        # The sort is stable, and `namespaces` has the largest first.
-        listed = sorted(namespaces, key=lambda entry: (entry.name not in alert_kinds, entry.paused))[
-            :_MAX_LISTED
-        ]
-        oldest = min(waiting, key=lambda entry: entry.oldest, default=None)
-        with_dead = max(namespaces, key=lambda entry: entry.tasks[State.DEAD], default=None)
-        content = {
-            "at": format_timestamp(now),
-            "is_complete": is_complete,
-            "chart_error": view.problem,
-            "notes": notes,
-            "alerts": [asdict(alert) for alert in alerts],
-            "namespaces_total": len(namespaces),
-            "overdue": sum(entry.tasks for entry in waiting),
-            "overdue_is_exact": len(waiting) == sum(entry.due_since is not None for entry in namespaces)
-            and all(entry.is_counted for entry in waiting),
-            "oldest_due": oldest and {"at": format_timestamp(oldest.oldest), "namespace": oldest.namespace},
-            "running": sum(entry.tasks[State.LEASED] for entry in namespaces),
-            "consumers": None if consumers is None else sum(len(items) for items in consumers.values()),
-            "done_last_hour": charts.done,
-            "dead": sum(entry.tasks[State.DEAD] for entry in namespaces),
-            "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
-            "charted_namespaces": len(charted),
-            "step_s": charts.step_s,
-            "from": format_timestamp(charts.at - charts.window),
-            "to": format_timestamp(charts.at + charts.window),
-            "bars": _sum_bars(charts.bars.values()),
-            "lateness": list(charts.lateness),
-            "namespaces": [
-                {
-                    "name": entry.name,
-                    "paused": entry.paused,
-                    "alert_kind": alert_kinds.get(entry.name),
-                    "scheduled": entry.tasks[State.SCHEDULED],
-                    "leased": entry.tasks[State.LEASED],
-                    "dead": entry.tasks[State.DEAD],
-                    "due_since": entry.due_since and format_timestamp(entry.due_since),
-                    "overdue": overdue[entry.name].tasks if entry.name in overdue else 0,
-                    "consumers": None if consumers is None else len(consumers.get(entry.name, ())),
-                    "bars": charts.bars.get(entry.name, {}),
-                }
-                for entry in listed
-            ],
-            "errors": [
-                {
-                    "example": group.example,
-                    "namespaces": group.namespaces,
-                    "tasks": group.tasks,
-                    "since": format_timestamp(group.since),
-                    "last": format_timestamp(group.last),
-                    "search": group.search,
-                }
-                for group in charts.errors
-            ],
-        }
-        return json.dumps(content).encode()
-
-    async def _consumers(self, grant: Grant, notes: list[str]) -> dict[str, list[Row]] | None:
-        """Return the connected consumers of each namespace in `grant`, or None if there is no leader.
-
-        If some are omitted, add a note to `notes`.
-        """
-        connected = await self._live.rows("consumers", grant.patterns)
-        if connected is None:
-            return None
-        if connected.is_truncated:
-            notes.append(f"Only {len(connected.rows):,} subscriptions of consumers are counted.")
-        found: dict[str, list[Row]] = defaultdict(list)
-        for row in connected.rows:
-            found[row["namespace"]].append(row)
-        return found
+            view.started_s = 0.0  # The next request must not reuse this response.
+        return replace(charts, is_complete=is_complete, problem=view.problem)
 
     async def _refresh_charts(
         self, view: _View, user: str, scope: _ChartScope, counted: tuple[int, int], now: datetime
@@ -523,7 +385,7 @@ class Overview:
             _group_errors(errors),
             sum(row["done"] or 0 for row in hour),
             {row["namespace"]: row["tried"] or 0 for row in hour},
-            [_to_blocked_lane(row) for row in blocked_rows if row["n"] >= MIN_FAILING_TASKS],
+            [_to_blocked_lane(row) for row in blocked_rows],
             len(errors) >= _MAX_ERROR_ROWS or len({row["error"] for row in errors}) > _MAX_CHARTED,
             step_s,
         )
@@ -555,231 +417,88 @@ class Overview:
         return await self._queries.rows(user, statement, [entry for entry in params if entry])
 
 
-def _check_long_attempts(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
-    """Return an alert for each namespace in which an attempt has run unusually long."""
-    alerts = []
-    for namespace, rows in consumers.items():
-        age_s, name = max(
-            ((row.get("long_attempt_seconds") or 0, row["name"]) for row in rows), default=(0, "")
+def _choose_scope(workload: Workload) -> _ChartScope:
+    largest = [entry for entry in workload.namespaces if not entry.paused]
+    names = [entry.name for entry in largest]
+    charted = list(dict.fromkeys([*(entry.namespace for entry in workload.overdue), *names]))
+    # Search for errors in the namespaces with the most dead tasks and then the largest, even if others are
+    # overdue.
+    for_errors = [entry.name for entry in sorted(largest, key=lambda entry: -entry.tasks[State.DEAD])]
+    return _ChartScope(charted[:_MAX_CHARTED], for_errors[:MAX_EXAMINED], names[:MAX_EXAMINED])
+
+
+def _list_omissions(workload: Workload, charts: _Charts) -> Iterator[str]:
+    """Yield a note for each limit that made the overview omit data."""
+    if workload.consumers and not workload.has_all_consumers:
+        yield f"Only {sum(map(len, workload.consumers.values())):,} subscriptions of consumers are counted."
+    if (active := sum(not entry.paused for entry in workload.namespaces)) > MAX_EXAMINED:
+        yield (
+            "Errors, overdue alerts and the tasks done in the last hour each cover at most "
+            f"{MAX_EXAMINED} of {active:,} namespaces."
         )
-        if age_s:
-            alerts.append(create_long_attempt_alert(namespace, name, timedelta(seconds=age_s)))
-    return alerts
+    if charts.has_more_errors:
+        yield "Only the most frequent errors are shown and checked for alerts."
 
 
-def _check_incompatibilities(consumers: Mapping[str, Sequence[Row]]) -> list[Alert]:
-    """Return an alert for each namespace in which a worker has left tasks for another version of the code."""
-    found = {
-        namespace: create_incompatibility_alert(namespace, row["name"], row["incompatibility"])
-        for namespace, rows in consumers.items()
-        for row in rows
-        if row.get("incompatibility")
+def _encode(workload: Workload, charts: _Charts, alerts: Sequence[Alert], notes: Sequence[str]) -> bytes:
+    """Return the JSON response."""
+    namespaces, waiting, consumers = workload.namespaces, workload.overdue, workload.consumers
+    overdue = {entry.namespace: entry for entry in waiting}
+    alert_kinds = {name: alert.kind for alert in reversed(alerts) for name in alert.namespaces}
+    # The sort is stable, and `namespaces` has the largest first.
+    listed = sorted(namespaces, key=lambda entry: (entry.name not in alert_kinds, entry.paused))[:_MAX_LISTED]
+    oldest = min(waiting, key=lambda entry: entry.oldest, default=None)
+    with_dead = max(namespaces, key=lambda entry: entry.tasks[State.DEAD], default=None)
+    content = {
+        "at": format_timestamp(workload.at),
+        "is_complete": charts.is_complete,
+        "chart_error": charts.problem,
+        "notes": notes,
+        "alerts": [asdict(alert) for alert in alerts],
+        "namespaces_total": len(namespaces),
+        "overdue": sum(entry.tasks for entry in waiting),
+        "overdue_is_exact": len(waiting) == sum(entry.due_since is not None for entry in namespaces)
+        and all(entry.is_counted for entry in waiting),
+        "oldest_due": oldest and {"at": format_timestamp(oldest.oldest), "namespace": oldest.namespace},
+        "running": sum(entry.tasks[State.LEASED] for entry in namespaces),
+        "consumers": None if consumers is None else sum(len(items) for items in consumers.values()),
+        "done_last_hour": charts.done,
+        "dead": sum(entry.tasks[State.DEAD] for entry in namespaces),
+        "most_dead": with_dead and {"namespace": with_dead.name, "tasks": with_dead.tasks[State.DEAD]},
+        "charted_namespaces": len(_choose_scope(workload).charted),
+        "step_s": charts.step_s,
+        "from": format_timestamp(charts.at - charts.window),
+        "to": format_timestamp(charts.at + charts.window),
+        "bars": _sum_bars(charts.bars.values()),
+        "lateness": list(charts.lateness),
+        "namespaces": [
+            {
+                "name": entry.name,
+                "paused": entry.paused,
+                "alert_kind": alert_kinds.get(entry.name),
+                "scheduled": entry.tasks[State.SCHEDULED],
+                "leased": entry.tasks[State.LEASED],
+                "dead": entry.tasks[State.DEAD],
+                "due_since": entry.due_since and format_timestamp(entry.due_since),
+                "overdue": overdue[entry.name].tasks if entry.name in overdue else 0,
+                "consumers": None if consumers is None else len(consumers.get(entry.name, ())),
+                "bars": charts.bars.get(entry.name, {}),
+            }
+            for entry in listed
+        ],
+        "errors": [
+            {
+                "example": group.example,
+                "namespaces": group.namespaces,
+                "tasks": group.tasks,
+                "since": format_timestamp(group.since),
+                "last": format_timestamp(group.last),
+                "search": group.search,
+            }
+            for group in charts.errors
+        ],
     }
-    return list(found.values())
-
-
-def _check_unserved(
-    reader: TaskReader, namespaces: Sequence[_Namespace], consumers: Mapping[str, Sequence[Row]]
-) -> list[Alert]:
-    """Return alerts for the namespaces ``APP.NAME`` that have work but that no worker of ``APP`` serves.
-
-    If an application has no consumers at all, it may poll or be scaled to zero, so only its overdue tasks are
-    reported. This function blocks, so run it in a thread.
-    """
-    if sum(map(len, consumers.values())) >= MAX_CONSUMER_ROWS:
-        return []  # The missing consumers may have been omitted.
-    applications = {name.partition(".")[0] for name in consumers if "." in name}
-    unserved = (
-        entry
-        for entry in namespaces
-        if entry.name not in consumers and not entry.paused and entry.name.partition(".")[0] in applications
-        if "." in entry.name
-    )
-    alerts = []
-    with suppress(StorageError):  # A snapshot is replacing the state.
-        for entry in islice(unserved, _MAX_QUERIED):
-            has_schedule = any(not schedule.plan.paused for schedule in reader.schedules(entry.name))
-            if (tasks := entry.tasks[State.SCHEDULED]) or has_schedule:
-                alerts.append(create_unserved_alert(entry.name, tasks, has_schedule=has_schedule))
-    return alerts[:_MAX_LISTED]
-
-
-def _check_pauses_and_quotas(
-    reader: TaskReader, grant: Grant, namespaces: Sequence[_Namespace], now: datetime
-) -> list[Alert]:
-    """Return alerts for pauses that delay tasks, and for full quotas. This blocks, so run it in a thread."""
-    pauses, quotas = list[Alert](), list[Alert]()
-    with suppress(StorageError):  # A snapshot is replacing the state.
-        for entry in islice(
-            (one for one in namespaces if one.paused and one.tasks[State.SCHEDULED]), _MAX_QUERIED
-        ):
-            if (due_us := reader.due_since_us(entry.name, int(now.timestamp() * 1e6))) is not None:
-                pauses += check_pause(entry.name, datetime.fromtimestamp(due_us / 1e6, UTC), now)
-        for quota in reader.quotas():
-            for name, limit in quota.limits.items() if grant.allows(quota.name.decode()) else ():
-                quotas += check_quota(
-                    quota.name.decode(), name, limit, getattr(quota, name.replace("max", "used"))
-                )
-    return pauses[:_MAX_LISTED] + quotas[:_MAX_LISTED]
-
-
-class _FirstDue(NamedTuple):
-    due_us: int | None
-    tasks: Mapping[State, int]
-    read_us: int
-    until_us: int
-
-    def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
-        """Return True if this cache entry can still be used.
-
-        The entry becomes invalid in either of these cases:
-
-        - The namespace's current task counts, `tasks`, differ from the counts at the time of caching.
-        - The cached due time was in the future when it was read, and `now_us` has since reached it. The task
-          may have been postponed in the meantime, so the time must be read again.
-        """
-        became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
-        return self.tasks == tasks and not became_due
-
-
-class FirstDueCache:
-    """A cache of the earliest due time among the tasks of each namespace.
-
-    Without the cache, each request for the console's overview would read this time from the store for every
-    namespace, and there can be thousands. Each lookup evicts the expired entries, so the entries of deleted
-    namespaces do not accumulate.
-    """
-
-    def __init__(self) -> None:
-        self._entries: dict[str, _FirstDue] = {}
-
-    def since(
-        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
-    ) -> dict[str, int]:
-        """Return the due time of the oldest due task that is not leased, for each namespace that has one.
-
-        Args:
-            reader: Reads the due times that are not cached.
-            waiting: The namespaces to check, each with its current task counts by state.
-            now_us: The time at which a task must be due, in microseconds since the epoch.
-        """
-        # Several threads can run this method, so it builds a new dictionary and never changes the shared one.
-        entries = {name: entry for name, entry in self._entries.items() if now_us <= entry.until_us}
-        outdated = [
-            name
-            for name, tasks in waiting.items()
-            if name not in entries or not entries[name].is_valid(tasks, now_us)
-        ]
-        all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
-        for name in outdated:
-            due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
-            # Add jitter so that the entries do not all expire at the same time.
-            until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
-            entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
-        self._entries = entries
-        firsts = {name: entries[name].due_us for name in waiting}
-        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
-
-
-def _read_namespaces(
-    reader: TaskReader, grant: Grant, now: datetime, dues: FirstDueCache
-) -> list[_Namespace]:
-    """Read the task statistics of the namespaces that `grant` allows, and return them largest first.
-
-    This function blocks on disk reads, so run it in a thread.
-    """
-    now_us = int(now.timestamp() * 1e6)
-    counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
-    settings = {
-        name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
-    }
-    paused = {name: one.is_paused(now_us) for name, one in settings.items()}
-    tasks = {name: counts.get(name, no_tasks) for name in paused}
-    waiting = {name: items for name, items in tasks.items() if items[State.SCHEDULED] and not paused[name]}
-    since = dues.since(reader, waiting, now_us - _LATE_US)
-    found = [
-        _Namespace(
-            name,
-            paused[name],
-            items,
-            datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
-            settings[name],
-        )
-        for name, items in tasks.items()
-    ]
-    return sorted(found, key=lambda entry: (-entry.size, entry.name))
-
-
-def _find_overdue(
-    reader: TaskReader,
-    namespaces: Sequence[_Namespace],
-    consumers: Mapping[str, Sequence[Row]] | None,
-    now: datetime,
-) -> list[OverdueNamespace]:
-    """Return up to `_MAX_QUERIED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
-    since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
-    entries = {entry.name: entry for entry in namespaces}
-    names = sorted(since, key=since.__getitem__)[:_MAX_QUERIED]
-    late_us = int((now - _LATE).timestamp() * 1e6)
-    found = []
-    for name in names:
-        limit = _MAX_OVERDUE // len(names)
-        try:
-            tasks = reader.count_due(name, late_us, limit)
-        except StorageError:
-            tasks = 0  # The state is being replaced.
-        connected = None if consumers is None else consumers.get(name, ())
-        credit = sum(0 if entry["draining"] else entry["credit"] for entry in connected or ())
-        consumer_count = None if connected is None else len(connected)
-        found.append(
-            OverdueNamespace(
-                *(name, max(1, tasks), since[name], consumer_count, credit),
-                is_counted=tasks < limit,
-                running=entries[name].tasks[State.LEASED],
-                max_concurrency=entries[name].settings.max_concurrency,
-                rate_limit=entries[name].settings.rate_limit,
-            )
-        )
-    return found
-
-
-def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[str]) -> list[Alert]:
-    """Return alerts for the schedules that are late or have skipped runs, in the namespaces of `grant`.
-
-    If some are omitted, add a note to `notes`. This function blocks, so run it in a thread.
-    """
-    found = []
-    try:
-        names = (
-            entry for entry in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(entry[0])
-        )
-        for namespace, name in islice(names, _MAX_LISTED):
-            if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
-                error = find_error(schedule, reader.quotas_covering(namespace), now_us)
-                lateness = timedelta(microseconds=schedule.lateness_us(now_us))
-                found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
-        skipping = _find_skipping_schedules(reader, grant, now_us, notes)
-        found += islice(skipping, _MAX_LISTED)
-        if next(names, None) or next(skipping, None):
-            notes.append(f"At most {_MAX_LISTED} late and {_MAX_LISTED} skipping schedules are listed.")
-    except StorageError:
-        return []  # A snapshot is replacing the state.
-    return found
-
-
-def _find_skipping_schedules(
-    reader: TaskReader, grant: Grant, now_us: int, notes: list[str]
-) -> Iterator[Alert]:
-    """Yield an alert for each active schedule that has recently skipped an occurrence."""
-    histories = (entry for entry in reader.schedule_histories() if grant.allows(entry[0]))
-    for namespace, name, history in islice(histories, _MAX_CHECKED_SCHEDULES):
-        skip = next((outcome for outcome in history.recent[:2] if outcome.kind in SKIP_CAUSES), None)
-        if skip is None or skip.at_us < now_us - _RECENT_SKIP_US:
-            continue
-        if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
-            yield create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
-    if next(histories, None):
-        notes.append(f"Only {_MAX_CHECKED_SCHEDULES:,} schedules are checked for skipped runs.")
+    return json.dumps(content).encode()
 
 
 def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
@@ -795,7 +514,7 @@ def _to_blocked_lane(row: Row) -> BlockedLane:
     return BlockedLane(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
 
 
-def _count_tasks(namespaces: Iterable[_Namespace]) -> tuple[int, int]:
+def _count_tasks(namespaces: Iterable[NamespaceStatus]) -> tuple[int, int]:
     """Return the total number of tasks and the number of finished (done or dead) tasks in `namespaces`.
 
     The total covers scheduled, leased, done and dead tasks. Paused namespaces are excluded from both numbers.

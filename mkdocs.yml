@@ -105,7 +105,6 @@ nav:
           - how-to/size-a-peer.md
           - how-to/deploy-as-a-service.md
           - how-to/deploy-on-kubernetes.md
-          - how-to/use-the-c-accelerator.md
           - how-to/manage-voters-and-replicas.md
           - how-to/run-on-a-slow-network.md
           - how-to/monitor-a-cluster.md

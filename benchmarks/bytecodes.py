@@ -4,9 +4,9 @@ The peers share the main thread, and the real client runs in other threads. The 
 advances by a fixed time per task, so the counts do not depend on the speed or the load of the machine. SQL is
 disabled. This benchmark needs Linux and a C compiler.
 
-Each count is compared with the one in ``bytecodes.json`` for the same version of Python, with or without the
-C accelerator. A difference is reported, but is no failure. Find the cause of an increase, or, after a change
-that is meant to alter the counts, record them with ``--update``.
+Each count is compared with the one in ``bytecodes.json`` for the same version of Python. A difference is
+reported, but is no failure. Find the cause of an increase, or, after a change that is meant to alter the
+counts, record them with ``--update``.
 """
 
 from __future__ import annotations
@@ -41,11 +41,10 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server import config
 from z4sql.server.peer import Peer
-from z4sql.tasks import accelerator
 
 _CLOCK_SOURCE = Path(__file__).with_name("virtual_clock.c")
 _RECORDED = Path(__file__).with_suffix(".json")
-_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}{'' if accelerator.loops else ' without C'}"
+_PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 _BATCH_TASKS = 200
 _BACKLOG_TASKS = 500
 _KEY_WRITERS = 200

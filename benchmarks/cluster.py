@@ -121,7 +121,7 @@ def start_cluster(
         LocalCluster(Path(directory), free_ports(size)) as local,
     ):
         for peer in local.peers[:-queried]:
-            peer.environment[release.sql_idle_setting] = "1"
+            peer.environment["Z4_SQL_IDLE_AFTER"] = "1"
         for peer in local.peers:
             peer.environment |= release.environment
             peer.exits_with_parent = True

@@ -13,6 +13,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 RIVALS = ROOT / ".rivals"
 """The directory of the systems to compare with. `make rivals` installs their servers into it."""
+COMMITS = {"0.4.0": "2f0e1432", "0.5.0": "6c06f5ee", "0.6.0": "29884b59"}
+"""The last commit of each release that a benchmark or a test runs."""
 
 
 @dataclass(frozen=True)
@@ -32,12 +34,6 @@ class Release:
         """The variables that make Python import z4 from this release, and the benchmarks from the tree."""
         return {"PYTHONPATH": f"{self.source}:{ROOT}", "PYTHONSAFEPATH": "1"}
 
-    @property
-    def sql_idle_setting(self) -> str:
-        """The variable for the time after which a SQL replica becomes idle, which release 0.6.0 renamed."""
-        settings = (self.source / "z4sql/server/config.py").read_text()
-        return "Z4_SQL_IDLE_AFTER" if "sql_idle_after" in settings else "Z4_SQL_IDLE_SECONDS"
-
 
 CURRENT = Release("z4", ROOT)
 
@@ -56,9 +52,10 @@ def extract_commit(commit: str, directory: Path, *excluded: str) -> None:
 
 
 def prepare_release(revision: str) -> Release:
-    """Extract a Git revision and compile its accelerator, unless an earlier run has done so."""
+    """Extract a release or a Git revision, unless an earlier run has done so."""
     try:
-        commit = _run_git("rev-parse", "--verify", f"{revision}^{{commit}}").decode().strip()
+        name = COMMITS.get(revision, revision)
+        commit = _run_git("rev-parse", "--verify", f"{name}^{{commit}}").decode().strip()
     except subprocess.CalledProcessError:
         raise argparse.ArgumentTypeError(f"unknown Git revision {revision!r}") from None
     source = RIVALS / "releases" / commit
@@ -67,6 +64,7 @@ def prepare_release(revision: str) -> Release:
         with tempfile.TemporaryDirectory(dir=source.parent) as name:
             staged = Path(name, commit)
             extract_commit(commit, staged, "benchmarks", "tests")
+            # Release 0.6.0 has a C accelerator, without which the comparison would be unfair.
             for script in staged.glob("z4sql/tasks/accelerator/build.py"):
                 subprocess.run([sys.executable, script], check=True)
             _write_metadata(staged)
@@ -83,7 +81,7 @@ def add_release_argument(parser: argparse.ArgumentParser) -> None:
         type=prepare_release,
         action="append",
         default=[],
-        help="Git revision of z4 to compare with, such as 8aeab649 for 0.3.0; can be repeated",
+        help="release or Git revision of z4 to compare with, from 0.6.0 on; can be repeated",
     )
 
 

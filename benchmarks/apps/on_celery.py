@@ -21,8 +21,7 @@ if _URL.startswith("amqp://"):
         broker_url=_URL, task_default_queue_type="quorum", broker_transport_options={"confirm_publish": True}
     )
 else:
-    # Release 0.3.0 does not register its URL scheme.
-    app.conf.update(broker_url=f"z4://{_URL}", broker_transport="z4sql.contrib.celery:Transport")
+    app.conf.broker_url = f"z4://{_URL}"
 
 
 @app.task(name="job")

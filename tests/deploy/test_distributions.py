@@ -152,16 +152,8 @@ def test_wheels_contain_all_of_their_files(wheels: dict[str, Path]) -> None:
     shipped = CLIENT_PROJECT["tool"]["hatch"]["build"]["only-include"]
     assert list_wheel_files(wheels["z4sql_client"]) == list_tracked_files(ROOT, *shipped)
     tracked = list_tracked_files(ROOT, "h2rpc", "raftcore", "z4sql")
-    assert list_wheel_files(wheels["z4sql"]) == tracked | {"z4sql/tasks/accelerator/_loops.abi3.so"}
-    assert "-cp311-abi3-" in wheels["z4sql"].name
-
-
-@pytest.mark.scenario
-def test_wheel_is_pure_python_when_there_is_no_compiler(tmp_path: Path, outdir: Path) -> None:
-    sdist = outdir / f"z4sql-{RELEASE}.tar.gz"
-    run("env", "CC=no-such-compiler", sys.executable, "-m", "pip", "wheel", "--no-deps", sdist, cwd=tmp_path)
-    (wheel,) = tmp_path.glob("*-py3-none-any.whl")
-    assert list_wheel_files(wheel) == list_tracked_files(ROOT, "h2rpc", "raftcore", "z4sql")
+    assert list_wheel_files(wheels["z4sql"]) == tracked
+    assert all(wheel.name.endswith("-py3-none-any.whl") for wheel in wheels.values())
 
 
 @pytest.mark.scenario
@@ -212,7 +204,7 @@ def test_server_works_alone_and_with_the_client(tmp_path: Path, wheels: dict[str
     venv = tmp_path / "venv"
     pip(venv, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", wheels["z4sql"])
     assert "z4sql-client" not in list_installed(venv)
-    assert run(venv / "bin/z4", "--version", cwd=tmp_path) == f"z4 {RELEASE}\ntask loops: C accelerator\n"
+    assert run(venv / "bin/z4", "--version", cwd=tmp_path) == f"z4 {RELEASE}\n"
     run(venv / "bin/z4t", "--help", cwd=tmp_path)
     run(venv / "bin/python", "-I", "-c", USE_SERVER, cwd=tmp_path)
 

@@ -28,7 +28,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 
 _PACKAGES = ("z4sql", "raftcore", "h2rpc")
 _PRODUCT = (*_PACKAGES, "proto", "deploy", "examples", "clients/typescript/src")
-_PROJECT_FILES = ("Makefile", "Dockerfile", "docker-compose.yaml", "pyproject.toml", "hatch_build.py")
+_PROJECT_FILES = ("Makefile", "Dockerfile", "docker-compose.yaml", "pyproject.toml")
 _TOOLS = ("tests", "benchmarks", "fuzz")
 _CONTRIBUTOR_PAGES = ("extend-z4", "verification", "walkthrough", "architecture", "performance", "raft")
 """The pages that may also cite the names in `_TOOLS`."""

@@ -169,7 +169,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
             namespace="n", name="lost", plan=plan.SerializeToString(), next_us=world.clock_us()
         )
         await world.execute_command(
-            pb.Command(version=3, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
+            pb.Command(version=OLDEST, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
         )
         await set_schedule(world, "ticks", pb.Schedule(every_ms=1_000, overlap="all"))
         await asyncio.sleep(10.5)

@@ -231,8 +231,8 @@ def steps_are_not_stored() -> None:
     """Inject a bug that confirms steps without storing them. Sleeps are stored, so that tasks finish."""
     add = lifecycle.add_step
 
-    def add_only_sleeps(record: Record, step: Any, at_us: int, wake_at_us: int | None, version: int) -> bool:
-        return not wake_at_us or add(record, step, at_us, wake_at_us, version)
+    def add_only_sleeps(record: Record, step: Any, at_us: int, wake_at_us: int | None) -> bool:
+        return not wake_at_us or add(record, step, at_us, wake_at_us)
 
     lifecycle.add_step = add_only_sleeps
 

@@ -14,7 +14,7 @@ from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.errors import InvalidTask, UpgradeRequired
+from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.model import BatchResult, NewTask, Task, id_key
 from z4sql.tasks.formats.record import FINISHED, State
@@ -141,13 +141,9 @@ def test_retry_of_a_callback_ignores_later_members(driver: Driver) -> None:
     assert driver.get(driver.run(callback)).batch_result == (1, 0, 0, 0)
 
 
-@pytest.mark.parametrize(
-    ("version", "fields", "error"),
-    [(4, {"batch": "b", "after_batch": "b"}, InvalidTask), (3, {"after_batch": "b"}, UpgradeRequired)],
-)
-def test_invalid_callback_is_rejected(version: int, fields: dict[str, Any], error: type) -> None:
-    (problem,) = TaskLog(version).builder.create_tasks([NewTask("n", **fields)]).invalid.values()
-    assert (type(problem), problem.field) == (error, "after_batch")
+def test_task_cannot_wait_for_its_own_batch() -> None:
+    (problem,) = TaskLog().builder.create_tasks([NewTask("n", batch="b", after_batch="b")]).invalid.values()
+    assert (type(problem), problem.field) == (InvalidTask, "after_batch")
 
 
 def test_limits_and_bursts_hold_after_a_restart(driver: Driver) -> None:
@@ -162,17 +158,11 @@ def test_limits_and_bursts_hold_after_a_restart(driver: Driver) -> None:
 
 
 @pytest.mark.parametrize(
-    ("version", "fields", "error"),
-    [
-        (4, {"batch": "b", "scope": "n*"}, UpgradeRequired),
-        (5, {"scope": "n*"}, InvalidTask),
-        (5, {"batch": "b", "scope": "n"}, InvalidTask),
-        (5, {"group": "g", "scope": "other.*"}, InvalidTask),
-    ],
+    "fields", [{"scope": "n*"}, {"batch": "b", "scope": "n"}, {"group": "g", "scope": "other.*"}]
 )
-def test_invalid_scope_is_rejected(version: int, fields: dict[str, Any], error: type) -> None:
-    (problem,) = TaskLog(version).builder.create_tasks([NewTask("n", **fields)]).invalid.values()
-    assert (type(problem), problem.field) == (error, "scope")
+def test_invalid_scope_is_rejected(fields: dict[str, Any]) -> None:
+    (problem,) = TaskLog().builder.create_tasks([NewTask("n", **fields)]).invalid.values()
+    assert (type(problem), problem.field) == (InvalidTask, "scope")
 
 
 def test_only_tasks_with_the_same_scope_wait_for_each_other(driver: Driver) -> None:

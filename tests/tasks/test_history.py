@@ -102,14 +102,6 @@ def test_first_duplicates_are_compared_with_the_holder_unless_they_are_encrypted
     assert [one.get("same_payload") for one in row["detail"]["requests"]] == [True, False, None, None, True]
 
 
-def test_nothing_is_recorded_below_cluster_version_5(bench: Bench) -> None:
-    bench.log.cluster_version = 4
-    task_id, _ = bench.create(*[NewTask("a", unique_key="k")] * 2)
-    bench.change(task_id, ChangeKind.CANCEL, reason="mistake")
-    bench.run(bench.build.set_namespace("a", SettingsChange(paused=True)))
-    assert not bench.list_keys() and b"ada" not in bench.reader.records_at([id_key("a", task_id)])[0]  # type: ignore[operator]
-
-
 def test_event_keeps_its_user_when_the_reason_is_too_long(bench: Bench) -> None:
     (task_id,) = bench.create(NewTask("a"))
     bench.change(task_id, ChangeKind.CANCEL, reason="é" * 250)
@@ -128,16 +120,12 @@ def test_automatic_changes_without_a_kind_share_one_row(bench: Bench) -> None:
     ]
 
 
-@pytest.mark.parametrize(("version", "rows", "cause"), [(6, 1, ""), (7, 2, "other")])
-def test_kind_of_a_reason_is_ignored_while_a_replica_may_not_know_it(
-    bench: Bench, version: int, rows: int, cause: str
-) -> None:
-    bench.log.cluster_version = version
+def test_kind_of_a_reason_overrides_its_text(bench: Bench) -> None:
     (task_id,) = bench.create(NewTask("a"))
     command = bench.commands.change_task(TaskChange(id_key("a", task_id), ChangeKind.RUN_NOW))
     for _ in range(2):
         bench.run(command, reason="automatic: by hand", kind="other")
-    assert (len(bench.read()), bench.get(task_id).events[-1].cause) == (rows, cause)
+    assert (len(bench.read()), bench.get(task_id).events[-1].cause) == (2, "other")
 
 
 def test_steps_of_interleaved_bulk_calls_merge_into_one_row_each(bench: Bench) -> None:

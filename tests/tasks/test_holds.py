@@ -33,7 +33,7 @@ class Queue:
 
 
 def test_confirmation_releases_neither_later_endings_nor_other_namespaces(tmp_path: Path) -> None:
-    queue = Queue(tmp_path / "a", 6, {"a": "", HOLD_KEY: ""})
+    queue = Queue(tmp_path / "a", 7, {"a": "", HOLD_KEY: ""})
     for kind in (ChangeKind.CANCEL, ChangeKind.REDRIVE, ChangeKind.CANCEL):
         queue.change(kind)
         queue.confirm_everything("other")
@@ -47,11 +47,6 @@ def test_confirmation_releases_neither_later_endings_nor_other_namespaces(tmp_pa
     assert TaskReader(replica.store).state_hash() == TaskReader(queue.machine.store).state_hash()
 
 
-@pytest.mark.parametrize(
-    ("version", "metadata"),
-    [(5, {HOLD_KEY: ""}), (6, {f' "{HOLD_KEY}': HOLD_KEY, "a": f'{{"{HOLD_KEY}": ""}}'})],
-)
-def test_task_is_not_held_without_the_key_or_before_the_upgrade(
-    tmp_path: Path, version: int, metadata: dict[str, str]
-) -> None:
-    Queue(tmp_path, version, metadata).change(ChangeKind.REMOVE)
+def test_text_that_resembles_the_key_holds_no_task(tmp_path: Path) -> None:
+    metadata = {f' "{HOLD_KEY}': HOLD_KEY, "a": f'{{"{HOLD_KEY}": ""}}'}
+    Queue(tmp_path, 7, metadata).change(ChangeKind.REMOVE)

@@ -193,11 +193,8 @@ class TestRequestIds:
             log.create(machine, [NewTask("n", request_id=f"{minute}-{number}") for number in range(600)])
         assert len(keys(machine, REQUEST)) == len(keys(machine, EXPIRY)) == 15 * 600
 
-    @pytest.mark.parametrize(("cluster_version", "left"), [(4, [1, 0, 0]), (5, [2, 2, 0])])
-    def test_expired_ids_are_deleted_once_per_second_from_version_5(
-        self, tmp_path: Path, cluster_version: int, left: list[int]
-    ) -> None:
-        log, machine, counts = TaskLog(cluster_version), opened(tmp_path / "stepwise"), []
+    def test_expired_ids_are_deleted_once_per_second(self, tmp_path: Path) -> None:
+        log, machine, counts = TaskLog(), opened(tmp_path / "stepwise"), []
         for after_us in (1, 2):
             log.now_us = START_US + after_us
             log.create(machine, [NewTask("n")], f"batch {after_us}")
@@ -205,7 +202,7 @@ class TestRequestIds:
             log.now_us = START_US + WINDOW_US + after_us
             log.create(machine, [NewTask("n")])
             counts.append(len(keys(machine, REQUEST)))
-        assert counts == left
+        assert counts == [2, 2, 0]
         together = opened(tmp_path / "together")
         together.apply(log.entries)
         assert TaskReader(together.store).state_hash() == TaskReader(machine.store).state_hash()

@@ -1,4 +1,4 @@
-"""Tests that different namespaces can use the same request ID independently, from cluster version 4 on.
+"""Tests that different namespaces can use the same request ID independently.
 
 These tests cover request IDs that identify a whole command, as opposed to one task in a command.
 """
@@ -46,16 +46,12 @@ def send(log: TaskLog, machine: TaskMachine, kind: str, namespace: str, content:
     return result, read() != before
 
 
-@pytest.mark.parametrize("first_version", [3, 4])
 @pytest.mark.parametrize("kind", KINDS)
-def test_request_id_is_applied_once_and_does_not_affect_other_namespaces(
-    tmp_path: Path, kind: str, first_version: int
-) -> None:
-    log, machine = TaskLog(first_version), opened(tmp_path / "state")
+def test_request_id_is_applied_once_and_does_not_affect_other_namespaces(tmp_path: Path, kind: str) -> None:
+    log, machine = TaskLog(), opened(tmp_path / "state")
     log.create(machine, [NewTask(name) for name in ("a", *KINDS)])
     result, changed = send(log, machine, kind, "a", 1)
     assert changed
-    log.cluster_version = 4
     for other in KINDS:
         others_result, changed = send(log, machine, other, other, 1)
         assert changed, f"a {kind} of another tenant blocked a {other}"

@@ -526,7 +526,7 @@ class CommandBuilder:
         command.by_clock = any_by_clock
         command.clock_us = clock_us if offset_us else 0
         creators = [creators[at] for at in accepted] if len(creators) > 1 else creators
-        stored = _add_creators(records, creators, envelope.version)
+        stored = _add_creators(records, creators)
         _add_tasks(command, task_keys, stored, occurrence, has_lanes=any_lanes)
         if request_id:
             envelope.fingerprint = _batch_fingerprint(command, task_keys, requested, delays)
@@ -700,9 +700,9 @@ class CommandBuilder:
         return self.encode(pb.Command(register_member=pb.RegisterMember(**asdict(member))))
 
 
-def _add_creators(records: Sequence[bytes], creators: Sequence[str], cluster_version: int) -> Sequence[bytes]:
+def _add_creators(records: Sequence[bytes], creators: Sequence[str]) -> Sequence[bytes]:
     """Return new records with their creators. ``creators`` has one item for all records, or one for each."""
-    if cluster_version < 7 or not any(creators):
+    if not any(creators):
         return records
     entries = [*map(encode_creator_entry, creators)] * (len(records) if len(creators) == 1 else 1)
     return [*map(add_creator, records, entries)]
@@ -942,7 +942,7 @@ class LifecycleCommands:
         return self._encode(pb.Command(settle=command))
 
     def _add_report(self, command: pb.Settle, position: int, item: Settlement) -> None:
-        kind = item.report.error_kind if self.cluster_version() >= 7 else ""
+        kind = item.report.error_kind
         if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and item.report.log):
             report, failure = complete_report(item.error, item.report), command.failures[position]
             failure.fingerprint, failure.error_type = report.fingerprint, report.error_type

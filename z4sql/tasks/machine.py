@@ -101,7 +101,7 @@ from z4sql.tasks.tables.archives import ArchiveTable
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
 from z4sql.tasks.tables.history import HistoryTable, describe_duplicate
-from z4sql.tasks.tables.holds import HOLDS_SINCE, HoldTable
+from z4sql.tasks.tables.holds import HoldTable
 from z4sql.tasks.tables.namespaces import NamespaceTable
 from z4sql.tasks.tables.quota_records import measure_records
 from z4sql.tasks.tables.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
@@ -407,7 +407,6 @@ class _ApplyBatch:
         "_counters",
         "_created",
         "_created_shards",
-        "_enabled_version",
         "_entry",
         "_first_created",
         "_has_expired",
@@ -454,7 +453,6 @@ class _ApplyBatch:
         self._used_sequences = 0
         self._clock_us = machine.clock_us
         self._cluster_version = machine.command_version
-        self._enabled_version = 0
         self._clock = machine.clock
         self._created_shards = machine.created_shards
         self._begin()
@@ -553,20 +551,10 @@ class _ApplyBatch:
         self._namespaces.written()
         self._counters.written()
 
-    def _enable_version(self, version: int) -> None:
-        self._cluster_version = self._enabled_version = self._tasks.cluster_version = version
-        self._namespaces.applies_patterns = version >= 3
-        self._tasks.archives.counts_copies = self._tasks.revoked.is_enabled = version >= 4
-        self._tasks.revoked.has_kinds = version >= 7
-        self._tasks.grants.is_stored = version >= 5
-        self._tasks.holds.is_enabled = version >= HOLDS_SINCE
-        self._requests.expiry_step_us = requests.EXPIRY_STEP_US if version >= 5 else 1
-
     def _command(self, command: pb.Command, kind: str | None, first: int) -> bytes:
         clock_us = self._clock_us = max(self._clock_us, command.stamp_us)
-        if command.version > self._enabled_version:
-            self._enable_version(max(self._cluster_version, command.version))
-        self._history.start_command(command.author, self._entry.index, clock_us, self._cluster_version)
+        self._cluster_version = self._tasks.cluster_version = max(self._cluster_version, command.version)
+        self._history.start_command(command.author, self._entry.index, clock_us)
         if self._requests.due(clock_us):
             self._expire_requests(command)
         now = self._lanes.now = ClusterMoment(clock_us, clock_us + self._clock.offset_us)
@@ -709,27 +697,18 @@ class _ApplyBatch:
         if name not in self._quotas.by_name:
             return b"\0"
         if quota.cursor:
-            self._tasks.measure(quota, counts_bytes=self._cluster_version >= 6)
+            self._tasks.measure(quota)
         return b"\1" if quota.is_measuring else b"\0"
 
-    def _find_request(self, request_id: str, scope: bytes, fingerprint: bytes) -> KnownRequest | None:
+    def _find_request(self, request_id: str, scope: bytes) -> KnownRequest | None:
         """Return the earlier request with the same request ID and namespaces, or None."""
-        table = self._requests
-        known = table.find(requests.command_key(request_id, scope), self._clock_us)
-        if known is not None or not (scope and table.may_have_unscoped):
-            return known
-        # The original may have been applied at cluster version 3, when IDs had no scope. The fingerprint
-        # covers the namespaces, so a request of another tenant never matches.
-        known = table.find(requests.command_key(request_id), self._clock_us)
-        return known if known is not None and known.fingerprint == fingerprint else None
+        return self._requests.find(requests.command_key(request_id, scope), self._clock_us)
 
     def _find_command(self, command: pb.Command) -> KnownRequest | None:
-        return self._find_request(command.request_id, command.request_scope, command.fingerprint)
+        return self._find_request(command.request_id, command.request_scope)
 
     def _remember_request(self, command: pb.Command, result: bytes) -> None:
-        if not (scope := command.request_scope):
-            self._requests.may_have_unscoped = True
-        key = requests.command_key(command.request_id, scope)
+        key = requests.command_key(command.request_id, command.request_scope)
         self._requests.remember(self._batch, key, self._clock_us, command.fingerprint, result)
 
     def _expire_requests(self, command: pb.Command) -> None:
@@ -739,15 +718,13 @@ class _ApplyBatch:
         """
         create = command.create_tasks
         request_ids = len(create.requests) + len(create.batches.request_ids)
-        if self._has_expired and self._cluster_version >= 4:
+        if self._has_expired:
             # The minimum applies once per entry, because an entry can hold a thousand small commands.
             added = 1 + request_ids + len(create.unique_tasks) + len(command.settle.task_keys)
             count = requests.EXPIRED_PER_REQUEST * added
         else:
             count = max(requests.MIN_EXPIRED_PER_COMMAND, requests.EXPIRED_PER_REQUEST * request_ids)
-        has_deleted = self._requests.expire(self._batch, self._clock_us, count)
-        # Since version 5, an entry can be deleted early. Only some replicas then still consider it due.
-        self._has_expired |= has_deleted or self._cluster_version < 5
+        self._has_expired |= self._requests.expire(self._batch, self._clock_us, count)
 
     def _create_shard(self, wanted: pb.CreateShard) -> None:
         if any(created.shard == wanted.shard for created in self._created_shards):
@@ -789,15 +766,13 @@ class _ApplyBatch:
         unique keys or limit keys.
         """
         # Schedules are deleted first, so that they create no more tasks.
-        if not self._schedules.clear(ns_prefix, is_bounded=self._cluster_version >= 4):
+        if not self._schedules.clear(ns_prefix):
             return b"\2"
         if any(self._counters.counts(ns_prefix).values()):
             return b"\0"
         if not self._requests.clear(self._batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS):
             return b"\0"
-        if not self._lanes.delete_namespace(
-            ns_prefix, _MAX_DELETED_KEYS if self._cluster_version >= 4 else None
-        ):
+        if not self._lanes.delete_namespace(ns_prefix, _MAX_DELETED_KEYS):
             return b"\0"
         if ns_prefix in self._namespaces:
             self._history.record(ns_prefix, "namespace_deleted", {}, self._history.count_purged(ns_prefix))
@@ -860,11 +835,10 @@ class _ApplyBatch:
         quotas = self._quotas.covering(namespace_prefix(occurrence.namespace.encode()))
         if quotas and find_violation(quotas, len(records), sum(map(task_size, records))):
             return CREATED.pack(CreateOutcome.OVER_QUOTA, 0, _delay_base_us(command))
-        superseded_id = self._supersede_retry(command.create_tasks) if self._cluster_version >= 4 else ""
+        superseded_id = self._supersede_retry(command.create_tasks)
         result = self._create(command, first)
         self._schedules.advance(occurrence, created_count(command.create_tasks, result))
-        if self._cluster_version >= 4:
-            self._schedules.record(occurrence, [*self._list_outcomes(command, result, superseded_id)])
+        self._schedules.record(occurrence, [*self._list_outcomes(command, result, superseded_id)])
         return result
 
     def _supersede_retry(self, create: pb.CreateTasks) -> str:
@@ -883,10 +857,9 @@ class _ApplyBatch:
         if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
             return ""
         cancel = pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL)
-        if self._history.is_enabled:
-            reason = AUTOMATIC_PREFIX + "superseded by its schedule"
-            self._history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
-        change_task(self._tasks, cancel, now, by_clock=True)
+        reason = AUTOMATIC_PREFIX + "superseded by its schedule"
+        self._history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
+        change_task(self._tasks, cancel, now)
         return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
 
     def _list_outcomes(
@@ -919,14 +892,13 @@ class _ApplyBatch:
         """Change a task. If the command is a retry of an earlier request, return the original result
         instead.
         """
-        by_clock = command.version >= 3
         if not command.request_id:
-            return change_task(self._tasks, command.change_task, now, by_clock=by_clock)
+            return change_task(self._tasks, command.change_task, now)
         known = self._find_command(command)
         if known is not None:
             is_retry = known.fingerprint == command.fingerprint
             return known.result if is_retry else change_result(ChangeResult(None, ChangeProblem.CONFLICT))
-        result = change_task(self._tasks, command.change_task, now, by_clock=by_clock)
+        result = change_task(self._tasks, command.change_task, now)
         if not result.startswith((OVER_QUOTA_RESULT, HELD_RESULT)):
             self._remember_request(command, result)
         return result
@@ -1013,7 +985,7 @@ class _ApplyBatch:
         is_deferred, deferred = not (orders or unique_tasks), dict[bytes, bytes]()
         for position, (task_key, record) in enumerate(zip(create.task_keys, create.records, strict=True)):
             batch_id, scope, batch_fingerprint = batches[position] if batches else _NO_BATCH
-            if batch_id and (known := self._find_request(batch_id, scope, batch_fingerprint)):
+            if batch_id and (known := self._find_request(batch_id, scope)):
                 is_retry = known.fingerprint == batch_fingerprint
                 parts.append(
                     repeat_item(known.result, create, position, base_us) if is_retry else BATCH_CONFLICT_ITEM

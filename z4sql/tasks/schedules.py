@@ -129,7 +129,7 @@ class Schedule:
     count: int
     """The number of tasks that the schedule has created."""
     history: pb.ScheduleHistory = field(default_factory=pb.ScheduleHistory)
-    """The counts of skipped runs and the outcomes of recent runs. This is empty below cluster version 4."""
+    """The counts of skipped runs and the outcomes of recent runs."""
 
     @property
     def skipped(self) -> dict[str, int]:
@@ -307,11 +307,11 @@ class ScheduleTable:
         self._unwritten[key] = value = history.SerializeToString()
         self._batch.put(key, value)
 
-    def clear(self, ns_prefix: bytes, *, is_bounded: bool) -> bool:
+    def clear(self, ns_prefix: bytes) -> bool:
         """Delete the schedules of the namespace with the key prefix ``ns_prefix``. Return True if none
         remain.
 
-        If ``is_bounded`` is set, stop after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES` bytes.
+        One call stops after `_MAX_CLEARED_SCHEDULES` schedules or `_MAX_CLEARED_BYTES` bytes.
         """
         prefix = SCHEDULE + ns_prefix
         unwritten = {key: value for key, value in self._unwritten.items() if key.startswith(prefix)}
@@ -319,7 +319,7 @@ class ScheduleTable:
         changed = sorted((key, value) for key, value in unwritten.items() if value is not None)
         size_bytes = 0
         for count, (key, value) in enumerate(merge(changed, stored)):
-            if is_bounded and (count == _MAX_CLEARED_SCHEDULES or size_bytes >= _MAX_CLEARED_BYTES):
+            if count == _MAX_CLEARED_SCHEDULES or size_bytes >= _MAX_CLEARED_BYTES:
                 return False
             self._put(key, value, None)
             size_bytes += len(value)

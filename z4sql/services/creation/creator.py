@@ -198,8 +198,7 @@ class Creator:
         """
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
-        check_version(Rpc.CREATE_TASK, request, version := self._builder.cluster_version())
-        creator = creator if version >= 7 else ""
+        check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
         pending = _PendingTask(data, request, done, client, position, (creator,))
         pipelined = position is not None
         if not self._forwarding.is_ready_leader:
@@ -239,12 +238,12 @@ class Creator:
             CallError: If the batch is rejected immediately. In that case, `done` is not called.
         """
         request = parse(pb.CreateTasksRequest, data)
-        check_version(Rpc.CREATE_TASKS, request, version := self._builder.cluster_version())
+        check_version(Rpc.CREATE_TASKS, request, self._builder.cluster_version())
         _check_batch(request, len(data))
         tasks, batch_id = request.tasks, request.request_id
         if len(request.creators) not in ((0, 1, len(tasks)) if forward_s is None else (0,)):
             raise invalid("creators", "can only be set by a peer")
-        creators = (request.creators[:] or [""]) if forward_s is None else [creator if version >= 7 else ""]
+        creators = (request.creators[:] or [""]) if forward_s is None else [creator]
         is_single = (
             len(tasks) == 1
             and len(data) <= _MAX_TASK_BYTES

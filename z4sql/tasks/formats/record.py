@@ -48,7 +48,7 @@ Without this flag, next_attempt_at is in monotonic cluster time.
 FLAG_EXTRAS: Final = 8
 """The flag for a record that contains optional fields (see `Extra`)."""
 FLAG_LARGE_RESULT: Final = 32
-"""The flag for a record that ends with a large task result. It requires cluster version 4."""
+"""The flag for a record that ends with a large task result."""
 FLAG_IN_BATCH: Final = 64
 """The flag for a task that belongs to a batch."""
 FLAG_AWAITS_BATCH: Final = 128
@@ -57,10 +57,7 @@ MAX_PAYLOAD_INLINE_BYTES: Final = 4096
 MAX_LEASE_OWNER_BYTES: Final = 255
 MAX_LAST_ERROR_BYTES: Final = 1024
 MAX_SMALL_RESULT_BYTES: Final = 4096
-"""The size of the largest task result that is stored among a record's optional fields, in bytes.
-
-Cluster version 3 does not support larger results.
-"""
+"""The size of the largest task result that is stored among a record's optional fields, in bytes."""
 ETAG_BYTES: Final = 8
 _MAX_ATTEMPTS: Final = (1 << 32) - 1
 

@@ -14,8 +14,6 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.formats.record import NONE, Record
 
-_ANNOTATIONS_SINCE: Final = 6
-"""The first cluster version in which annotations do not count toward the limits on steps."""
 _HEADER: Final = struct.Struct("<BHIqq")
 """The lengths of a step's name and value, and its numbers."""
 _LENGTHS: Final = struct.Struct(_HEADER.format[:3])
@@ -31,9 +29,7 @@ class Step(NamedTuple):
     wake_at_us: int | None
 
 
-def add_step(
-    record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | None, cluster_version: int
-) -> bool:
+def add_step(record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | None) -> bool:
     """Add a step of the running attempt to a record, and return False if the step must be rejected.
 
     A repeated step retains its first value. A repeated sleep is rejected, so that `MAX_STEPS` bounds how
@@ -45,7 +41,7 @@ def add_step(
         return wake_at_us is None
     sizes_bytes[name] = len(name) + len(value)
     is_large = len(sizes_bytes) > MAX_STEPS or sum(sizes_bytes.values()) > MAX_STEP_BYTES
-    if is_large and (cluster_version < _ANNOTATIONS_SINCE or find_step_excess(sizes_bytes)):
+    if is_large and find_step_excess(sizes_bytes):
         return False
     times_us = stamp_us, NONE if wake_at_us is None else wake_at_us
     header = _HEADER.pack(len(name), len(value), record.attempts, *times_us)

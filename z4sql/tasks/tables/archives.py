@@ -7,11 +7,11 @@ retained for the archive. Each completion of a task is therefore archived exactl
 The progress is updated with a `SetArchive` command, which has no effect unless it carries the current
 revision number. If two programs archive the same namespace, only one of them makes progress.
 
-Since cluster version 4, a retained copy includes the task's payload and counts toward quotas. Copies are
-deleted by key range, which does not reveal their sizes. The archive record therefore keeps two running
-totals, one for older and one for newer copies. New copies are added to the newer total. When all older copies
-have been archived, their total is subtracted from the quota usage. The newer total then takes its place. The
-reported usage is therefore never too low, and it is exact whenever the archiver has caught up.
+A retained copy includes the task's payload and counts toward quotas. Copies are deleted by key range, which
+does not reveal their sizes. The archive record therefore keeps two running totals, one for older and one for
+newer copies. New copies are added to the newer total. When all older copies have been archived, their total
+is subtracted from the quota usage. The newer total then takes its place. The reported usage is therefore
+never too low, and it is exact whenever the archiver has caught up.
 """
 
 from __future__ import annotations
@@ -65,14 +65,9 @@ class ArchiveTable:
     """The state machine's record of how far each namespace's finished tasks have been archived.
 
     Methods identify a namespace by its key prefix, which is the name preceded by a length byte.
-
-    Attributes:
-        counts_copies: True if the copies that are kept of redriven tasks include large payloads and count
-            toward quotas. This is the case since cluster version 4.
     """
 
     def __init__(self, quotas: QuotaTable) -> None:
-        self.counts_copies = False
         self._quotas = quotas
         self._archives: dict[bytes, pb.Archive] = {}
         self._last_retained: dict[bytes, bytes] = {}
@@ -165,14 +160,13 @@ class ArchiveTable:
         self._batch.put(key, record.encode())
         if payload is not None:
             self._batch.put(RETAINED_PAYLOAD + ns_prefix + position, payload)
-        if self.counts_copies:
-            archive = self._archives[ns_prefix]
-            usage = archive.newer_copies
-            usage.tasks += 1
-            usage.size_bytes += record.size_bytes
-            usage.last = max(usage.last, position)
-            self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
-            self._quotas.count_copies(ns_prefix, 1, record.size_bytes)
+        archive = self._archives[ns_prefix]
+        usage = archive.newer_copies
+        usage.tasks += 1
+        usage.size_bytes += record.size_bytes
+        usage.last = max(usage.last, position)
+        self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
+        self._quotas.count_copies(ns_prefix, 1, record.size_bytes)
 
     def add_copies_to(self, quota: Quota) -> None:
         """Add the task copies that await archiving to the usage of a newly created quota."""

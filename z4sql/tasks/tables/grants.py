@@ -9,8 +9,7 @@ A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.tr
 open. After its last lease has ended, a grant is retained for as long as a request ID, so that a repeated ack
 can be recognized.
 
-Grants are stored since cluster version 5. A lease that an earlier version granted can still be open, and has
-no grant.
+A stored task can have a lease without a grant, because releases before 0.4.0 wrote none.
 """
 
 from __future__ import annotations
@@ -82,13 +81,11 @@ class GrantTable:
     """The state machine's table of open leases, including changes that are not written yet.
 
     Attributes:
-        by_token: The grant of each open lease. It lacks leases that were granted at cluster version 4.
-        is_stored: False while log entries of a cluster version without grants are applied.
+        by_token: The grant of each open lease.
     """
 
     def __init__(self, requests: RequestTable) -> None:
         self.by_token: dict[int, Grant] = {}
-        self.is_stored = False
         self._requests = requests
         self._store: Store
         self._batch: Batch
@@ -110,7 +107,7 @@ class GrantTable:
             task_keys: The keys of the tasks.
             tokens: The token of each task, or 0 if it was not leased. Tokens increase by one per position.
         """
-        if not (self.is_stored and any(tokens)):
+        if not any(tokens):
             return
         ns_prefix = min(task_keys)[:-SUFFIX_BYTES]
         if not max(task_keys).startswith(ns_prefix):
@@ -137,7 +134,7 @@ class GrantTable:
             ended[self.by_token.pop(token, None)].append(token)
         for grant, tokens in ended.items():
             if grant is None:
-                for token in tokens if self.is_stored else ():
+                for token in tokens:
                     ns_prefix, suffix = leases[token][:-SUFFIX_BYTES], leases[token][-SUFFIX_BYTES:]
                     message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
                     self._retain(Grant(message), now_us)

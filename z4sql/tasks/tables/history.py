@@ -1,8 +1,7 @@
 """The history of changes to tasks and namespaces, which the SQL table ``changes`` shows.
 
 A row is written in the same batch as its change, so it exists exactly if the change was committed. Rows
-contain no payloads, metadata or unique keys, and they outlive their namespace. They require cluster
-version 5.
+contain no payloads, metadata or unique keys, and they outlive their namespace.
 
 Two limits bound the history, and a new row evicts at most two old ones:
 
@@ -84,13 +83,10 @@ class HistoryTable:
     """Adds rows to the history while log entries are applied.
 
     Attributes:
-        is_enabled: False below cluster version 5. Nothing is recorded then.
-        is_detailed: False below cluster version 6, which added duplicates and discarded steps.
         author: The author of the command that is being applied.
     """
 
     def __init__(self, quotas: QuotaTable) -> None:
-        self.is_enabled = self.is_detailed = self._has_kinds = False
         self.author = _NO_AUTHOR
         self._quotas = quotas
         self._store: Store
@@ -103,22 +99,14 @@ class HistoryTable:
         self._store, self._batch = store, batch
         self._unwritten.clear()
 
-    def start_command(self, author: pb.Author, index: int, now_us: int, cluster_version: int) -> None:
+    def start_command(self, author: pb.Author, index: int, now_us: int) -> None:
         """Attribute further rows to a command in the log entry ``index``, at a monotonic time."""
-        self.is_enabled, self.is_detailed = cluster_version >= 5, cluster_version >= 6
-        self.author, self._index, self._now_us = author if self.is_enabled else _NO_AUTHOR, index, now_us
-        self._has_kinds = cluster_version >= 7
-
-    @property
-    def reason_kind(self) -> str:
-        """The kind of the author's reason. It is empty until every replica is certain to know it."""
-        return self.author.kind if self._has_kinds else ""
+        self.author, self._index, self._now_us = author, index, now_us
 
     def record(self, ns_prefix: bytes, kind: str, detail: Mapping[str, object], tasks: int = 0) -> None:
         """Add a row for a change that concerns a whole namespace."""
-        if self.is_enabled:
-            row = pb.Change(detail=json.dumps(detail), tasks=tasks)
-            self._add(ns_prefix, series_prefix(ns_prefix, kind), row)
+        row = pb.Change(detail=json.dumps(detail), tasks=tasks)
+        self._add(ns_prefix, series_prefix(ns_prefix, kind), row)
 
     def record_values(
         self,
@@ -129,7 +117,7 @@ class HistoryTable:
         **subject: str,
     ) -> None:
         """Add a row with the values that have changed, if any have. ``subject`` names their object."""
-        if self.is_enabled and (changed := compare(before, after)):
+        if changed := compare(before, after):
             self.record(ns_prefix, kind, {**subject, **changed})
 
     def record_tasks(
@@ -157,13 +145,11 @@ class HistoryTable:
             lists_ids: Whether the row lists the first `MAX_LISTED_IDS` IDs.
             describe_request: Returns the details of this request. A row lists `_MAX_LISTED_REQUESTS`.
         """
-        if not (self.is_enabled and task_keys):
+        if not task_keys:
             return
         author = self.author
         ns_prefix, merge_key = task_keys[0][:-SUFFIX_BYTES], merge_key or author.call
-        is_automatic = (
-            author.reason and classify(ReasonKind, author.reason, self.reason_kind) in AUTOMATIC_KINDS
-        )
+        is_automatic = author.reason and classify(ReasonKind, author.reason, author.kind) in AUTOMATIC_KINDS
         if not merge_key and kind != "deleted" and is_automatic:
             merge_key = f"{self._now_us // DAY_US} {author.user}\0{author.reason}".encode()
             lists_ids, detail = False, None
@@ -181,7 +167,7 @@ class HistoryTable:
         else:
             key, text = None, json.dumps(detail) if detail else ""
             row = pb.Change(detail=text, from_us=first_us, to_us=last_us, has_range=True, pointer=pointer)
-        if describe_request and self.is_detailed and row.tasks < _MAX_LISTED_REQUESTS:
+        if describe_request and row.tasks < _MAX_LISTED_REQUESTS:
             requests = json.loads(row.detail or "{}").get("requests", [])
             row.detail = json.dumps({"requests": [*requests, describe_request()]})
         row.tasks += len(task_keys)

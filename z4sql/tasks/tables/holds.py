@@ -15,8 +15,6 @@ from z4sql.proto.fields import HOLD_KEY
 from z4sql.tasks.formats.keys import CONFIRMED, SUFFIX_BYTES, time_bytes
 from z4sql.tasks.formats.record import FINISHED, Record, State
 
-HOLDS_SINCE: Final = 6
-"""The first cluster version that holds tasks."""
 _HOLD: Final = re.compile(f'"{HOLD_KEY}": (?<=[{{ ]"{HOLD_KEY}": )'.encode())
 """Matches the key in stored metadata. A quote inside a JSON string would follow a backslash.
 
@@ -40,14 +38,9 @@ def read_confirmed(store: Store, ns_prefix: bytes) -> bytes:
 
 
 class HoldTable:
-    """The state machine's record of the confirmed position of each namespace.
-
-    Attributes:
-        is_enabled: Whether tasks are held, which is the case since cluster version 6.
-    """
+    """The state machine's record of the confirmed position of each namespace."""
 
     def __init__(self) -> None:
-        self.is_enabled = False
         self._confirmed: dict[bytes, bytes] = {}
 
     def open(self, store: Store) -> None:
@@ -56,9 +49,7 @@ class HoldTable:
 
     def protects(self, task_key: bytes, record: Record) -> bool:
         """Return True if the task must not be deleted."""
-        return self.is_enabled and is_held(
-            task_key, record, self._confirmed.get(task_key[:-SUFFIX_BYTES], b"")
-        )
+        return is_held(task_key, record, self._confirmed.get(task_key[:-SUFFIX_BYTES], b""))
 
     def confirm(self, batch: Batch, ns_prefix: bytes, position: bytes, now_us: int) -> None:
         """Release the tasks up to ``position``, but none that finishes after this command."""

@@ -270,8 +270,6 @@ class NamespaceTable:
         """
         self.limited: dict[bytes, NamespaceSettings] = {}
         """Settings of the namespaces that have limits."""
-        self.applies_patterns = True
-        """True if a pattern's settings apply to all existing and future namespaces that match it."""
         self._unwritten: dict[bytes, NamespaceSettings | None] = {}
 
     def open(self, store: Store) -> None:
@@ -308,7 +306,7 @@ class NamespaceTable:
         return replace(settings or NamespaceSettings(), created_at_us=stamp_us)
 
     def _find_pattern(self, name: bytes) -> bytes | None:
-        for size in sorted(self._pattern_sizes, reverse=True) if self.applies_patterns else ():
+        for size in sorted(self._pattern_sizes, reverse=True):
             pattern = b"%c%b*" % (size, name[1:size])
             if pattern in self._known and pattern != name:
                 return pattern
@@ -336,7 +334,7 @@ class NamespaceTable:
         if targets:
             names = [namespace for namespace in targets if namespace == name or namespace in self._known]
         else:
-            names = [name, *match_namespaces(name, self._known)] if self.applies_patterns else [name]
+            names = [name, *match_namespaces(name, self._known)]
         before = {one: self._settings(one) or self._new(one, now.monotonic_us) for one in names}
         changed = {one: merge_settings(settings, change, now.clock_us) for one, settings in before.items()}
         for namespace, settings in changed.items():

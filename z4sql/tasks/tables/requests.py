@@ -23,12 +23,11 @@ MIN_EXPIRED_PER_COMMAND: Final = 256
 EXPIRED_PER_REQUEST: Final = 2
 """How many expired request IDs are deleted for each new one, so that cleanup keeps up at any load."""
 EXPIRY_STEP_US: Final = 1_000_000
-"""The interval at which expired IDs are deleted since cluster version 5, in microseconds.
+"""The interval at which expired IDs are deleted, in microseconds.
 
 Under a steady load, every log entry would otherwise scan the store to delete a single ID.
 """
-_UNSCOPED = REQUEST + b"\0"
-_SCOPED = _UNSCOPED + b"\xff"
+_COMMAND_PREFIX = REQUEST + b"\0\xff"
 _VALUE = struct.Struct("<qB")
 _TIME_BYTES = 8
 
@@ -40,16 +39,13 @@ class KnownRequest(NamedTuple):
     result: bytes
 
 
-def command_key(request_id: str, scope: bytes = b"") -> bytes:
+def command_key(request_id: str, scope: bytes) -> bytes:
     """Return the storage key for the request ID of a whole command, as opposed to that of one task.
 
-    The key consists of `REQUEST`, a zero byte, the optional scope and the ID. In a `task_request_key`, the
-    second byte is the length of a namespace name and is never zero, so the two kinds of keys cannot collide.
-
-    ``scope`` is a hash of the request's namespaces. It is preceded by the byte 0xFF, which does not occur in
-    UTF-8. A key with a scope therefore cannot collide with the keys that cluster version 3 wrote without one.
+    ``scope`` is a hash of the request's namespaces. The second byte of the key is zero. In a
+    `task_request_key`, that byte is the length of a namespace's name, so the two kinds cannot collide.
     """
-    return (_SCOPED + scope if scope else _UNSCOPED) + request_id.encode()
+    return _COMMAND_PREFIX + scope + request_id.encode()
 
 
 def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
@@ -73,10 +69,6 @@ class RequestTable:
         self._expired_to = EXPIRY
         self._oldest_us: int | None = None
         """A lower bound for the timestamps of all stored request IDs, or None if no IDs are stored."""
-        self.expiry_step_us = 1
-        """`due` and `expire` round the time down to a multiple of this value."""
-        self.may_have_unscoped = False
-        """False if no `command_key` without a scope is stored, so that there is no need to look for one."""
 
     def open(self, store: Store) -> None:
         """Reset the table to the state in ``store``."""
@@ -85,8 +77,6 @@ class RequestTable:
         self._unwritten_since_us = None
         self._expired_to = EXPIRY
         self._oldest_us = self._next_expiry()
-        self.expiry_step_us = 1
-        self.may_have_unscoped = next(store.keys(_UNSCOPED, _SCOPED), None) is not None
 
     def find(self, key: bytes, clock_us: int) -> KnownRequest | None:
         """Return the request stored under ``key``, or None if it is unknown or expired at ``clock_us``."""
@@ -154,7 +144,7 @@ class RequestTable:
     def due(self, clock_us: int) -> bool:
         """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
         oldest_us = self._oldest_us
-        return oldest_us is not None and oldest_us <= clock_us - clock_us % self.expiry_step_us - WINDOW_US
+        return oldest_us is not None and oldest_us <= clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
 
     def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
         """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
@@ -162,7 +152,7 @@ class RequestTable:
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
         unwritten.
         """
-        end_us = clock_us - clock_us % self.expiry_step_us - WINDOW_US
+        end_us = clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
         expired = list(islice(self._store.keys(self._expired_to, end), max_count))
         for expiry in expired:

@@ -541,7 +541,7 @@ def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
         size_bytes = record.size_bytes
         step, is_extension = command.steps.get(position), number == SettleKind.EXTEND
         wake_at_us = None if is_extension else at_us
-        if step is not None and not add_step(record, step, stamp_us, wake_at_us, table.cluster_version):
+        if step is not None and not add_step(record, step, stamp_us, wake_at_us):
             outcomes[position] = SettleOutcome.REJECTED
             continue
         if position in results:
@@ -702,11 +702,8 @@ def _mark_dead(record: Record, stamp_us: int, error: bytes) -> None:
     record.extras.pop(Extra.TRACEBACK, None)
 
 
-def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *, by_clock: bool) -> bytes:
-    """Apply a change to one task, and return a result that `change_outcome` decodes.
-
-    If ``by_clock`` is set, a rescheduled task is scheduled in wall-clock time instead of monotonic time.
-    """
+def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment) -> bytes:
+    """Apply a change to one task, and return a result that `change_outcome` decodes."""
     id_key = command.id_key
     if command.unique_key:
         id_key = table.unique_keys.find_latest(id_key[:-SUFFIX_BYTES], command.unique_key) or id_key
@@ -737,7 +734,7 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment, *,
         if violation := find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, added_bytes):
             return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
         table.quotas.count(task_key, 0, added_bytes)
-    changed = _change(table, task_key, record, kind, now, requested=command, by_clock=by_clock)
+    changed = _change(table, task_key, record, kind, now, requested=command)
     detail: dict[str, object] = {}
     if kind is ChangeKind.RESCHEDULE:
         old_us = decode_suffix(task_key[-SUFFIX_BYTES:])[0]
@@ -755,11 +752,7 @@ def _list_updated_fields(update: pb.ChangeTask) -> list[str]:
 
 def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
     """Return True if the change will copy the task for archiving, and that copy counts toward quotas."""
-    return (
-        kind is ChangeKind.REDRIVE
-        and table.archives.counts_copies
-        and table.archives.needs_copy(task_key, record)
-    )
+    return kind is ChangeKind.REDRIVE and table.archives.needs_copy(task_key, record)
 
 
 def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
@@ -824,7 +817,6 @@ def _change(
     now: ClusterMoment,
     *,
     requested: pb.ChangeTask,
-    by_clock: bool = False,
 ) -> bytes:
     """Apply a change to a task whose state has already been checked.
 
@@ -832,7 +824,7 @@ def _change(
     """
     stamp_us = now.monotonic_us
     author = encode_author(table.history.author.user, table.history.author.reason)
-    cause = table.history.reason_kind
+    cause = table.history.author.kind
     match kind:
         case ChangeKind.REMOVE:
             table.remove(task_key, record)
@@ -845,7 +837,7 @@ def _change(
             record.add_event(
                 EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author, cause
             )
-            record.wait_until(requested.deliver_at_us, by_clock=by_clock)
+            record.wait_until(requested.deliver_at_us, by_clock=True)
             return table.move(task_key, record, requested.deliver_at_us)
         case ChangeKind.RUN_NOW:
             record.add_event(EventKind.RUN_NOW, stamp_us, author, cause)
@@ -868,7 +860,7 @@ def _change(
             table.retain_for_archive(task_key, record)
             record.attempts = 0
             record.extras.pop(Extra.INTERRUPTIONS, None)
-            count = len(read_steps(record)) if requested.discard_steps and table.history.is_detailed else 0
+            count = len(read_steps(record)) if requested.discard_steps else 0
             detail = b"discarded its stored steps (%d)" % count if count else b""
             record.add_event(EventKind.REDRIVEN, stamp_us, detail + author, cause)
             record.state = int(State.SCHEDULED)
@@ -937,11 +929,7 @@ def replace_waiting(
     # The new record's only entry is its creator, which has supplied the task's content from now on.
     record.events += previous.events.removeprefix(get_creator_entry(previous.events))
     record.created_at_us = previous.created_at_us
-    if table.history.is_enabled:
-        cause = ReasonKind.REPLACED if table.cluster_version >= 7 else ""
-        record.events = append_replacement(record.events, stamp_us, cause)
-    else:
-        record.add_event(EventKind.UPDATED, stamp_us, b"replaced")
+    record.events = append_replacement(record.events, stamp_us, ReasonKind.REPLACED)
     table.replace(task_key, previous, record, deliver_at_us, payload)
 
 

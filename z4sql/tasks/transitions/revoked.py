@@ -27,13 +27,6 @@ class RevokedLeases:
         """The revoked leases by token."""
         self.counts: Counter[bytes] = Counter()
         """The number of revoked leases in each namespace, by the namespace's key prefix."""
-        self.is_enabled = False
-        """True if revoked leases are tracked.
-
-        Below cluster version 4, canceling a task ends its lease instead.
-        """
-        self.has_kinds = False
-        """True if a revoked lease stores its kind, which it does since cluster version 7."""
         self._lanes = lanes
         self._grants = grants
         self._new: set[int] = set()
@@ -58,14 +51,14 @@ class RevokedLeases:
         """
         if record.state != State.LEASED:
             return
-        if not self.is_enabled:
-            self._grants.end({record.lease_token: task_key}, self._lanes.now.monotonic_us)
-            return
         lease = self.leases[record.lease_token] = pb.RevokedLease(
-            task_key=task_key, order=record.order, until_us=record.lease_until_us, reason=reason
+            task_key=task_key,
+            order=record.order,
+            until_us=record.lease_until_us,
+            reason=reason,
+            kind=kind,
+            at_us=at_us,
         )
-        if self.has_kinds:
-            lease.kind, lease.at_us = kind, at_us
         self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
         self._new.add(record.lease_token)
         self.counts[task_key[:-SUFFIX_BYTES]] += 1

@@ -266,18 +266,18 @@ class TaskTable:
             stored = ((key[1:], record) for key, record in scan if key[1:] not in records)
             yield from islice(merge(stored, changed), count)
 
-    def measure(self, quota: Quota, *, counts_bytes: bool) -> None:
+    def measure(self, quota: Quota) -> None:
         """Continue the initial scan that adds the sizes of existing tasks to a new quota's usage.
 
         Each call examines at most `MAX_MEASURED_TASKS` tasks, and saves its position in ``quota.cursor``.
-        If ``counts_bytes`` is set, a large record counts as several tasks.
+        A large record counts as several tasks.
         """
         remaining = MAX_MEASURED_TASKS
         for lo, hi in quota.unmeasured_ranges():
             with closing(self.walk(lo, hi, remaining)) as found:
                 for task_key, data in found:
                     quota.used_bytes += 0 if quota.is_measured(task_key) else task_size(data)
-                    remaining -= 1 + counts_bytes * (len(data) // _MEASURED_TASK_BYTES)
+                    remaining -= 1 + len(data) // _MEASURED_TASK_BYTES
                     if remaining <= 0:
                         quota.cursor = task_key + b"\0"
                         return
@@ -455,7 +455,7 @@ class TaskTable:
         if not self.archives.needs_copy(task_key, record):
             return
         payload = None
-        if record.has_external_payload and self.archives.counts_copies:
+        if record.has_external_payload:
             origin = get_id_key(task_key, record)
             payload = self._payloads.get(origin) or self._store.get(PAYLOAD + origin)
             self.unwritten_bytes += record.payload_length

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import signal
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pyarrow.parquet
@@ -12,7 +13,6 @@ import pytest
 
 from tests.contrib.test_failures import WHERE, run_worker
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
-from tests.system.releases import source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
@@ -59,57 +59,26 @@ def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Pa
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
 
 
-@pytest.mark.parametrize("is_django", [False, True])
-def test_steps_of_the_previous_release_run_or_stay_intact(
+def test_task_with_steps_of_an_old_release_stays_intact(
     cluster: TestCluster,  # noqa: F811
     tmp_path: Path,
-    is_django: bool,
 ) -> None:
-    client, old = cluster.client, {"PYTHONPATH": str(source_of("0.5.0", tmp_path))}
-    command = ("django", "z4_worker", "--settings=settings") if is_django else TYPED
-    reasons = {"pay": "Keep a worker with z4 0.5.0"}
-    if not is_django:
-        reasons |= {
-            "pay_encrypted": reasons["pay"],
-            "nested": "before 'inner'",
-            "concurrent": "one at a time",
-        }
-    paths: dict[tuple[str, str], Path] = {}
-
-    def create(name: str) -> tuple[str, str]:
-        arguments = {"path": str(path := tmp_path / str(len(paths)))}
-        payload = json.dumps({"kwargs": arguments} if is_django else arguments).encode()
-        namespace = "django.default" if is_django else f"steps.{name}"
-        key = namespace, client.create(namespace, payload=payload, metadata={"task": f"django_jobs.{name}"})
-        paths[key] = path
-        return key
-
-    def wait_for_sleeps(*keys: tuple[str, str]) -> None:
-        wait_for(lambda: all(client.get(*key).last_step == "shipping" for key in keys), "the sleeps")
-
-    postponed = {create(name): reason for name, reason in reasons.items()}
-    upgraded = [] if is_django else [create("ordinary")]
-    with run_worker(cluster.address, *command, **old):
-        wait_for_sleeps(*paths)
-    steps = {key: client.get(*key).steps for key in paths}
-    assert all(steps[key][0].name == "primary [after timeout]" for key in upgraded)
-    for key in paths:
-        client.run_now(*key)
-    downgraded = [] if is_django else [create("ordinary")]
-    with run_worker(cluster.address, *command) as worker:
-        wait_for(lambda: all(reason in str(client.get(*key).events) for key, reason in postponed.items()))
-        wait_for(lambda: all(client.get(*key).state == "done" for key in upgraded), "the upgraded task")
-        wait_for_sleeps(*downgraded)
-        worker.terminate()
-        worker.wait(HANG_TIMEOUT_S)
-    assert all(client.get(*key).steps == steps[key] and not client.get(*key).failures for key in postponed)
-    for key in (*postponed, *downgraded):
-        client.run_now(*key)
-    with run_worker(cluster.address, *command, **old):
-        for key, path in paths.items():
-            client.wait(*key, timeout=HANG_TIMEOUT_S)
-            assert read_runs(path) in (["primary", "fallback"], ["primary", "last"])
-            client.delete(*key)
+    client, payload = cluster.client, json.dumps({"path": str(tmp_path / "runs")}).encode()
+    stored = [("create", "z4failed:{}", "0.5.0"), ("create [after timeout]", "", "0.6.0")]
+    reasons = {client.create("steps.thread", payload=payload): f"with z4 {one[2]}" for one in stored}
+    with client.consume("steps.thread", limit=len(stored)) as deliveries:
+        for delivery, (name, value, _) in zip(deliveries, stored, strict=True):
+            delivery.store_step(name, value)
+            delivery.release()
+    get = partial(client.get, "steps.thread")
+    steps = {task_id: get(task_id).steps for task_id in reasons}
+    with run_worker(cluster.address, *TYPED):
+        wait_for(lambda: all(reason in str(get(task_id).events) for task_id, reason in reasons.items()))
+        for task_id in reasons:
+            assert (get(task_id).steps, get(task_id).failures) == (steps[task_id], ())
+            client.cancel("steps.thread", task_id)
+            client.delete("steps.thread", task_id)
+    assert not read_runs(tmp_path / "runs")
 
 
 def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811

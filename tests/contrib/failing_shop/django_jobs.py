@@ -27,8 +27,3 @@ def onboard(path):
 @task
 async def onboard_async(path):
     return await onboarding.onboard_async(path)
-
-
-@task
-def pay(path):
-    return onboarding.pay(path)

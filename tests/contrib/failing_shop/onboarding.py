@@ -3,7 +3,6 @@
 import asyncio
 import os
 import time
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, timedelta
 from pathlib import Path
@@ -65,65 +64,6 @@ async def onboard_async(path: str) -> int:
 
 
 coroutine = app.task(name="coroutine", **OPTIONS)(onboard_async)
-
-
-class Declined(ConnectionError):
-    pass
-
-
-def decline(path: str) -> None:
-    record(path, "primary")
-    raise Declined(111, "declined")
-
-
-def pay(path: str) -> int:
-    """Continue after the failure of a step, which only release 0.5.0 allows."""
-    attempt = current_attempt()
-    try:
-        attempt.step("primary", decline, path)
-    except Declined as error:
-        attempt.step("fallback", record, path, "fallback")
-        attempt.sleep("shipping", timedelta(days=1))
-        return error.errno
-    return 0
-
-
-app.task(name="pay")(pay)
-app.task(name="pay_encrypted", encrypt=["path"])(pay)
-
-
-@app.task
-def nested(path: str) -> None:
-    attempt = current_attempt()
-    attempt.step("outer", attempt.step, "inner", record, path, "primary")
-    attempt.sleep("shipping", timedelta(days=1))
-    attempt.step("last", record, path, "last")
-
-
-async def wait_for_shipping() -> None:
-    attempt = current_attempt()
-    sleep = getattr(attempt, "sleep_async", attempt.sleep)  # Release 0.5.0 has only one form.
-    await sleep("shipping", timedelta(days=1))
-
-
-@app.task
-async def concurrent(path: str) -> None:
-    attempt = current_attempt()
-    await asyncio.gather(attempt.step_async("a", asyncio.sleep, 0), attempt.step_async("b", asyncio.sleep, 0))
-    attempt.step("primary", record, path, "primary")
-    await wait_for_shipping()
-    attempt.step("last", record, path, "last")
-
-
-@app.task
-async def ordinary(path: str) -> None:
-    """Follow the rules of every release. Release 0.5.0 stores an annotation for the timeout."""
-    attempt = current_attempt()
-    with suppress(TimeoutError):
-        await asyncio.wait_for(asyncio.Event().wait(), 0.01)
-    attempt.step("primary", record, path, "primary")
-    await wait_for_shipping()
-    attempt.step("last", record, path, "last")
 
 
 def wait_at_gate(path: str) -> str:

@@ -165,7 +165,7 @@ class StepRunner:
         self._sink = sink
         self._values = {step.name: step.value for step in attempt.task.steps}
         self._sleeps = {step.name for step in attempt.task.steps if step.wake_at is not None}
-        self._unpassed = [key for key in self._values if not key.encode().endswith(ANNOTATION_ENDINGS)]
+        self._unpassed = list(self._values)
         """The keys that earlier attempts have stored and this one has not reached, oldest first."""
         self._exempt: set[str] = set()
         """The keys to which the third rule does not apply."""
@@ -283,7 +283,7 @@ class StepRunner:
         with self._lock:
             self._check_active()
             if not self._used_names:
-                self._check_no_stored_failure()
+                self._check_format()
             if (running := self._call) is not None:
                 if not running.is_canceled:
                     self._end_if(self._refuse_overlap(call, running))
@@ -328,13 +328,14 @@ class StepRunner:
                 )
                 self._end_if(postpone_incompatible(self._attempt.task, problem))
 
-    def _check_no_stored_failure(self) -> None:
-        """Postpone a task whose path depends on an exception that release 0.5.0 has stored."""
+    def _check_format(self) -> None:
+        """Postpone a task for which release 0.5.0 has stored an exception or an annotation."""
         for key, value in self._values.items():
-            if value and self._decrypt(key).startswith(_FAILED_STEP_PREFIX.encode()):
+            is_failure = value and self._decrypt(key).startswith(_FAILED_STEP_PREFIX.encode())
+            if is_failure or key.encode().endswith(ANNOTATION_ENDINGS):
                 problem = (
-                    f"z4 0.5.0 has stored the exception of step {key!r}, which later releases cannot raise "
-                    "again. Keep a worker with z4 0.5.0 until this task has finished"
+                    f"z4 0.5.0 has stored step {key!r} in a form that this release cannot read. Keep a "
+                    f"worker with z4 {'0.5.0' if is_failure else '0.6.0'} until this task has finished"
                 )
                 self._end_if(postpone_incompatible(self._attempt.task, problem))
 

@@ -8,7 +8,6 @@ import re
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import copy_context
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
@@ -17,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 from pydantic import SecretStr
 
+from tests.client.executors import Sink, build_executor
 from z4sql.app import App
 from z4sql.app.capture import CapturedTask
 from z4sql.client import Attempt, Dead, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.outbox import Outbox, Outcome
-from z4sql.client.workers.attempts import WrappedHandler, apply_step_verdict, running_attempt
-from z4sql.client.workers.steps import NewStep, Suspended, resolve_with
+from z4sql.client.workers.attempts import get_state
+from z4sql.client.workers.steps import Suspended
 from z4sql.proto import z4_pb2 as pb
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ def test_caught_sleep_still_ends_the_attempt_and_later_steps_do_not_run() -> Non
 
 def test_framework_sees_a_caught_sleep_instead_of_the_result() -> None:
     def body(attempt: Attempt) -> None:
-        with pytest.raises(Snooze), apply_step_verdict(attempt), suppress(Suspended):
+        with pytest.raises(Snooze), get_state(attempt).apply_step_verdict(), suppress(Suspended):
             attempt.sleep("pause", 60)
         checked.append(True)
 
@@ -205,28 +205,17 @@ def test_waiting_continues_through_steps_and_sleeps() -> None:
 
 
 def test_step_that_outlives_its_timeout_counts_as_interrupted() -> None:
-    class Sink:
-        def submit(self, step: NewStep | None) -> Any:
-            return resolve_with(step and Snooze(delay=0))
-
-    attempt = Attempt(Task._from_message(pb.Task()), step_sink=Sink())
+    executor = build_executor(sink=Sink(Snooze(delay=0)))
     with pytest.raises(Suspended):
-        attempt.step("slow", attempt._cancel, "the attempt timed out")
-    assert attempt._has_seen_cancellation
+        executor.context.run(current_attempt).step("slow", executor.state.cancel, "the attempt timed out")
+    assert executor.state.has_seen_cancellation
 
 
 @pytest.mark.parametrize("case", ["handler", "step", "polling step", "own timeout"])
 async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> None:
-    stored: list[NewStep | None] = []
-
-    class Sink:
-        def submit(self, step: NewStep | None) -> Any:
-            stored.append(step)
-            return resolve_with(None)
-
     async def work() -> None:
         if case != "own timeout":
-            attempt._cancel("the worker stopped")
+            executor.state.cancel("the worker stopped")
         if case == "polling step" and attempt.is_canceled:
             return
         running.cancel()
@@ -240,16 +229,14 @@ async def test_caught_cancellation_yields_no_result_and_no_step(case: str) -> No
     async def handle(_: Task) -> str:
         return await (catch() if case == "handler" else attempt.step_async("outer", catch))
 
-    attempt, context = Attempt(Task._from_message(pb.Task()), step_sink=Sink()), copy_context()
-    context.run(running_attempt.set, attempt)
-    running = asyncio.create_task(
-        context.run(WrappedHandler(handle, (), None), attempt.task), context=context
-    )
+    executor = build_executor(handle, sink := Sink())
+    attempt = executor.context.run(current_attempt)
+    running = asyncio.create_task(executor.context.run(executor.call), context=executor.context)
     await asyncio.wait([running])
     if case == "own timeout":
-        assert running.result() == "incomplete" and any(stored)
+        assert running.result() == "incomplete" and sink.steps
     else:
-        assert isinstance(running.exception(), Snooze) and not any(stored)
+        assert isinstance(running.exception(), Snooze) and not sink.steps
 
 
 def test_secret_is_never_replaced_with_asterisks() -> None:

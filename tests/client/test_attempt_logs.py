@@ -21,8 +21,10 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.client.executors import Sink
 from z4sql.client import Task
-from z4sql.client.workers.attempts import WrappedHandler, current_attempt
+from z4sql.client.workers.attempts import current_attempt, get_state
+from z4sql.client.workers.executor import Executor, WrappedHandler
 from z4sql.proto import z4_pb2 as pb
 
 TOKEN = "sk_live_4242"
@@ -140,10 +142,11 @@ def capture_text(write: Callable[[], object]) -> str:
 
     def handle(_: Task) -> str:
         write()
-        return current_attempt()._log.format()
+        return get_state(current_attempt()).log.format()
 
-    handler = WrappedHandler(handle, (), None, capture_log=True)
-    return copy_context().run(handler, Task._from_message(pb.Task()))
+    handler = WrappedHandler(handle, capture_log=True)
+    executor = Executor(handler, Task._from_message(pb.Task()), copy_context(), Sink(), Sink())
+    return executor.context.run(executor.call)
 
 
 def capture(write: Callable[[], object]) -> list[str]:

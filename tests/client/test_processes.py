@@ -12,11 +12,11 @@ from pkgutil import resolve_name
 
 import pytest
 
+from tests.client.executors import build_executor
 from tests.waiting import wait_for
 from z4sql.client import Task, Worker
 from z4sql.client.workers.processes import ProcessCall, Template
 from z4sql.client.workers.programs import HandlerKey, Program
-from z4sql.proto import z4_pb2 as pb
 
 worker = Worker()
 
@@ -38,13 +38,13 @@ def test_orphan_processes_of_handlers_are_reaped() -> None:
     with Template(Program(partial(resolve_name, f"{__name__}:worker"))) as processes:
         process = processes.fork()
         process.send((HandlerKey(0, ["orphan"]), False))
-        assert process.receive_report() == process.receive_report() == (b"", None)
+        assert process.receive_outcome().error is process.receive_outcome().error is None
         call = ProcessCall(processes, process)
-        orphan, template = call(Task._from_message(pb.Task())).decode().split()
+        orphan, template = call.run(build_executor().state).result.decode().split()
         status = Path(f"/proc/{orphan}/status")
         assert f"PPid:\t{template}\n" in status.read_text()
         os.kill(int(orphan), signal.SIGKILL)
         wait_for(lambda: not status.exists())
-        assert call(Task._from_message(pb.Task())).split()[1] == template.encode(), (
+        assert call.run(build_executor().state).result.split()[1] == template.encode(), (
             "the template process must survive"
         )

@@ -16,10 +16,10 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
+from tests.client.executors import build_executor
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.client import Attempt, Task, Worker, current_traceparent
+from z4sql.client import Task, Worker, current_attempt, current_traceparent
 from z4sql.client.workers import tracing
-from z4sql.client.workers.attempts import running_attempt
 from z4sql.client.workers.handlers import HandlerRun, LoopStarter
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
@@ -75,15 +75,15 @@ def test_delayed_task_starts_a_new_trace_with_a_link(
 
 
 def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
-    attempt, card = Attempt(Task._from_message(pb.Task(namespace="secret"))), "a card number"
-    attempt.conceal_failures()
+    card = "a card number"
 
     async def decline(_: Task) -> None:
+        current_attempt().conceal_failures()
         raise ValueError(f"declined {card}")
 
     async def run() -> None:
         starter = LoopStarter(asyncio.get_running_loop())
-        await HandlerRun(decline, attempt, starter=starter, threads=None, context=copy_context()).ended
+        await HandlerRun(build_executor(decline, namespace="secret"), starter=starter, threads=None).ended
 
     asyncio.run(run())
     span = exporter.get_finished_spans()[-1].to_json()
@@ -171,9 +171,9 @@ def test_traceparent_reaches_the_handler_without_opentelemetry(
     assert spec is not None and spec.loader is not None
     alone = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(alone)
-    task, context = Task._from_message(pb.Task(metadata={"traceparent": TRACEPARENT})), copy_context()
+    executor = build_executor(metadata={"traceparent": TRACEPARENT})
+    task, context = executor.state.task, executor.context
     alone.HandlerSpan(task, context).end(None)
-    context.run(running_attempt.set, Attempt(task))
     assert (context.run(alone.current_traceparent), alone.current_traceparent()) == (TRACEPARENT, "")
     for invalid in ("", "ff" + TRACEPARENT[2:], TRACEPARENT[:-1], TRACEPARENT.replace("0af7", "0AF7")):
         assert alone.get_traceparent(Task._from_message(pb.Task(metadata={"traceparent": invalid}))) == ""

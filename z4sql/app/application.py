@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from z4sql.client import Worker
     from z4sql.client.workers.attempts import Attempt, Middleware
     from z4sql.client.workers.options import WorkerOptions
+    from z4sql.client.workers.programs import Program
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -431,11 +432,12 @@ class App:
         import_path: str = "",
         *,
         processes: bool = True,
+        program: Program | None = None,
         **handler_options: Any,
     ) -> Worker:
-        from z4sql.client import Worker
         from z4sql.client.workers.options import WorkerOptions
         from z4sql.client.workers.programs import Program
+        from z4sql.client.workers.worker import ManagedWorker
 
         if unexpected := options.keys() - WorkerOptions.__optional_keys__:
             raise TypeError(f"run_worker() got an unexpected keyword argument {min(unexpected)!r}")
@@ -460,17 +462,18 @@ class App:
                 (namespace, *function.aliases)
             )
         options, lifespan = {"release": self._release, **options}, self._lifespan
-        worker = Worker(
+        if import_path:
+            program = Program(partial(_load_worker, import_path, only, options, handler_options))
+        worker = ManagedWorker(
+            namespaces={*self.functions, *self._aliases},
+            program=program,
             **self._cluster.connection,
             middleware=self._middleware,
             lifespan=None if lifespan is None else lambda _worker: lifespan(),
             import_path=import_path,
             **options,
         )
-        if import_path:
-            worker._program = Program(partial(_load_worker, import_path, only, options, handler_options))
         for (is_async, process), namespaces in pools.items():
-            worker._declared.update(namespaces)
             for start in range(0, len(namespaces), _MAX_NAMESPACES_PER_STREAM):
                 served = namespaces[start : start + _MAX_NAMESPACES_PER_STREAM]
                 register = worker.handler(served, process=process, **handler_options)

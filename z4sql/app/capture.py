@@ -8,8 +8,7 @@ import threading
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from copy import copy
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -21,12 +20,9 @@ from z4sql.app.functions import TaskFunction
 from z4sql.app.policies import get_setting
 from z4sql.client import (
     Conflict,
-    Dead,
     NewTask,
     NotFound,
     PreconditionFailed,
-    Retry,
-    Snooze,
     Step,
     Task,
     TaskFailed,
@@ -46,7 +42,8 @@ if TYPE_CHECKING:
     from z4sql.app.captured_lifespan import CapturedLifespan
     from z4sql.app.dead_hooks import DeadHook
     from z4sql.client.errors import HandlerVerdict
-    from z4sql.client.workers.attempts import Middleware, WrappedHandler
+    from z4sql.client.workers.attempts import Middleware
+    from z4sql.client.workers.executor import Executor, WrappedHandler
     from z4sql.client.workers.steps import NewStep
 
 
@@ -154,36 +151,44 @@ class CapturedTask:
         return self.function._decode_result(self.options.namespace, self.id, self.encoded_result)
 
     def _execute(self) -> None:
-        from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
+        from z4sql.client.workers.handlers import start_awaiting
 
         with self._lifespan.enter() as loop:
             is_remote = loop not in (None, find_running_loop())
             if self.function.is_async and not is_remote:
                 asyncio.run(self._execute_async())
                 return
-            with self._attempt(loop) as (task, context):
-                result = context.run(self._handler, task)
+            executor = self._start_attempt(loop)
+            try:
+                result = executor.context.run(executor.call)
                 if inspect.iscoroutine(result) and loop is not None and is_remote:
-                    result = unwrap_outcome(start_awaiting(result, loop, context).result())
+                    result = _unwrap(start_awaiting(result, loop, executor.context).result())
                 elif inspect.iscoroutine(result):
                     with asyncio.Runner() as runner:
-                        result = runner.run(result, context=context)
-                self._finish(result)
+                        result = runner.run(result, context=executor.context)
+            except BaseException as error:
+                self._settle(executor, None, error)
+            else:
+                self._settle(executor, result, None)
 
     async def _execute_async(self) -> None:
-        from z4sql.client.workers.handlers import start_awaiting, unwrap_outcome
+        from z4sql.client.workers.handlers import start_awaiting
 
         async with self._lifespan.enter_async() as loop:
-            with self._attempt(loop) as (task, context):
+            executor = self._start_attempt(loop)
+            try:
                 if loop is None or self.function.is_async:
-                    result = context.run(self._handler, task)
+                    result = executor.context.run(executor.call)
                 else:
                     # The function may wait for something that the lifespan runs on this loop.
-                    result = await call_in_thread(context.run, self._handler, task)
+                    result = await call_in_thread(executor.context.run, executor.call)
                 if inspect.iscoroutine(result):
-                    started = start_awaiting(result, loop or asyncio.get_running_loop(), context)
-                    result = unwrap_outcome(await asyncio.wrap_future(started))
-                self._finish(result)
+                    started = start_awaiting(result, loop or asyncio.get_running_loop(), executor.context)
+                    result = _unwrap(await asyncio.wrap_future(started))
+            except BaseException as error:
+                self._settle(executor, None, error)
+            else:
+                self._settle(executor, result, None)
 
     def _to_task(self) -> Task:
         """Convert this captured task to the `Task` that `TaskHandle.get` and `current_attempt` expose."""
@@ -225,49 +230,51 @@ class CapturedTask:
         )
         return self._is_unfinished or (self.state in ("done", "dead") and is_reserved)
 
-    @contextmanager
-    def _attempt(self, loop: asyncio.AbstractEventLoop | None) -> Iterator[tuple[Task, Context]]:
+    def _start_attempt(self, loop: asyncio.AbstractEventLoop | None) -> Executor:
         from z4sql.client.workers.async_middleware import async_handler_loop
-        from z4sql.client.workers.attempts import Attempt, find_asyncio_task, lifespan_value, running_attempt
-        from z4sql.client.workers.failures import describe_error
-        from z4sql.client.workers.steps import Sleep
+        from z4sql.client.workers.attempts import find_asyncio_task, lifespan_value
+        from z4sql.client.workers.executor import Executor
 
         self.state = "leased"
         self._attempts += 1
-        task, context = self._to_task(), copy_context()
-        attempt = Attempt(
-            task, progress_sink=self._progress, step_sink=_StepRecorder(self.steps, self._attempts)
-        )
-        attempt._blocked_task = find_asyncio_task()
-        context.run(running_attempt.set, attempt)
+        context, steps = copy_context(), _StepRecorder(self.steps, self._attempts)
         context.run(async_handler_loop.set, loop)
         context.run(lifespan_value.set, self._lifespan.value)
-        try:
-            yield task, context
-        except Sleep as sleep:
-            now = datetime.now(UTC)
-            self._wake_at = max(self._ready_at, now) + (sleep.delay or timedelta(0))
-            self.steps.append(Step(sleep.name, "", self._attempts, now, self._wake_at))
-            self.state = "scheduled"
-            self._attempts -= 1
-        except Snooze:
-            self.state = "scheduled"
-            self._attempts -= 1
-            raise
-        except BaseException as error:
-            is_last = self._attempts >= get_setting(self.function.policy, "max_attempts")
-            self.state = "dead" if is_last or isinstance(error, Dead) else "scheduled"
-            prefix = "" if isinstance(error, Dead | Retry) else f"{type(error).__name__}: "
-            self.last_error = prefix + describe_error(attempt._conceal(error))
-            if self.state == "dead":
-                self._on_dead(self)
-            raise
+        executor = Executor(self._handler, self._to_task(), context, self._progress, steps)
+        executor.state.blocked_task = find_asyncio_task()
+        return executor
 
-    def _finish(self, result: object) -> None:
-        from z4sql.client.workers.handlers import to_task_result
+    def _settle(self, executor: Executor, returned: object, error: BaseException | None) -> None:
+        """Change the task as a cluster would. Then raise the attempt's exception, unless it is a sleep."""
+        from z4sql.client.workers.outcomes import Action
 
-        self.encoded_result = to_task_result(self._to_task(), result)
-        self.state = "done"
+        outcome, now = executor.conclude(returned, error), datetime.now(UTC)
+        action, text, delay, _ = outcome.classify()
+        self.state = "scheduled"
+        match action:
+            case Action.ACK:
+                self.state, self.encoded_result = "done", outcome.result
+            case Action.SLEEP:
+                self._wake_at = max(self._ready_at, now) + (delay or timedelta(0))
+                self.steps.append(Step(text, "", self._attempts, now, self._wake_at))
+                self._attempts -= 1
+            case Action.SNOOZE:
+                self._attempts -= 1
+            case Action.RETRY | Action.FAIL:
+                self.last_error = text
+                max_attempts = get_setting(self.function.policy, "max_attempts")
+                if action is Action.FAIL or self._attempts >= max_attempts:
+                    self.state = "dead"
+                    self._on_dead(self)
+        if outcome.error is not None and action is not Action.SLEEP:
+            raise outcome.error if error is None else error
+
+
+def _unwrap(outcome: tuple[Any, BaseException | None]) -> Any:
+    """Return the result in an outcome of `start_awaiting`, or raise its exception."""
+    if outcome[1] is not None:
+        raise outcome[1]
+    return outcome[0]
 
 
 class CapturedTasks(list[CapturedTask]):
@@ -386,7 +393,7 @@ class MemoryStore:
         return task_id
 
     def _add(self, function: TaskFunction[..., Any, Any], task: NewTask) -> CapturedTask:
-        from z4sql.client.workers.attempts import WrappedHandler
+        from z4sql.client.workers.executor import WrappedHandler
 
         holder = self._by_unique_key.get((task.namespace, task.unique_key))
         if holder is not None and holder._holds_unique_key:
@@ -399,7 +406,7 @@ class MemoryStore:
                 self.tasks._write_count += 1
                 return holder
         handler = WrappedHandler(
-            function._handle_async if function.is_async else function._handle, self._middleware, None
+            function._handle_async if function.is_async else function._handle, self._middleware
         )
         captured = CapturedTask(
             uuid.uuid4().hex, function, task, handler, self.tasks._lifespan, on_dead=self._add_hook

@@ -85,10 +85,9 @@ def _run(options: argparse.Namespace) -> None:
     app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     try:
-        worker = _build_worker(app, options)
+        worker = _build_worker(app, options, program)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
-    worker._program = program
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True
     )
@@ -109,11 +108,12 @@ def _load_worker(options: argparse.Namespace, directory: str) -> Worker:
     return _build_worker(_load_app(options, directory), options)
 
 
-def _build_worker(app: App, options: argparse.Namespace) -> Worker:
+def _build_worker(app: App, options: argparse.Namespace, program: Program | None = None) -> Worker:
     return app._build_worker(
         options.only,
         read_worker_options(vars(options)),
         processes=not options.no_processes,
+        program=program,
         concurrency=options.concurrency,
         **read_handler_options(vars(options)),
     )

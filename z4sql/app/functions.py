@@ -412,7 +412,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
 
     def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
         if self._wraps_generator:
-            from z4sql.client.workers.attempts import check_has_run
+            from z4sql.client.workers.executor import check_has_run
 
             check_has_run(self._function, result)
         try:
@@ -440,13 +440,13 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
             has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
             if self.encrypted or selected or has_encrypted_step:
-                from z4sql.client.workers.attempts import running_attempt
+                from z4sql.client.workers.attempts import get_state, running_attempt
 
                 if (attempt := running_attempt.get()) is not None:
                     attempt.conceal_failures()
                 cipher = TaskCipher(self._app.keyring, task)
                 if attempt is not None:
-                    attempt._step_cipher = cipher
+                    get_state(attempt).step_cipher = cipher
         except Exception as error:
             raise _postpone(task, error) from error
         return payload, selected

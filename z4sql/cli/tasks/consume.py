@@ -158,11 +158,12 @@ async def _run_programs(options: argparse.Namespace, namespaces: list[str], endp
     import asyncio
 
     from z4sql.cli.tasks.programs import CLEANUP_S, Programs
-    from z4sql.client import Worker
+    from z4sql.client.workers.worker import ManagedWorker
 
     access = read_access(options)
-    worker = Worker(
+    worker = ManagedWorker(
         endpoints,
+        namespaces=namespaces,  # This command has its own warning about missing namespaces.
         name=options.consumer,
         grace=options.grace,
         cleanup=CLEANUP_S,
@@ -180,7 +181,6 @@ async def _run_programs(options: argparse.Namespace, namespaces: list[str], endp
         ack_deadline=options.lease,
         limit=options.count,
     )(programs.handle)
-    worker._declared.update(namespaces)  # The next line warns about them instead.
     await asyncio.to_thread(_warn_about_new_namespaces, get_client(options), namespaces)
     await worker.run_async()
     if programs.has_lost_stdout:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import os
 import signal
 import threading
@@ -18,18 +17,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from contextvars import Context
-from functools import partial
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
 from z4sql.client.consumer.leases import INTERRUPTED, TimedOut, format_timeout
-from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
-from z4sql.client.model import Task, encode_result
 from z4sql.client.runtime.worker_log import log
-from z4sql.client.workers.attempts import Attempt, cancel_asyncio_task, running_attempt
+from z4sql.client.workers.attempts import AttemptState, cancel_asyncio_task
 from z4sql.client.workers.concealment import conceal_error
-from z4sql.client.workers.failures import copy_error, find_verdict, is_failure, release_frames, report_failure
-from z4sql.client.workers.tracing import HandlerSpan
-from z4sql.proto.failures import NO_REPORT
+from z4sql.client.workers.executor import Executor
+from z4sql.client.workers.failures import release_frames
+from z4sql.client.workers.outcomes import AttemptOutcome
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -37,72 +33,62 @@ T = TypeVar("T")
 _IDLE_TIMEOUT_S: Final = 10.0
 _EXIT_TIMEOUT_S: Final = 1.0
 """How long a stopping worker waits for background asyncio tasks that handlers started, in seconds."""
-REPORT: Final = "z4_report"
-"""The attribute in which an exception from a child process has its `FailureReport`."""
 _MAX_EXECUTOR_THREADS: Final = 32
 
 
-class Killable(Protocol):
-    """A handler call that runs in a separate process and can be stopped by killing that process."""
+class ChildCall(Protocol):
+    """A call of a handler in a child process, which has its own `Executor`."""
+
+    def run(self, state: AttemptState) -> AttemptOutcome:
+        """Block until the process has finished the attempt or has exited, and return the outcome."""
 
     def kill(self) -> None:
         """Kill the process."""
 
 
 class HandlerRun:
-    """One run of a handler for one task, as seen from the event loop that started it."""
+    """Schedules the `Executor` of one attempt, and lets the worker's event loop await or cancel it."""
 
     def __init__(
         self,
-        handler: Callable[[Task], Any],
-        attempt: Attempt,
+        executor: Executor,
         *,
         starter: LoopStarter,
         threads: DaemonThreads | None,
-        context: Context,
-        process: Killable | None = None,
+        process: ChildCall | None = None,
     ) -> None:
         """Start the handler.
 
         Args:
-            handler: The function to call.
-            attempt: The task to pass to the handler, and the timeout after which the handler is canceled.
+            executor: The attempt, and the timeout after which the handler is canceled.
             starter: Starts async handlers on their event loop.
-            threads: The pool that runs a synchronous handler, or None if the handler is async.
-            context: The context variables that the handler sees.
-            process: The call to kill on cancellation, if the handler runs in a separate process.
+            threads: The pool that runs a synchronous handler or waits for `process`, or None for neither.
+            process: The call to make instead, if the handler runs in a child process.
         """
-        self.ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        """A future that resolves to a copy of the handler's exception, or to None if the handler succeeded.
-
-        It never resolves if the handler hangs.
-        """
+        self.ended: asyncio.Future[AttemptOutcome] = asyncio.get_running_loop().create_future()
+        """A future of the outcome. It never resolves if the handler hangs."""
         self.decided: asyncio.Future[None] = self.ended.get_loop().create_future()
         """A future that resolves when the handler ends, times out or has definitely lost its lease."""
-        self.result = b""
-        """The handler's encoded return value, which is valid once `ended` is done."""
-        self.attempt = attempt
-        self._task = attempt.task
+        self.state = executor.state
+        self._executor = executor
         self._loop = starter.loop
-        self._context = context
-        self._span: HandlerSpan | None = None
-        self._pid = os.getpid()
         self._child = process
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
-        self.report = NO_REPORT
-        """The details of the handler's exception, which is valid once `ended` is done."""
-        if attempt.timeout is not None:
-            timer = self.ended.get_loop().call_later(attempt.timeout.total_seconds(), self._on_timeout)
+        if (timeout := self.state.timeout) is not None:
+            timer = self.ended.get_loop().call_later(timeout.total_seconds(), self._on_timeout)
             self.ended.add_done_callback(lambda _: timer.cancel())
-        context.run(running_attempt.set, attempt)
-        call = partial(handler, attempt.task)
         if threads is None:
-            starter.add(self, call)
+            starter.add(self, executor.call)
         else:
             try:
-                threads.start(partial(self._run_in_thread, call))
+                threads.start(self._run_in_thread)
             except RuntimeError as error:
-                self._report_outcome(error)
+                self.conclude(None, error)
+
+    @property
+    def outcome(self) -> AttemptOutcome:
+        """The outcome of the handler, which is empty until it has ended."""
+        return self.ended.result() if self.ended.done() else AttemptOutcome()
 
     def cancel(self, reason: str) -> None:
         """Stop the handler.
@@ -110,26 +96,26 @@ class HandlerRun:
         An async handler is canceled, a handler process is killed, and a handler in a thread has its
         cancellation flag set.
         """
-        self.attempt._cancel(reason)
+        self.state.cancel(reason)
         if self._child is not None:
-            self.attempt._is_stopped = True
+            self.state.is_stopped = True
             self._child.kill()
         else:
             # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
-            self.attempt._is_stopped |= cancel_asyncio_task(self._running or self.attempt._asyncio_task)
+            self.state.is_stopped |= cancel_asyncio_task(self._running or self.state.asyncio_task)
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
         if reason != INTERRUPTED:
             self._decide()
-        if not self.attempt.cancel_reason:
+        if not self.state.cancel_reason:
             self._interrupt(reason)
 
     def _interrupt(self, reason: str) -> None:
         self.cancel(reason)
         # Either the leader or the worker notices a timeout first.
         if isinstance(reason, TimedOut):
-            log.error("handler_timed_out task=%s: %s", self._task.id, reason)
+            log.error("handler_timed_out task=%s: %s", self.state.task.id, reason)
 
     def _decide(self) -> None:
         if not self.decided.done():
@@ -142,88 +128,59 @@ class HandlerRun:
 
     def _on_timeout(self) -> None:
         self._decide()
-        if not self.attempt.cancel_reason and not self.ended.done():
-            assert self.attempt.timeout is not None
-            self._interrupt(format_timeout(self.attempt.timeout))
+        if not self.state.cancel_reason and not self.ended.done():
+            assert self.state.timeout is not None
+            self._interrupt(format_timeout(self.state.timeout))
 
-    @property
-    def is_interrupted(self) -> bool:
-        """True if the finished handler stopped early because it was canceled.
-
-        A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
-        as interrupted.
-        """
-        return self.attempt._is_interrupted(self.ended.result())
-
-    def _run_in_thread(self, call: Callable[[], Any]) -> None:
-        self._span = HandlerSpan(self._task, self._context)
-        result, failure = None, None
-        try:
-            result = self._context.run(call)
-        except BaseException as error:
-            # Report it outside this block, where an exporter's exception would have it as its context.
-            failure = error
-        if inspect.isawaitable(result):
-            # The handler is a synchronous wrapper around an async function, which has yet to run.
-            _start_on_loop(self._loop, [(self, lambda: result)])
+    def _run_in_thread(self) -> None:
+        executor = self._executor
+        executor.start_span()
+        if self._child is None:
+            returned, error = capture_call(executor.context, executor.call)
         else:
-            self._report_outcome(failure, result)
-        del failure  # Its traceback refers to this frame.
+            returned, error = capture_call(executor.context, self._child.run, self.state)
+        if self._child is not None and error is None:
+            executor.end_span(returned.error, returned.report)
+            self._report(returned)
+        elif inspect.isawaitable(returned):
+            # The handler is a synchronous wrapper around an async function, which has yet to run.
+            _start_on_loop(self._loop, [(self, lambda: returned)])
+        else:
+            self.conclude(returned, error)
+        del error  # Its traceback can reach this frame.
 
-    def _start_async(self, call: Callable[[], Any]) -> None:
-        self._span = self._span or HandlerSpan(self._task, self._context)
+    def start_async(self, call: Callable[[], Any]) -> None:
+        """Await ``call()`` in a new asyncio task. Call this on the event loop of the async handlers."""
+        self._executor.start_span()
         coroutine = capture_outcome(call)
         try:
-            self._running = self._loop.create_task(coroutine, context=self._context)
+            self._running = self._loop.create_task(coroutine, context=self._executor.context)
         except BaseException as error:
             # The loop's task factory is user code and may raise.
             coroutine.close()
-            self._report_outcome(error)
+            self.conclude(None, error)
             return
         self._running.add_done_callback(self._on_done)
-        if self.attempt.cancel_reason:
+        if self.state.cancel_reason:
             self._running.cancel()
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:
-        returned, error = (None, asyncio.CancelledError()) if running.cancelled() else running.result()
-        self._report_outcome(error, returned)
+        self.conclude(*((None, asyncio.CancelledError()) if running.cancelled() else running.result()))
 
-    def _report_outcome(self, error: BaseException | None, returned: object = None) -> None:
-        if os.getpid() != self._pid:
-            # The handler forked, and the child returned from it. The child must not act as a second worker.
-            os._exit(1)
-        if error is None and not self.attempt._has_seen_cancellation:
-            try:
-                self.result = to_task_result(self._task, returned)
-            except Dead as unstorable:
-                error = Dead(*unstorable.args)  # The original's frames refer to this one.
-        shown = None if error is None else self.attempt._conceal(error)
-        if shown is not None and self.attempt.stores_traceback:
-            if self._child is None:
-                self.report = report_failure(shown, self.attempt._log)
-            else:
-                self.report = getattr(shown, REPORT, NO_REPORT)
-        if self._span is not None:
-            self._span.end(self._find_span_error(shown), self.report)
-        # The original would retain the handler's objects, and its frames refer to this run.
-        copy = None if shown is None else copy_error(shown)
+    def conclude(self, returned: object, error: BaseException | None) -> None:
+        """Resolve `ended` with the handler's value or exception. Any thread may call this."""
+        outcome = self._executor.conclude(returned, error)
         if error is not None:
             release_frames(error)
-        with suppress(RuntimeError):  # The loop is closed, so the result is not needed.
-            self.ended.get_loop().call_soon_threadsafe(self._set_outcome, copy)
+        self._report(outcome)
 
-    def _find_span_error(self, error: BaseException | None) -> BaseException | None:
-        """Return the error of the attempt, or None if it has succeeded, was postponed or was canceled."""
-        if isinstance(self.attempt.cancel_reason, TimedOut):
-            return TimeoutError(self.attempt.cancel_reason)
-        if error is None or self.attempt._is_interrupted(error):
-            return None
-        is_postponed = isinstance(find_verdict(error), Snooze) and not is_failure(error, is_canceled=False)
-        return None if is_postponed else error
+    def _report(self, outcome: AttemptOutcome) -> None:
+        with suppress(RuntimeError):  # The loop is closed, so the outcome is not needed.
+            self.ended.get_loop().call_soon_threadsafe(self._set_outcome, outcome)
 
-    def _set_outcome(self, error: BaseException | None) -> None:
+    def _set_outcome(self, outcome: AttemptOutcome) -> None:
         if not self.ended.done():
-            self.ended.set_result(error)
+            self.ended.set_result(outcome)
             self._decide()
 
 
@@ -254,17 +211,27 @@ class LoopStarter:
 def _start_on_loop(loop: asyncio.AbstractEventLoop, starts: list[_Start]) -> None:
     def start_all() -> None:
         for run, call in starts:
-            run._start_async(call)
+            run.start_async(call)
 
     try:
         loop.call_soon_threadsafe(start_all)
     except RuntimeError as closed:
         for run, _ in starts:
-            run._report_outcome(closed)
+            run.conclude(None, closed)
+
+
+def capture_call(
+    context: Context, function: Callable[..., Any], *args: object
+) -> tuple[Any, BaseException | None]:
+    """Call `function` in `context`, and return ``(result, None)`` on success or ``(None, exception)``."""
+    try:
+        return context.run(function, *args), None
+    except BaseException as error:
+        return None, error
 
 
 async def capture_outcome(call: Callable[[], Awaitable[Any]]) -> tuple[Any, BaseException | None]:
-    """Await ``call()``, and return ``(result, None)`` on success or ``(None, exception)``."""
+    """Await ``call()``. This is the async form of `capture_call`."""
     try:
         return await call(), None
     except BaseException as error:
@@ -280,13 +247,6 @@ def start_awaiting(
         return await loop.create_task(capture_outcome(lambda: awaitable), context=context)
 
     return asyncio.run_coroutine_threadsafe(run(), loop)
-
-
-def unwrap_outcome(outcome: tuple[Any, BaseException | None]) -> Any:
-    """Return the result in an outcome of `capture_outcome`, or raise its exception."""
-    if outcome[1] is not None:
-        raise outcome[1]
-    return outcome[0]
 
 
 class DaemonThreads(ThreadPoolExecutor):
@@ -458,26 +418,3 @@ def _restore_signals() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_restore_signals)
-
-
-def to_task_result(task: Task, returned: object) -> bytes:
-    """Return the result to store with `task`, given the return value of its handler.
-
-    Strings and bytes are stored unchanged, None is an empty result, and other values are encoded as JSON.
-
-    Raises:
-        Dead: The value is too long or cannot be encoded. A retry would repeat the work and fail again.
-    """
-    try:
-        if returned is None:
-            return b""
-        if isinstance(returned, bytearray | memoryview):
-            returned = bytes(returned)
-        elif not isinstance(returned, str | bytes):
-            returned = json.dumps(returned, ensure_ascii=False, allow_nan=False)
-        return encode_result(returned)
-    except Exception as error:  # Encoding a container can run the handler's code.
-        problem = "the handler finished, but its result cannot be stored"
-        log.error("result_rejected task=%s: %s", task.id, format_error(error))
-        kind = PublicText if isinstance(error, InvalidArgument) else str  # That message has only the size.
-        raise Dead(kind(f"{problem}: {error}")) from None

@@ -8,10 +8,10 @@ import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
-from typing import Final, Protocol, cast
+from typing import Final, Protocol
 
 from z4sql.client.runtime.worker_log import log
-from z4sql.client.workers.attempts import Attempt, running_attempt
+from z4sql.client.workers.attempts import AttemptState, get_state, running_attempt
 from z4sql.client.workers.handlers import DaemonThreads
 
 CHECK_INTERVAL_S: Final = 0.25
@@ -55,18 +55,23 @@ class LoopProbe:
         self._thread_id = threading.get_ident()
         self._responded.set()
 
-    def find_blocker(self) -> Attempt | None:
+    def find_blocker(self) -> AttemptState | None:
         """Return the attempt whose code, or whose subtask, the loop is running, if that can be determined."""
         task = asyncio.current_task(self.loop)
         if task is not None and hasattr(task, "get_context"):
-            return cast(Context, task.get_context()).get(running_attempt)
+            return _find_state(task.get_context())
         # A plain callback has no task, and Python 3.11 does not expose the context of a task.
         frame = sys._current_frames().get(self._thread_id)  # noqa: TID251
         while frame is not None:
             if frame.f_code is asyncio.Handle._run.__code__:
-                return cast(Context, frame.f_locals["self"]._context).get(running_attempt)
+                return _find_state(frame.f_locals["self"]._context)
             frame = frame.f_back
         return None
+
+
+def _find_state(context: Context) -> AttemptState | None:
+    attempt = context.get(running_attempt)
+    return None if attempt is None else get_state(attempt)
 
 
 class Slots(Protocol):
@@ -97,7 +102,7 @@ class HealthMonitor:
         self.probe = probe
         self.max_abandoned = max_abandoned
         self.failure = ""
-        self.blocker: Attempt | None = None
+        self.blocker: AttemptState | None = None
         self.has_loop_failed = False
         self.stall_s = stall_s
 

@@ -193,5 +193,5 @@ async def _wait_for_success(process: Process) -> None:
     # An event loop that watched the descriptor would make it non-blocking.
     while not process.connection.poll():  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
-    if (error := process.receive_report()[1]) is not None:
+    if (error := process.receive_outcome().error) is not None:
         raise error

@@ -29,26 +29,25 @@ from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Final, NamedTuple, Self, cast
 from weakref import WeakSet
 
 from z4sql.client.errors import HandlerVerdict, Snooze, format_error
-from z4sql.client.model import Task
 from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
 from z4sql.client.workers.attempt_logs import decode_shared_log
-from z4sql.client.workers.attempts import Attempt, current_attempt, lifespan_value, running_attempt
-from z4sql.client.workers.failures import FailedAttempt, copy_error, release_frames, report_failure
+from z4sql.client.workers.attempts import AttemptState, lifespan_value
+from z4sql.client.workers.executor import Executor, WrappedHandler
+from z4sql.client.workers.failures import FailedAttempt, release_frames
 from z4sql.client.workers.handlers import (
-    REPORT,
+    capture_call,
     handled_signals,
     handler_loop,
     run_handlers,
     start_awaiting,
-    to_task_result,
-    unwrap_outcome,
 )
 from z4sql.client.workers.lifespans import EXIT_TIMEOUT_S, LifespanRun
+from z4sql.client.workers.outcomes import AttemptOutcome
 from z4sql.client.workers.programs import Program
 from z4sql.client.workers.steps import NewStep, resolve_with
 from z4sql.client.workers.tracing import continue_trace, export_trace_context
@@ -87,9 +86,6 @@ def check_fork_support() -> None:
 class ProcessExited(FailedAttempt):
     """The handler's process exited before the handler finished."""
 
-    z4_report = FailureReport(error_kind=ErrorKind.WORKER_LOST)
-    """See `REPORT`."""
-
 
 class ProcessStartFailed(RuntimeError):
     """A handler process failed before it was ready for its first task."""
@@ -122,16 +118,17 @@ class Process:
         for end in self.sent_ends:
             end.close()
 
-    def receive_report(self) -> tuple[bytes, BaseException | None]:
-        """Forward progress and steps until the process reports a result or an error, and return both."""
+    def receive_outcome(self, state: AttemptState | None = None) -> AttemptOutcome:
+        """Return the outcome of the process's startup or attempt, and forward its messages to `state`."""
         try:
             while isinstance(message := self.connection.recv(), str | NewStep | None):
-                _forward(message, self.connection)
-            returned, error, self.memory_bytes = message
+                assert state is not None
+                _forward(message, state, self.connection)
+            outcome, self.memory_bytes = message
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
-            return b"", ProcessExited("lost the connection to the handler's process")
-        return returned, error
+            return _describe_exit("lost the connection to the handler's process")
+        return cast(AttemptOutcome, outcome)
 
 
 class Template:
@@ -236,38 +233,30 @@ class ProcessCall:
         """True if the process can run another task, because this call has finished or has never started."""
         return not (self._is_running or self._is_killed)
 
-    def __call__(self, task: Task) -> bytes:
-        """Run the handler for `task`.
+    def run(self, state: AttemptState) -> AttemptOutcome:
+        """Run the attempt in the process.
 
         Returns:
-            The result to store with the task.
-
-        Raises:
-            ProcessExited: The process exited before the handler finished.
-            asyncio.CancelledError: `kill` terminated the process.
-            BaseException: An equivalent of the exception that the handler raised.
+            The outcome. Its error is `ProcessExited` after a crash, and a cancellation after `kill`.
         """
         with self._lock:
             if not self.is_process_usable:
-                raise asyncio.CancelledError
+                return AttemptOutcome(error=asyncio.CancelledError())
             self._is_running = True
         self.process.task_count += 1
-        self.process.send((task, export_trace_context()))
-        returned, error = self.process.receive_report()
-        if isinstance(error, ProcessExited):
+        self.process.send((state.task, export_trace_context()))
+        outcome = self.process.receive_outcome(state)
+        if isinstance(outcome.error, ProcessExited):
             if self._is_killed:
-                report, error = FailureReport(log=error.z4_report.log), asyncio.CancelledError()
-                setattr(error, REPORT, report)
+                outcome = AttemptOutcome(b"", asyncio.CancelledError(), FailureReport(log=outcome.report.log))
             else:
-                log.error("handler_process_failed task=%s: %s", task.id, error)
+                log.error("handler_process_failed task=%s: %s", state.task.id, outcome.error)
                 self.kill()
         with self._lock:
             self._is_running, self._is_finished = False, True
             if self._is_killed:
                 self.process.connection.close()
-        if error is not None:
-            raise error
-        return returned
+        return outcome
 
     def kill(self) -> None:
         """Kill the process and its process group, unless the call has finished."""
@@ -277,14 +266,12 @@ class ProcessCall:
                 self._template.kill(self.process)
 
 
-def _forward(message: str | NewStep | None, connection: Connection) -> None:
+def _forward(message: str | NewStep | None, state: AttemptState, connection: Connection) -> None:
     """Handle a message that `_AttemptPipe` has sent from a handler's process."""
-    attempt = current_attempt()
     if isinstance(message, str):
-        attempt.report_progress(message)
+        state.progress_sink.report(message)
         return
-    assert attempt._step_sink is not None
-    verdict = attempt._step_sink.submit(message).result()
+    verdict = state.step_sink.submit(message).result()
     with suppress(OSError):  # If the process has exited, its exit report can still be read.
         connection.send(verdict)
 
@@ -415,7 +402,7 @@ class _Template:
             child = _Child(number, connection, mmap.mmap(-1, MAX_LOG_BYTES))
             pid = os.fork()
         except OSError as error:
-            _send_final_error(connection, ProcessStartFailed(error.strerror))
+            _send_final_outcome(connection, AttemptOutcome(error=ProcessStartFailed(error.strerror)))
         else:
             if pid == 0:
                 os.setpgid(0, 0)
@@ -442,9 +429,8 @@ class _Template:
                 if (child := self._children.pop(pid, None)) is None:
                     continue  # An adopted orphan.
                 _kill_group(pid)
-                error = _build_exit_error(os.waitstatus_to_exitcode(status))
-                error.z4_report = error.z4_report._replace(log=decode_shared_log(child.log[:]))
-                _send_final_error(child.connection, error)
+                reason = _format_exit_code(os.waitstatus_to_exitcode(status))
+                _send_final_outcome(child.connection, _describe_exit(reason, decode_shared_log(child.log[:])))
 
 
 def _ignore_stop_signals() -> None:
@@ -483,21 +469,26 @@ def _kill_group(leader: int) -> None:
         os.killpg(leader, signal.SIGKILL)
 
 
-def _send_final_error(connection: Connection, error: BaseException) -> None:
-    """Report `error` to the worker for a handler process that died or failed to start.
+def _send_final_outcome(connection: Connection, outcome: AttemptOutcome) -> None:
+    """Report `outcome` to the worker for a handler process that died or failed to start.
 
     The socket of that process is then shut down.
     """
     with suppress(OSError), connection, socket.socket(fileno=os.dup(connection.fileno())) as end:
-        connection.send((b"", error, 0))
+        connection.send((outcome, 0))
         end.shutdown(socket.SHUT_RDWR)
 
 
-def _build_exit_error(code: int) -> ProcessExited:
+def _describe_exit(reason: str, lines: str = "") -> AttemptOutcome:
+    report = FailureReport(log=lines, error_kind=ErrorKind.WORKER_LOST)
+    return AttemptOutcome(b"", ProcessExited(reason), report)
+
+
+def _format_exit_code(code: int) -> str:
     if code >= 0:
-        return ProcessExited(f"the handler's process exited with status {code}")
+        return f"the handler's process exited with status {code}"
     names = {item.value: item.name for item in signal.Signals}
-    return ProcessExited(f"the handler's process was killed by {names.get(-code, f'signal {-code}')}")
+    return f"the handler's process was killed by {names.get(-code, f'signal {-code}')}"
 
 
 class _AttemptPipe:
@@ -533,7 +524,7 @@ def _serve(connection: Connection, shared_log: memoryview, program: Program) -> 
     """Load the application, enter its lifespan and handle tasks, and report each stage to the worker."""
 
     def report(problem: str = "") -> None:
-        connection.send((b"", ProcessStartFailed(problem) if problem else None, 0))
+        connection.send((AttemptOutcome(error=ProcessStartFailed(problem) if problem else None), 0))
 
     try:
         worker = program.load()
@@ -588,30 +579,21 @@ def _exit_without_lifespan(run: LifespanRun) -> None:
 def _handle_tasks(
     connection: Connection,
     shared_log: memoryview,
-    function: Callable[[Task], Any],
+    handler: WrappedHandler,
     loop: asyncio.AbstractEventLoop,
     measures_memory: bool,
 ) -> None:
     """Handle tasks one at a time until the worker sends None. Async handlers run on `loop`."""
-    process = os.getpid()
     while (request := connection.recv()) is not None:
         task, trace = request
-        context, pipe = copy_context(), _AttemptPipe(connection)
-        timeout = getattr(function, "timeout", None)
-        attempt = Attempt(task, timeout, progress_sink=pipe, step_sink=pipe)
-        attempt._shared_log = shared_log
-        context.run(running_attempt.set, attempt)
-        report = _handle(function, task, trace, loop, context)
-        if os.getpid() != process:
-            # The handler forked, and the child returned from it.
-            os._exit(1)
+        pipe = _AttemptPipe(connection)
+        outcome = _execute(
+            Executor(handler, task, copy_context(), pipe, pipe, shared_log=shared_log), trace, loop
+        )
         _flush_output()
         pipe.close()
-        if attempt._log is not None:
-            attempt._log.stop_sharing()
-        del context, attempt  # An idle process must not retain the objects of its last task.
-        connection.send((*report, _measure_memory_bytes() if measures_memory else 0))
-        if report[1] is not None:
+        connection.send((outcome, _measure_memory_bytes() if measures_memory else 0))
+        if outcome.error is not None:
             log.flush()  # Until then, the log retains the local variables of the failed attempt.
 
 
@@ -624,37 +606,25 @@ def _measure_memory_bytes() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
-def _handle(
-    function: Callable[[Task], Any],
-    task: Task,
-    trace: dict[str, str],
-    loop: asyncio.AbstractEventLoop,
-    context: Context,
-) -> tuple[bytes, BaseException | None]:
-    """Run a handler for `task`.
-
-    Returns:
-        The encoded result, and a picklable copy of the handler's exception or None on success.
-    """
-    try:
-        context.run(continue_trace, trace)
-        returned = context.run(function, task)
-        if inspect.isawaitable(returned):
-            returned = _run_to_completion(returned, loop, context)
-        return to_task_result(task, returned), None
-    except BaseException as error:
-        attempt = context.run(current_attempt)
-        picklable = copy_error(shown := attempt._conceal(error))
-        setattr(picklable, REPORT, report_failure(shown, attempt._log))
+def _execute(executor: Executor, trace: dict[str, str], loop: asyncio.AbstractEventLoop) -> AttemptOutcome:
+    """Run an attempt in this thread, or on `loop` if the handler is async, and return its outcome."""
+    executor.context.run(continue_trace, trace)
+    returned, error = capture_call(executor.context, executor.call)
+    if inspect.isawaitable(returned):
+        returned, error = _run_to_completion(returned, loop, executor.context)
+    outcome = executor.conclude(returned, error)
+    if error is not None:
         release_frames(error)
-        del shown  # Its traceback refers to this frame.
-        return b"", picklable
+    if executor.state.log is not None:
+        executor.state.log.stop_sharing()
+    del error  # Its traceback can reach this frame.
+    return outcome
 
 
 def _run_to_completion(
     awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop, context: Context
-) -> object:
-    """Return the result of `awaitable` on `loop`, which this thread runs unless another one does."""
+) -> tuple[object, BaseException | None]:
+    """Return the outcome of `awaitable` on `loop`, which this thread runs unless another one does."""
     is_running, finished, process = loop.is_running(), threading.Event(), os.getpid()
 
     def end(_: object) -> None:
@@ -668,4 +638,4 @@ def _run_to_completion(
     running.add_done_callback(end)
     if not is_running:
         run_handlers(loop, finished)
-    return unwrap_outcome(running.result())
+    return running.result()

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pkgutil import resolve_name
 from typing import ClassVar, Final, NamedTuple, Protocol, TypeVar
 
-from z4sql.client.model import Task
+from z4sql.client.workers.executor import WrappedHandler
 from z4sql.client.workers.lifespans import Lifespan
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ class HandlerKey(NamedTuple):
 class ChildHandler(NamedTuple):
     """A handler for child processes, with its worker's lifespan and its `Registration.may_need_loop`."""
 
-    function: Callable[[Task], object]
+    function: WrappedHandler
     lifespan: Lifespan | None = None
     may_need_loop: bool = False
 

@@ -22,36 +22,25 @@ from z4sql.client.consumer.consumer import AsyncConsumer
 from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery, LeaseRenewer, TimedOut
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
-from z4sql.client.errors import Dead, Retry, Snooze, Z4Error, format_error
+from z4sql.client.errors import Z4Error
 from z4sql.client.runtime.worker_log import log
-from z4sql.client.workers.attempts import Attempt, WrappedHandler
-from z4sql.client.workers.deploys import Incompatible
 from z4sql.client.workers.django_connections import enlarge_pools
-from z4sql.client.workers.failures import (
-    describe_error,
-    describe_errors,
-    find_verdict,
-    get_verdict_delay,
-    is_failure,
-)
-from z4sql.client.workers.handlers import (
-    DaemonThreads,
-    HandlerRun,
-    LoopStarter,
-)
+from z4sql.client.workers.executor import Executor, WrappedHandler
+from z4sql.client.workers.failures import describe_errors, is_failure
+from z4sql.client.workers.handlers import DaemonThreads, HandlerRun, LoopStarter
 from z4sql.client.workers.health import CHECK_INTERVAL_S, HealthMonitor
+from z4sql.client.workers.outcomes import Action
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.client.workers.process_pool import ProcessPool
 from z4sql.client.workers.processes import ProcessCall
-from z4sql.client.workers.steps import Sleep, StepWriter
+from z4sql.client.workers.steps import StepWriter
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import ErrorKind, FailureReport, ReasonKind
+from z4sql.proto.failures import ErrorKind, FailureReport
 
 BURST_IDLE_S: Final = 2.0
 """How long a worker with ``burst`` waits for another task, in seconds."""
 _DRAIN_POLL_S: Final = 0.1
 _STOPPED: Final = "the worker stopped before the handler finished"
-_CANCELLED: Final = "the handler was canceled"
 
 
 @dataclass(slots=True, frozen=True)
@@ -89,7 +78,7 @@ class HandlerRunner:
         """The deliveries whose handlers are starting or running, unless abandoned, and their processes."""
         self._prefetched = PrefetchBuffer()
         self._stopping = threading.Event()
-        self._received_count = 0
+        self.received_count = 0
         self._function = function = registration.function
         self._registration = registration
         self._health = health
@@ -137,7 +126,7 @@ class HandlerRunner:
         During a shutdown, this method returns as soon as no task is buffered. It may then be called again.
         """
         async for delivery in self._consumer:
-            self._received_count += 1
+            self.received_count += 1
             if self._has_free_slot():
                 self._start(delivery)
             elif self._stopping.is_set():
@@ -221,20 +210,11 @@ class HandlerRunner:
             await delivery.release()
             return
         progress, started_s = ProgressReporter(delivery), time.monotonic()
-        run = HandlerRun(
-            process or self._function,
-            Attempt(
-                delivery.task,
-                self._function.timeout,
-                delivery,
-                progress,
-                StepWriter(delivery, self._stopping),
-            ),
-            starter=self._starter,
-            threads=self._threads,
-            context=self._context.copy(),
-            process=process,
+        steps = StepWriter(delivery, self._stopping)
+        executor = Executor(
+            self._function, delivery.task, self._context.copy(), progress, steps, delivery=delivery
         )
+        run = HandlerRun(executor, starter=self._starter, threads=self._threads, process=process)
         renewer, outcome = LeaseRenewer(delivery, run), "unknown"
         self._runs.add(run)
         try:
@@ -245,7 +225,7 @@ class HandlerRunner:
                 self._abandon(delivery, run, renewer)
                 outcome = "abandoned"
                 return
-            if (failure := run.ended.result()) is not None and is_failure(failure, is_canceled=True):
+            if (failure := run.outcome.error) is not None and is_failure(failure, is_canceled=True):
                 # A queued record retains the local variables, so failures must not outpace the log.
                 await log.flush_async()
             renewer.stop()
@@ -280,14 +260,14 @@ class HandlerRunner:
     def _find_fault(self, run: HandlerRun) -> str:
         """Return the worker's failure if `run` may have caused it, and otherwise an empty string."""
         health = self._health
-        is_at_fault = health.has_loop_failed and run.is_on_loop and health.blocker in (None, run.attempt)
+        is_at_fault = health.has_loop_failed and run.is_on_loop and health.blocker in (None, run.state)
         return health.failure if is_at_fault else ""
 
     def _abandon(self, delivery: AsyncDelivery, run: HandlerRun, renewer: LeaseRenewer) -> None:
         """Stop waiting for `run`, and replace its slot unless too many runs are abandoned."""
         waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
         self._abandoned[run] = waiting
-        if isinstance(run.attempt.cancel_reason, TimedOut) and (lines := _format_log(run)):
+        if isinstance(run.state.cancel_reason, TimedOut) and (lines := _format_log(run)):
             # The run may never end, and a nack would let the next task of its group start.
             delivery._leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
         lost_count = self.abandoned_count - self._health.max_abandoned
@@ -315,7 +295,7 @@ class HandlerRunner:
         del self._abandoned[run]
         self._free_slot(delivery)
         with suppress(Z4Error):
-            await _fail_interrupted(delivery, run, run.attempt.cancel_reason)
+            await _fail_interrupted(delivery, run, run.state.cancel_reason)
 
 
 async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
@@ -323,7 +303,7 @@ async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
     idle_s, last_count = 0.0, 0
     while idle_s < BURST_IDLE_S:
         await asyncio.sleep(_DRAIN_POLL_S)
-        count = sum(runner._received_count for runner in runners)
+        count = sum(runner.received_count for runner in runners)
         is_idle = count == last_count and all(runner.is_idle for runner in runners)
         idle_s, last_count = idle_s + _DRAIN_POLL_S if is_idle else 0.0, count
 
@@ -331,12 +311,12 @@ async def wait_until_idle(runners: Sequence[HandlerRunner]) -> None:
 async def _fail_interrupted(delivery: AsyncDelivery, run: HandlerRun, reason: str) -> None:
     """Nack a run that was stopped. Its cause is `reason`, regardless of how the handler reacted."""
     kind = ErrorKind.TIMED_OUT if isinstance(reason, TimedOut) else ErrorKind.FAILED
-    await delivery.nack(reason, traceback=run.report.traceback, log=_format_log(run), error_kind=kind)
+    await delivery.nack(reason, traceback=run.outcome.report.traceback, log=_format_log(run), error_kind=kind)
 
 
 def _format_log(run: HandlerRun) -> str:
-    log = run.attempt._log if run.attempt.stores_traceback else None
-    return FailureReport(log=log.format()).truncate().log if log else run.report.log
+    log = run.state.log if run.state.stores_traceback else None
+    return FailureReport(log=log.format()).truncate().log if log else run.outcome.report.log
 
 
 def _log_outcome(delivery: AsyncDelivery, outcome: str, started_s: float) -> None:
@@ -365,51 +345,36 @@ async def _settle(delivery: AsyncDelivery, run: HandlerRun, fault: str = "") -> 
     Returns:
         The outcome to log.
     """
-    if isinstance(run.attempt.cancel_reason, TimedOut) or fault:
-        await _fail_interrupted(delivery, run, fault or run.attempt.cancel_reason)
+    state, outcome = run.state, run.outcome
+    if isinstance(state.cancel_reason, TimedOut) or fault:
+        await _fail_interrupted(delivery, run, fault or state.cancel_reason)
         return "failed" if fault else "timed_out"
-    if not run.ended.done() or run.is_interrupted:
+    if not run.ended.done() or state.is_interrupted(outcome.error):
         # If the lease is still valid, the interruption must not cost the task an attempt.
-        reason = run.attempt.cancel_reason or INTERRUPTED
+        reason = state.cancel_reason or INTERRUPTED
         await delivery.snooze(delay=timedelta(0), reason=reason)
         _log_if_dead(delivery, reason)
         return "interrupted"
-    error = run.ended.result()
-    if error is None:
-        outcome = await delivery.ack(run.result)
-        if outcome is not Outcome.DONE:
-            log.warning("ack_%s task=%s", outcome.value, delivery.task.id)
-        return outcome.value
-    name = await _settle_error(delivery, run, error)
-    if not is_failure(error, is_canceled=False):
-        _log_if_dead(delivery, describe_errors(error))
-    return "dead" if delivery.is_dead else name
+    action, text, delay, reason_kind = outcome.classify()
+    match action:
+        case Action.ACK:
+            if (response := await delivery.ack(outcome.result)) is not Outcome.DONE:
+                log.warning("ack_%s task=%s", response.value, delivery.task.id)
+            return response.value
+        case Action.RETRY:
+            await delivery.nack(text, delay=delay, **outcome.report._asdict())
+        case Action.FAIL:
+            await delivery.dead(text, **outcome.report._asdict())
+        case Action.SNOOZE:
+            await delivery._snooze(delay, text, reason_kind)
+        case Action.SLEEP:
+            await delivery.sleep(text, delay or 0)
+    if outcome.error is not None and not is_failure(outcome.error, is_canceled=False):
+        _log_if_dead(delivery, describe_errors(outcome.error))
+    return Action.FAIL if delivery.is_dead else action
 
 
 def _log_if_dead(delivery: AsyncDelivery, reason: str) -> None:
     """Report a task whose attempt was not logged as an error, but has exhausted its retries or snoozes."""
     if delivery.is_dead:
         log.error("task_dead task=%s: it has no attempts left: %s", delivery.task.id, reason)
-
-
-async def _settle_error(delivery: AsyncDelivery, run: HandlerRun, error: BaseException) -> str:
-    match verdict := find_verdict(error):
-        case Dead():
-            await delivery.dead(describe_error(verdict), **run.report._asdict())
-            return "dead"
-        case Retry():
-            await delivery.nack(
-                describe_error(verdict), delay=get_verdict_delay(verdict), **run.report._asdict()
-            )
-        case Sleep():
-            await delivery.sleep(verdict.name, verdict.delay or 0)
-            return "sleeping"
-        case Snooze():
-            kind = ReasonKind.INCOMPATIBLE if isinstance(verdict, Incompatible) else ReasonKind.OTHER
-            await delivery._snooze(get_verdict_delay(verdict), format_error(verdict), kind)
-            return "snoozed"
-        case _ if isinstance(error, asyncio.CancelledError):
-            await delivery.nack(_CANCELLED, **run.report._asdict())
-        case _:
-            await delivery.nack(describe_errors(error), **run.report._asdict())
-    return "failed"

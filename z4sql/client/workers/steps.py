@@ -127,13 +127,13 @@ class StepWriter:
 
 
 class StepState(Protocol):
-    """The parts of an `Attempt` that its steps use."""
+    """The parts of an `AttemptState` that its steps use."""
 
     task: Task
     cancel_reason: str
-    _step_cipher: StepCipher | None
-    _has_seen_cancellation: bool
-    _has_ended: bool
+    step_cipher: StepCipher | None
+    has_seen_cancellation: bool
+    has_ended: bool
 
 
 @dataclass
@@ -273,7 +273,7 @@ class StepRunner:
         return Sleep(max(span, timedelta(0)), key)
 
     def _sign_sleep(self, name: str) -> str:
-        return name if (cipher := self._attempt._step_cipher) is None else cipher.sign_sleep(name)
+        return name if (cipher := self._attempt.step_cipher) is None else cipher.sign_sleep(name)
 
     def _claim(self, name: str, *, is_sleep: bool = False) -> _Call:
         """Return the call of the step `name`, or end the attempt if that would break one of the rules."""
@@ -345,7 +345,7 @@ class StepRunner:
             self._check_active()
             yield
         except BaseException as error:
-            if not self._attempt._has_ended:
+            if not self._attempt.has_ended:
                 self._failure = call.name, error
             _add_note(error, f"{STEP_NOTE_PREFIX}{call.name!r}")
             raise
@@ -369,16 +369,16 @@ class StepRunner:
         if not callable(function):
             raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         self._check_size(name, "")
-        serializer = build_result_serializer(function, is_confidential=self._attempt._step_cipher is not None)
+        serializer = build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
         serializer.check_result_storable()
         return serializer
 
     def _decrypt(self, key: str) -> bytes:
-        cipher, stored = self._attempt._step_cipher, self._values[key].encode()
+        cipher, stored = self._attempt.step_cipher, self._values[key].encode()
         return stored if cipher is None else cipher.decrypt(stored, key)
 
     def _load(self, name: str, function: Callable[..., Any]) -> Any:
-        is_confidential = self._attempt._step_cipher is not None
+        is_confidential = self._attempt.step_cipher is not None
         try:
             serializer = build_result_serializer(function, is_confidential=is_confidential)
             return serializer.load_result(self._decrypt(name))
@@ -391,10 +391,10 @@ class StepRunner:
         if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
             raise TypeError(PublicText(f"step {name!r} returns a generator, which would not run; use a list"))
         # The value may be incomplete if the function has noticed a cancellation, or has caught a refusal.
-        if self._attempt._has_seen_cancellation:
+        if self._attempt.has_seen_cancellation:
             self._end(Snooze(delay=0, reason=INTERRUPTED))
         self._check_active()
-        cipher = self._attempt._step_cipher
+        cipher = self._attempt.step_cipher
         try:
             value = serializer.load_result(data := serializer.encode_result(returned))
         except Exception as error:  # A retry would repeat the step's effects and fail again.
@@ -432,14 +432,14 @@ class StepRunner:
         self._end_if(future.result())
 
     def _check_active(self) -> None:
-        if self._attempt._has_ended:
+        if self._attempt.has_ended:
             raise Suspended("cannot run a step, because its attempt has ended")
         self._end_if(self._verdict)
 
     def _check_canceled(self) -> None:
         # `Attempt.is_canceled` would give up a doubtful lease, which the sink can still confirm.
-        if self._attempt.cancel_reason or self._attempt._has_seen_cancellation:
-            self._attempt._has_seen_cancellation = True
+        if self._attempt.cancel_reason or self._attempt.has_seen_cancellation:
+            self._attempt.has_seen_cancellation = True
             self._end(Snooze(delay=0, reason=INTERRUPTED))
 
     def _end_if(self, verdict: Exception | None) -> None:

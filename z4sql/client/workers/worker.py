@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, AsyncExitStack, ExitStack, contextmanager, nullcontext
 from contextvars import Context, copy_context
@@ -32,8 +32,9 @@ from z4sql.client.runtime.loops import find_running_loop
 from z4sql.client.runtime.origins import build_worker_name, declare_release
 from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.async_middleware import async_handler_loop
-from z4sql.client.workers.attempts import Middleware, WrappedHandler
+from z4sql.client.workers.attempts import Middleware
 from z4sql.client.workers.django_connections import manage_connections
+from z4sql.client.workers.executor import WrappedHandler
 from z4sql.client.workers.handlers import (
     handled_signals,
     handler_loop,
@@ -159,10 +160,6 @@ class Worker:
         self._limits = ProcessLimits(startup_s, max_tasks_per_process, max_memory_per_process)
         check_import_path(import_path)
         self._import_path = import_path
-        self._program: Program | None = None
-        """How handler processes build this worker. `App` and the commands set it in place of a path."""
-        self._declared: set[str] = set()
-        """The namespaces whose names are known to be correct. The worker warns about other missing ones."""
         self._endpoints = endpoints
         self._name = name
         self._release = release
@@ -383,6 +380,19 @@ class Worker:
                 return ChildHandler(item.function, self._lifespan, item.may_need_loop)
         return None
 
+    def _build_program(self) -> Program:
+        """Return the way in which a handler process builds this worker."""
+        if not self._import_path:
+            raise ValueError(
+                "import_path: is required for process=True, because each child process imports the "
+                "application; pass MODULE:VARIABLE of the App or Worker, or use the command z4-worker"
+            )
+        return Program(partial(import_object, self._import_path, Worker))
+
+    def _is_declared(self, namespace: str) -> bool:
+        """Return True if the name is known to be correct. The worker warns about other missing namespaces."""
+        return False
+
     def _start_template(self) -> AbstractContextManager[Template | None]:
         """Check the options, and return a new template, or a null context if no handler needs one."""
         if not self._registrations:
@@ -393,12 +403,7 @@ class Worker:
                 'if __name__ == "__main__"'
             )
         if any(item.process for item in self._registrations):
-            if not (self._program or self._import_path):
-                raise ValueError(
-                    "import_path: is required for process=True, because each child process imports the "
-                    "application; pass MODULE:VARIABLE of the App or Worker, or use the command z4-worker"
-                )
-            return Template(self._program or Program(partial(import_object, self._import_path, Worker)))
+            return Template(self._build_program())
         for field, is_set in (
             ("import_path", self._import_path),
             ("max_tasks_per_process", self._limits.max_tasks),
@@ -532,7 +537,7 @@ class Worker:
                 name
                 for item in self._registrations[: len(runners)]
                 for name in item.namespaces
-                if name not in self._declared
+                if not self._is_declared(name)
             ]
             await asyncio.gather(*(_warn_if_unknown(client, name) for name in names))
             if self._burst:
@@ -547,6 +552,31 @@ class Worker:
         for result in results:
             if isinstance(result, BaseException):
                 raise result
+
+
+class ManagedWorker(Worker):
+    """A worker that an `App` or a command builds from the application's declarations."""
+
+    def __init__(
+        self, *args: Any, namespaces: Collection[str], program: Program | None = None, **options: Any
+    ) -> None:
+        """Create a worker.
+
+        Args:
+            *args: The positional arguments of `Worker`.
+            namespaces: The declared namespaces, which need not exist yet.
+            program: The way in which a handler process builds the same worker (default: none).
+            **options: The keyword arguments of `Worker`.
+        """
+        super().__init__(*args, **options)
+        self._namespaces = namespaces
+        self._program = program
+
+    def _build_program(self) -> Program:
+        return self._program or super()._build_program()
+
+    def _is_declared(self, namespace: str) -> bool:
+        return namespace in self._namespaces
 
 
 def _to_seconds(duration: timedelta | float, field: str, *, may_be_zero: bool = False) -> float:

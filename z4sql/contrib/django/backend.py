@@ -55,7 +55,7 @@ from z4sql.contrib.django.transactions import defer_until_commit
 from z4sql.proto.fields import NOTE_SUFFIX
 
 if TYPE_CHECKING:
-    from z4sql.client import Attempt
+    from z4sql.client.workers.attempts import AttemptState
 
 _DEFAULT_OPTIONS: Final[Mapping[str, Any]] = {
     "ENDPOINTS": None,
@@ -271,16 +271,16 @@ class Z4Backend(BaseTaskBackend):
 
     def _run(self, result: TaskResult) -> bytes:
         from z4sql.client.workers import failures
-        from z4sql.client.workers.attempts import current_attempt
+        from z4sql.client.workers.attempts import current_attempt, get_state
 
-        attempt = current_attempt()
+        attempt = get_state(current_attempt())
         signals.task_started.send_robust(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         try:
             value = _call(attempt, result.task, [*context, *result.args], result.kwargs)
         except BaseException as error:
             verdict = failures.find_verdict(error)
-            if isinstance(verdict, Retry | Snooze) or attempt._is_interrupted(error):
+            if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
                 raise
             if isinstance(error, TypeError):
                 _check_decorated_call(result, error)
@@ -292,7 +292,7 @@ class Z4Backend(BaseTaskBackend):
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
             raise failures.FailedTask(text) from error
-        if attempt._is_interrupted(None):
+        if attempt.is_interrupted(None):
             return b""  # The worker discards this value.
         try:
             encoded = encode_result(dump_value(_normalize(value, "value")))
@@ -361,9 +361,10 @@ class Z4Backend(BaseTaskBackend):
         return result
 
 
-def _call(attempt: Attempt, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+def _call(attempt: AttemptState, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
     """Return the result of a task's function. The worker could not cancel an async one in `Task.call`."""
-    from z4sql.client.workers.attempts import apply_step_verdict, await_handler, check_has_run
+    from z4sql.client.workers.attempts import await_handler
+    from z4sql.client.workers.executor import check_has_run
 
     async def call_async(call: Callable[[], Any]) -> object:
         running = call()
@@ -371,7 +372,7 @@ def _call(attempt: Attempt, task: Task, args: Sequence[object], kwargs: Mapping[
             running = result  # An async decorator has returned the call without awaiting it.
         return result
 
-    with apply_step_verdict(attempt):
+    with attempt.apply_step_verdict():
         if inspect.iscoroutinefunction(task.func):
             value = async_to_sync(call_async)(partial(task.func, *args, **kwargs))
         elif inspect.isawaitable(returned := task.call(*args, **kwargs)):

@@ -27,6 +27,7 @@ from z4sql.client.workers.options import (
     show_worker_log,
 )
 from z4sql.client.workers.programs import Program
+from z4sql.client.workers.worker import ManagedWorker
 from z4sql.contrib.django.backend import Z4Backend
 from z4sql.contrib.django.framework import task_backends
 
@@ -120,9 +121,12 @@ class Command(BaseCommand):
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
         try:
-            worker = Worker(**backend.connection, **read_worker_options(options))
-            worker._program = self._program
-            worker._declared.update(backend.prefix + queue for queue in backend.queues or ["default"])
+            worker = ManagedWorker(
+                namespaces=[backend.prefix + queue for queue in backend.queues or ["default"]],
+                program=self._program,
+                **backend.connection,
+                **read_worker_options(options),
+            )
             worker.handler(
                 namespaces,
                 concurrency=options["concurrency"],

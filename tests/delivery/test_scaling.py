@@ -20,8 +20,9 @@ import pytest
 import z4sql
 from tests.delivery.world import Listener, World, run
 from z4sql.delivery import due_queue, retention
-from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, Delivery, SessionClaim
+from z4sql.delivery.consumer import Delivery, SessionClaim
 from z4sql.delivery.leases import SUSPECT_LOSSES, SettleRequest
+from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange

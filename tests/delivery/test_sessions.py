@@ -13,7 +13,8 @@ import pytest
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import MAX_AUTO_RENEWAL_S, CloseReason, Consumer, SessionClaim
+from z4sql.delivery.consumer import CloseReason, Consumer, SessionClaim
+from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S, SessionTakenOver
 from z4sql.tasks.formats.model import NewTask
 

@@ -3,7 +3,8 @@
 `Dispatcher` is the entry point. It starts the other components when this peer becomes the leader, and
 `context` defines the protocols that the peer must provide. The `DueQueue` of each namespace finds due tasks
 and proposes leases for them. A `Consumer` holds the leased tasks until its stream sends them, and
-`LeaseTable` proposes acks, nacks and extensions. `Sessions` preserves leases across reconnections,
+`LeaseTable` proposes acks, nacks and extensions. A consumer's `Renewer` extends leases while it is silent,
+and its `Isolation` separates the tasks that crash workers. `Sessions` preserves leases across reconnections,
 `AttemptMonitor` enforces timeouts, `Scheduler` creates the tasks of schedules, and `Retention` expires and
 deletes old tasks.
 

@@ -1,20 +1,21 @@
 """The leader's state for each consumer, which is a client connection that receives tasks.
 
 The state includes the consumer's leases, the tasks that are waiting to be sent to it, and the number of
-additional tasks that it has requested.
+additional tasks that it has requested. Each consumer has a `Renewer`, which renews its leases while it is
+silent, and an `Isolation`, which handles the tasks that are suspected of crashing workers.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntEnum
-from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import Final, NamedTuple, Protocol
 
 from z4sql.delivery.context import DeliveryContext, decode_namespace
+from z4sql.delivery.isolation import Isolation
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.leases import (
     LeaseTable,
@@ -24,6 +25,7 @@ from z4sql.delivery.leases import (
     choose_timeout_ms,
 )
 from z4sql.delivery.processes import WorkerProcess
+from z4sql.delivery.renewal import Renewer
 from z4sql.proto.failures import ReasonKind, classify
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 from z4sql.tasks._pb.command_pb2 import RevokedLease
@@ -43,20 +45,6 @@ MAX_NAMESPACES: Final = 100
 
 A pattern counts as one, regardless of how many namespaces it matches.
 """
-MAX_AUTO_RENEWAL_S: Final = 600.0
-"""The time limit for automatic lease renewal, in seconds.
-
-If a consumer stays connected but stops renewing a lease, the leader renews the lease on its behalf for at
-most this long.
-"""
-_CHECKS_PER_LEASE: Final = 10
-"""The number of checks for automatic renewal per lease duration.
-
-A value of 10 means that a 30-second lease is checked every 3 seconds. The checks start halfway through the
-lease, because a responsive consumer renews its lease before then.
-"""
-_MIN_RENEWAL_DELAY_S: Final = 0.02
-_MAX_STALE_RENEWALS: Final = 1_000
 _LONG_LEASES: Final = 10
 _LONG_US: Final = 900_000_000
 """The run time after which a task is reported as unusually slow, in microseconds.
@@ -69,11 +57,6 @@ _MAX_INCOMPATIBLE: Final = 100
 """The maximum number of namespaces for which a consumer retains such a reason."""
 _MAX_SKIPPED: Final = 256
 """The maximum number of ended and withheld leases that one call of `Consumer.take` skips."""
-_UNREAD_S: Final = 1.0
-"""How long a consumer may stay silent after a task is sent to it, in seconds.
-
-After this time, the consumer is considered stalled, and other consumers are preferred for new tasks.
-"""
 
 
 class CloseReason(IntEnum):
@@ -240,17 +223,6 @@ class Consumer:
         """True once the consumer has received the leases of its session."""
         self.departure: Job = iter(())
         """The job that `leave` has started. A newer stream of the session finishes it before resuming."""
-        self.is_stalled = False
-        """True if the consumer appears unresponsive, for example because it let a lease expire.
-
-        A stalled consumer receives tasks only if no other consumer can accept them. The flag is cleared when
-        the consumer responds again.
-        """
-        self._last_contact_s = asyncio.get_running_loop().time()
-        """The event loop time of the last message from the consumer."""
-        self._renewal_timer: asyncio.TimerHandle | None = None
-        """The timer that next checks whether the consumer's leases need automatic renewal."""
-        self._renewal_at_us = 0
         self.held: dict[int, TaskLease] = {}
         self.last_round = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
@@ -262,15 +234,8 @@ class Consumer:
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._ready: deque[TaskLease] = deque()
-        self._process = owner.find_process(claim.process_id)
-        self._withheld: dict[int, TaskLease] = {}
-        """The leases of suspects that wait because the process is running another suspect, by token."""
-        self._renewals: list[tuple[int, int]] = []
-        """A min-heap of the time at which to check a started lease for automatic renewal, and its token."""
-        self._unwatched: list[TaskLease] = []
-        """The leases that must be added to ``_renewals`` again if they have started."""
-        self._unstarted: OrderedDict[int, TaskLease] = OrderedDict()
-        """The leases that were sent but not reported as started, oldest first."""
+        self._renewer = Renewer(context, leases, self.held, self.namespaces, self._first_name)
+        self._isolation = Isolation(owner.find_process(claim.process_id), self)
         self._revoked: dict[int, None] = {}
         """The tokens of revoked leases that are waiting to be reported to the client."""
         self.has_new_revocation = False
@@ -279,6 +244,14 @@ class Consumer:
         """The event loop time and reason of the last snooze of an incompatible task, by namespace."""
         self._has_unary_leases = False
         """True if this consumer still holds leases although the unary RPC that obtained them has returned."""
+
+    @property
+    def is_stalled(self) -> bool:
+        """True if the consumer appears unresponsive, until it responds again.
+
+        A stalled consumer receives tasks only if no other consumer can accept them.
+        """
+        return self._renewer.is_stalled
 
     def run_job(self, job: Job) -> None:
         """Run a job after the earlier jobs of this consumer, and of all others with its session ID."""
@@ -365,9 +338,7 @@ class Consumer:
         for token in sorted(token for token in tokens if token in revoked):
             if decode_namespace(revoked[token].task_key) in self.namespaces:
                 self._revoked[token] = None
-                if token in self._withheld:
-                    self._process.cancel(token)
-                    self.requeue(token)
+                self._isolation.on_revoked(token)
                 # Otherwise, the polls of a unary caller would not wait while its handler is stopping.
                 is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
                 self.has_new_revocation |= not is_repeated
@@ -424,9 +395,9 @@ class Consumer:
                     taken.append(delivery)
                     size += lease.weight_bytes + len(delivery.payload)
             ready.extendleft(reversed(active[len(read) :]))
-        self._process.add([delivery.token for delivery in taken])
+        self._isolation.process.add([delivery.token for delivery in taken])
         if returned:
-            self.is_stalled = False
+            self._renewer.is_stalled = False
             self.add_credit(returned)
         return taken
 
@@ -479,37 +450,30 @@ class Consumer:
             return None
         if header.flags & FLAG_EXTRAS and header.last_error_length:
             lease.losses = Interruptions.from_record(record).losses
-            if lease.is_suspect and self._process.find_isolation_s():
-                # A client process runs only one suspected task at a time, so this task must wait. The
-                # returned delivery is only a placeholder.
-                self._withheld[lease.token] = lease
-                self._process.withhold(lease.token, self)
-                return Delivery("", task_key, record, b"", lease.token)
             if lease.is_suspect:
+                if not self._isolation.admit_suspect(lease):
+                    return Delivery("", task_key, record, b"", lease.token)  # This is only a placeholder.
                 # The task may have been withheld, but its lease and its attempt count from the delivery.
                 lease.started_us, lease.has_unsaved_start = now_us, not self.claim.report_start
-                self._extend(lease)
-                self._process.isolate(lease)
+                self._renewer.extend(lease)
         lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
-        lease.sent_s, lease.started_us, lease.process = self._loop.time(), now_us, self._process
+        lease.sent_s, lease.started_us, lease.process = self._loop.time(), now_us, self._isolation.process
         is_light = header.metadata_length < SMALL_METADATA_BYTES and not header.flags & FLAG_EXTRAS
         lease.weight_bytes = len(record) if is_light else weigh_record(record, with_failures=False)
         if self.claim.report_start:
-            lease.started, self._unstarted[lease.token] = False, lease
-            self._schedule_renewal(now_us + int(_UNREAD_S * 1e6))
+            self._renewer.expect_start(lease, now_us)
         payload = inline_payload(record, header)
         if payload is None:
             payload = self._context.reader.read_payload(task_key, record)
         return Delivery(lease.task_id, task_key, record, payload, lease.token, self._context.state.clock())
 
-    def requeue(self, token: int) -> bool:
+    def requeue(self, lease: TaskLease) -> bool:
         """Move a withheld lease back to the send queue, and return False if the lease has ended."""
-        lease = self._withheld.pop(token)
         if self.closed:
             return False
         self._ready.append(lease)
         self._listener.on_ready()
-        return token in self.held
+        return lease.token in self.held
 
     def settle(self, request: SettleRequest, done: Callable[[SettleResult], None]) -> None:
         """Settle or extend a lease, and call ``done`` when the change is durable or has been rejected.
@@ -517,9 +481,9 @@ class Consumer:
         The token is sufficient proof of ownership. A consumer can therefore also settle leases that were
         granted to other consumers or by earlier leaders, as long as they are in its namespaces.
         """
-        self._record_contact()
+        self._renewer.record_contact()
         if request.kind is SettleKind.EXTEND and (lease := self.held.get(request.token)) is not None:
-            lease.last_contact_s = self._last_contact_s
+            lease.last_contact_s = self._renewer.last_contact_s
         elif request.kind is SettleKind.SNOOZE and (
             classify(ReasonKind, request.error, request.report.error_kind) is ReasonKind.INCOMPATIBLE
         ):
@@ -531,120 +495,28 @@ class Consumer:
 
         This is faster than calling `settle` for each token.
         """
-        self._record_contact()
+        self._renewer.record_contact()
         self._leases.acknowledge(self, tokens, done)
 
     def begin(self, tokens: Sequence[int]) -> None:
         """Record that the consumer has started working on the tasks with these lease tokens.
 
         This enables automatic renewal of the leases. If the consumer is too busy to renew them, the leader
-        does so on its behalf. Automatic renewal stops after `MAX_AUTO_RENEWAL_S`, or when the consumer
-        disconnects.
+        does so on its behalf. See `z4sql.delivery.renewal`.
         """
-        self._record_contact()
+        self._renewer.record_contact()
         now_us = self._context.builder.stamp_us()
         for token in tokens:
             if (lease := self.held.get(token)) is not None:
                 self._leases.record_start(lease, now_us)
-                self._unstarted.pop(token, None)
-                lease.started, lease.last_contact_s = True, self._last_contact_s
-                half_us = lease.until_us - lease.length_us // 2
-                if half_us <= now_us and not lease.settling:
-                    # Half of the lease has passed, so the consumer was stalled and may stall again.
-                    self._extend(lease)
-                # Automatic renewal protects a worker whose task holds Python's GIL. Such a worker cannot
-                # renew its leases, but it stays connected because gRPC's native threads respond to pings.
-                self._watch_renewal(lease)
-
-    def _watch_renewal(self, lease: TaskLease) -> None:
-        """Check a started lease for automatic renewal when half of its duration has passed."""
-        if len(self._renewals) > 2 * len(self.held) + _MAX_STALE_RENEWALS:
-            # Most entries belong to leases that have ended or were reported more than once.
-            self._renewals, self._unwatched = [], list(self.held.values())
-            self._schedule_renewal(0)
-        half_us = lease.until_us - lease.length_us // 2
-        heappush(self._renewals, (half_us, lease.token))
-        self._schedule_renewal(half_us)
-
-    def _extend(self, lease: TaskLease, lease_ms: int = 0) -> None:
-        request = SettleRequest(lease.token, SettleKind.EXTEND, lease_ms=lease_ms)
-        self._leases.settle(self.namespaces, request, _ignore_result)
-
-    def _record_contact(self) -> None:
-        self.is_stalled, self._last_contact_s = False, self._loop.time()
-
-    def _schedule_renewal(self, at_us: int) -> None:
-        """Set the timer that checks whether this consumer's leases need to be renewed automatically.
-
-        The timer fires at ``at_us``, in monotonic cluster time. If it is already set to fire earlier, it is
-        left unchanged.
-        """
-        if self.closed:
-            return
-        if self._renewal_timer is not None:
-            if self._renewal_at_us <= at_us:
-                return
-            self._renewal_timer.cancel()
-        wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_RENEWAL_DELAY_S)
-        self._renewal_at_us = at_us
-        self._renewal_timer = self._loop.call_later(
-            wait_s, self._context.jobs.run, self._renew_leases(), self._first_name
-        )
-
-    def _renew_leases(self) -> Job:
-        """Renew leases on behalf of a consumer that is connected but too busy to renew them itself.
-
-        A lease is renewed if its task has started, half of its duration has passed, and the consumer has sent
-        no recent message. This method also marks the consumer as stalled if the consumer has not responded to
-        tasks that were sent to it.
-        """
-        self._renewal_at_us = 0  # No timer is set while this job runs.
-        due_us = self._context.builder.stamp_us()
-        while self._unwatched:
-            if (unwatched := self._unwatched.pop()).started:
-                heappush(self._renewals, (unwatched.until_us - unwatched.length_us // 2, unwatched.token))
-            yield VISIT
-        while self._renewals and self._renewals[0][0] <= due_us and not self.closed:
-            lease = self.held.get(heappop(self._renewals)[1])
-            if lease is not None and not lease.settling:
-                now_us, idle_s = self._context.builder.stamp_us(), self._loop.time() - self._last_contact_s
-                heappush(self._renewals, (max(self._renew(lease, now_us, idle_s), due_us + 1), lease.token))
-            yield CHANGE
-        while self._unstarted and next(iter(self._unstarted.values())).started is not False:
-            self._unstarted.popitem(last=False)
-            yield VISIT
-        self._renewal_timer = None
-        if self._renewals or self._unwatched:
-            self._schedule_renewal(0 if self._unwatched else self._renewals[0][0])
-        if self._unstarted and not self.is_stalled:
-            unread_s = self._loop.time() - max(
-                next(iter(self._unstarted.values())).sent_s, self._last_contact_s
-            )
-            self.is_stalled = unread_s >= _UNREAD_S
-            self._schedule_renewal(self._context.builder.stamp_us() + int((_UNREAD_S - unread_s) * 1e6))
-
-    def _renew(self, lease: TaskLease, now_us: int, idle_s: float) -> int:
-        """Renew a started lease if that is necessary, and return the time at which to check it again."""
-        half_us, pause_us = lease.until_us - lease.length_us // 2, lease.length_us // _CHECKS_PER_LEASE
-        if half_us > now_us:
-            return half_us
-        left_s = lease.last_contact_s + MAX_AUTO_RENEWAL_S - self._loop.time()
-        if idle_s * 1e6 < pause_us or left_s < 0:
-            return now_us + pause_us
-        # The renewals grow with the silence, so that short leases do not cause thousands of them.
-        self._extend(lease, max(lease.length_us // 1000, int(min(idle_s, left_s) * 1000)))
-        return now_us + lease.length_us // 2
+                self._renewer.record_start(lease, now_us)
 
     def remove_lease(self, lease: TaskLease) -> None:
         """Remove ``lease`` from the leases that this consumer holds."""
         self.held.pop(lease.token, None)
         lease.consumer = None
-        if self.closed or lease.losses:
-            self._process.remove(lease.token, is_lost=self.closed and not lease.settling)
-        else:
-            self._process.tokens.discard(lease.token)  # This has the same effect, and speeds up most acks.
-        if self._unstarted:
-            self._unstarted.pop(lease.token, None)
+        self._isolation.remove(lease, is_disconnected=self.closed)
+        self._renewer.remove(lease)
         if self._revoked:
             self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
         if self._has_unary_leases and not self.held:
@@ -656,24 +528,21 @@ class Consumer:
 
         Notify the client, and mark the consumer as stalled so that other consumers are preferred.
         """
-        self.is_stalled = True
+        self._renewer.is_stalled = True
         if lease.sent and not self.closed:
             self._listener.on_lost(lease)
 
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
         lease.consumer, lease.sent_s = self, self._loop.time()
-        lease.had_companion, lease.was_prefetched, lease.process = False, False, self._process
-        self._process.add([lease.token])
-        if lease.is_suspect:
-            self._process.isolate(lease)
+        self._isolation.adopt(lease)
         timeout_ms = choose_timeout_ms(lease.timeout_ms, self.claim.timeout_ms)
         if timeout_ms != lease.timeout_ms:
             lease.timeout_ms = timeout_ms
             self._leases.watch([lease])
         self.held[lease.token] = lease
         if lease.started and not self.claim.is_unary:
-            self._watch_renewal(lease)
+            self._renewer.watch(lease)
 
     def leave(self, *, broken: bool = False) -> None:
         """Close the consumer after its client has disconnected, and release its leases.
@@ -692,23 +561,9 @@ class Consumer:
             self.run_job(self.departure)
 
     def _depart(self, *, broken: bool) -> Job:
-        is_unary, is_busy, retained = self.claim.is_unary, False, []
-        while self._withheld:
-            self._process.cancel(self._withheld.popitem()[0])
-            yield VISIT
-        leases = list(self.held.values())
-        # If no task is known to be running, the report of the one that caused a crash may have been lost.
-        for lease in () if is_unary else leases:
-            is_busy |= bool(lease.started) and not lease.settling
-            yield VISIT
-        for lease in leases:
-            lease.was_prefetched = is_busy and lease.started is False
-            if lease.settling or lease.was_prefetched:
-                self._process.remove(lease.token)
-            yield VISIT
-        for lease in () if is_unary else leases:
-            lease.had_companion, lease.process = self._process.has_companion(lease), None
-            yield VISIT
+        yield from self._isolation.drop_withheld()
+        is_unary, leases, retained = self.claim.is_unary, list(self.held.values()), []
+        yield from self._isolation.record_disconnect(leases, is_unary=is_unary)
         for lease in leases:
             yield VISIT if is_unary and lease.sent else CHANGE
             if lease.consumer is not self:
@@ -729,10 +584,8 @@ class Consumer:
     def _stop(self) -> None:
         self.closed = True
         self._set_credit(0)
-        if self._renewal_timer is not None:
-            self._renewal_timer.cancel()
-        for collection in (self._ready, self._renewals, self._unwatched, self._unstarted):
-            collection.clear()
+        self._ready.clear()
+        self._renewer.stop()
 
     def on_taken_over(self) -> None:
         """Close this consumer because its client has reconnected on a newer stream."""
@@ -748,10 +601,3 @@ class Consumer:
             self._stop()
             self.held.clear()
             self._listener.on_closed(reason)
-
-
-def _ignore_result(_: SettleResult) -> None:
-    """Discard the result of an automatic lease extension.
-
-    A failure needs no handling here, because `LeaseTable` removes a lease that could not be extended.
-    """

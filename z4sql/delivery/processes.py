@@ -26,7 +26,7 @@ _MAX_DROPPED: Final = 512
 
 
 class SuspectHolder(Protocol):
-    """A consumer whose suspects have been withheld."""
+    """The holder of withheld suspects. `z4sql.delivery.isolation.Isolation` implements it."""
 
     def requeue(self, token: int) -> bool:
         """Move a withheld lease back to the send queue, and return False if the lease has ended."""

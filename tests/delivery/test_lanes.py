@@ -16,7 +16,8 @@ from z4sql.delivery.leases import SettleRequest
 from z4sql.proto.fields import Extra
 from z4sql.tasks.formats.model import BatchResult, NewTask
 from z4sql.tasks.formats.record import Record
-from z4sql.tasks.ordering.lanes import MAX_SWITCHED_GATES, all_lanes
+from z4sql.tasks.ordering.gates import MAX_SWITCHED_GATES
+from z4sql.tasks.ordering.lanes import all_lanes
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind
 
@@ -329,5 +330,5 @@ def test_sweep_releases_the_last_callbacks_of_a_scope_and_deletes_its_batch(
         await asyncio.sleep(280)
         assert not any(all_lanes(world.store())) and audit(world.store()) == []
 
-    monkeypatch.setattr("z4sql.tasks.ordering.lanes.UNREPORTED_BATCH_US", 200_000_000)
+    monkeypatch.setattr("z4sql.tasks.ordering.batches.UNREPORTED_BATCH_US", 200_000_000)
     run(play())

@@ -24,9 +24,12 @@ from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands import CommandBuilder
 from z4sql.tasks.formats.record import Order, Record
-from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering import lanes, table
+from z4sql.tasks.ordering.batches import BatchProgress
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.ordering.lanes import BatchProgress, Lane, LaneTable, Limits
+from z4sql.tasks.ordering.lanes import Lane
+from z4sql.tasks.ordering.limits import Limits
+from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.schedules import ScheduleTable, load_schedule
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.tasks.tables.requests import KnownRequest, RequestTable
@@ -181,7 +184,7 @@ def groups_run_two_tasks_at_once() -> None:
     original = LaneTable._start_group
 
     def start_group(self: LaneTable, ns_prefix: bytes, suffix: bytes, name: bytes) -> bool:
-        lane = self._touch(ns_prefix, name)
+        lane = self._cache.touch(ns_prefix, name)
         running = lane.running
         lane.running = max(running - 1, 0)
         started = original(self, ns_prefix, suffix, name)
@@ -189,7 +192,8 @@ def groups_run_two_tasks_at_once() -> None:
         return started
 
     LaneTable._start_group = start_group  # type: ignore[method-assign]
-    lanes._SERIAL_LIMITS = Limits(max_concurrency=2)  # type: ignore[misc]
+    for module in (lanes, table):
+        vars(module)["SERIAL_LIMITS"] = Limits(max_concurrency=2)
 
 
 def callbacks_do_not_wait() -> None:

@@ -43,7 +43,10 @@ from z4sql.tasks.formats.keys import (
     time_bytes,
 )
 from z4sql.tasks.formats.record import FINISHED, FLAG_BY_CLOCK, NONE, Record, State, due_value
-from z4sql.tasks.ordering.lanes import EXPIRING, MAX_SWITCHED_GATES, Lane, all_lanes, locate_batch, read_lane
+from z4sql.tasks.ordering.batches import locate_batch
+from z4sql.tasks.ordering.gates import MAX_SWITCHED_GATES
+from z4sql.tasks.ordering.lanes import EXPIRING, Lane, all_lanes, read_lane
+from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
 from z4sql.tasks.tables.archives import archives_in
 from z4sql.tasks.tables.grants import grants_in
@@ -261,9 +264,10 @@ def _audit_scopes(store: Store) -> Iterator[str]:
 
 
 def _waits_for_twin(store: Store, group: Lane) -> bool:
-    if not group.twin_name or not group.waiting:
+    twin_name = encode_twin_name(group.ns_prefix, group.name)
+    if not twin_name or not group.waiting:
         return False
-    twin = read_lane(store, group.ns_prefix, group.twin_name)
+    twin = read_lane(store, group.ns_prefix, twin_name)
     return bool(twin.running or (twin.waiting and twin.heads[0].suffix < group.heads[0].suffix))
 
 

@@ -18,9 +18,12 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.model import BatchResult, NewTask, Task, id_key
 from z4sql.tasks.formats.record import FINISHED, State
-from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering import cache
+from z4sql.tasks.ordering.batches import UNREPORTED_BATCH_US
+from z4sql.tasks.ordering.cache import LaneCache
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.ordering.lanes import UNREPORTED_BATCH_US, Lane, all_lanes
+from z4sql.tasks.ordering.gates import is_left_closed
+from z4sql.tasks.ordering.lanes import Lane, all_lanes
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange, lease_outcome
@@ -199,9 +202,9 @@ def test_scoped_batch_counts_toward_the_quota_of_its_scope(driver: Driver) -> No
 def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
     driver: Driver, monkeypatch: pytest.MonkeyPatch, relation: str
 ) -> None:
-    touched, touch = list[bytes](), lanes.LaneTable._touch
-    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
-    monkeypatch.setattr(lanes.LaneTable, "_touch", lambda *args: touched.append(args[1]) or touch(*args))
+    touched, touch = list[bytes](), LaneCache.touch
+    monkeypatch.setattr(cache, "_MAX_CACHED_LANES", 0)
+    monkeypatch.setattr(LaneCache, "touch", lambda *args: touched.append(args[1]) or touch(*args))
     member, counts = driver.create(batch="b", scope="n*"), []
     for size in (40, 80):
         waiting = [driver.create(f"n{size}-{n}", scope="n*", **{relation: "b"}) for n in range(size)]
@@ -216,7 +219,7 @@ def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
         assert not driver.lease(*waiting[2:])
         driver.change(member, ChangeKind.CANCEL)
         stuck = [
-            lane for lane in all_lanes(driver.machine.store) if lane.is_left_closed(driver.machine.store)
+            lane for lane in all_lanes(driver.machine.store) if is_left_closed(driver.machine.store, lane)
         ]
         assert bool(stuck) == (relation == "after_batch")
         driver.apply(driver.commands.refresh_lanes([lane.key[1:] for lane in stuck]))
@@ -272,7 +275,7 @@ def test_callbacks_see_exact_counts_in_random_histories(
     A second replica that applies the whole log at once, with its cache enabled, must reach the same state.
     """
     chance, tasks, deleted = random.Random(seed), dict[str, Task](), list[Task]()
-    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 0)
+    monkeypatch.setattr(cache, "_MAX_CACHED_LANES", 0)
     driver.apply(driver.log.builder.set_namespace("n", SettingsChange(max_concurrency=3)))
     for name in "ab":  # A callback that never starts prevents the counts from restarting.
         driver.create(after_batch=name, tts_seconds=10**6, scope=scope)

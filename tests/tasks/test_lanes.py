@@ -5,11 +5,11 @@ Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_la
 
 from __future__ import annotations
 
-import importlib.util
+import inspect
 import random
-import sys
+import textwrap
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,15 +18,17 @@ import pytest
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks import machine
 from z4sql.tasks.commands import LifecycleCommands
 from z4sql.tasks.formats.keys import AT_TIME, DUE, LANE, WAITING, split_index_key
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.ordering import lanes
+from z4sql.tasks.ordering import cache, queues
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.ordering.lanes import EXPIRING, Limits
+from z4sql.tasks.ordering.lanes import EXPIRING, Lane
+from z4sql.tasks.ordering.limits import Limits
+from z4sql.tasks.ordering.queues import Queue
+from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.lifecycle import (
@@ -49,8 +51,8 @@ ENDING = ("choose", "land", "settle")
 @pytest.fixture(autouse=True)
 def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink the caches so that even short histories have to reload queues and lanes."""
-    monkeypatch.setattr(lanes, "_READ_AHEAD", 2)
-    monkeypatch.setattr(lanes, "_MAX_CACHED_LANES", 3)
+    monkeypatch.setattr(queues, "_READ_AHEAD", 2)
+    monkeypatch.setattr(cache, "_MAX_CACHED_LANES", 3)
 
 
 class Player:
@@ -360,7 +362,7 @@ BUGS = {
     "retry loses its position in a group": ("return suffix[:TIME_BYTES] if self.is_group else", "return"),
     "no next head": ("queue.head = first", "queue.head = None"),
     "concurrency slot is never released": ("lane.running -= 1", "pass"),
-    "lanes ignore a raised limit": ("        self._touch(key[:at], key[at:])", "        pass"),
+    "lanes ignore a raised limit": ("self._cache.touch(key[:at], key[at:])", "pass"),
     "unwritten changes are ignored": ("if item[0] not in unwritten", "if True"),
 }
 
@@ -370,7 +372,7 @@ BUGS = {
 def test_random_histories_detect_injected_bug(
     tmp_path: Path, bug: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(machine, "LaneTable", planted(*BUGS[bug]))
+    plant_bug(monkeypatch, *BUGS[bug])
     for seed in range(4 * SEEDS):
         try:
             play(tmp_path / str(seed), seed)
@@ -379,19 +381,17 @@ def test_random_histories_detect_injected_bug(
     pytest.fail(f"nobody noticed: {bug}")
 
 
-def planted(right: str, wrong: str) -> Callable[[], lanes.LaneTable]:
-    """Return a version of the class that enforces group order and limits, with a deliberate bug.
-
-    The class is compiled from its source, with the text ``right`` replaced by ``wrong``.
-    """
-    spec = importlib.util.find_spec(lanes.__name__)
-    assert spec is not None and spec.origin is not None
-    source = Path(spec.origin).read_text()
-    assert source.count(right) == 1, right
-    changed = importlib.util.module_from_spec(spec)
-    with pytest.MonkeyPatch.context() as patched:
-        # Dataclasses look up their module in `sys.modules`.
-        patched.setitem(sys.modules, lanes.__name__, changed)
-        exec(compile(source.replace(right, wrong), "planted", "exec"), changed.__dict__)
-    changed.__dict__.update(_READ_AHEAD=lanes._READ_AHEAD, _MAX_CACHED_LANES=lanes._MAX_CACHED_LANES)
-    return changed.LaneTable  # type: ignore[no-any-return]  # of a module that was made here
+def plant_bug(monkeypatch: pytest.MonkeyPatch, right: str, wrong: str) -> None:
+    """Recompile the one method that contains the text ``right``, with ``wrong`` in its place."""
+    ((owner, method),) = [
+        (owner, method)
+        for owner in (Limits, Queue, Lane, LaneTable)
+        for method in vars(owner).values()
+        if inspect.isfunction(method)
+        and method.__code__.co_filename == inspect.getfile(owner)
+        and right in inspect.getsource(method)
+    ]
+    source = textwrap.dedent(inspect.getsource(method)).replace(right, wrong)
+    compiled: dict[str, Any] = {}
+    exec(source, method.__globals__, compiled)
+    monkeypatch.setattr(owner, method.__name__, compiled[method.__name__])

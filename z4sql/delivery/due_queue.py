@@ -32,7 +32,8 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
-from z4sql.tasks.ordering.lanes import EXPIRING, Lane, Limits
+from z4sql.tasks.ordering.lanes import EXPIRING, Lane
+from z4sql.tasks.ordering.limits import Limits
 from z4sql.tasks.tables.effects import Effects, Insertion
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, namespaces_in
 from z4sql.tasks.transitions.lifecycle import lease_outcome

@@ -39,6 +39,7 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, Record, State
 from z4sql.tasks.ordering.due import Due, cursor_before
+from z4sql.tasks.ordering.gates import is_left_closed
 from z4sql.tasks.ordering.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.tables.archives import position_us, read_archive_progress
 from z4sql.tasks.tables.effects import Insertion
@@ -420,7 +421,7 @@ class Retention:
         outdated = [
             ns_prefix + lane.name
             for lane in lanes
-            if not lane.is_up_to_date(settings, now) or lane.is_left_closed(context.store)
+            if not lane.is_up_to_date(settings, now) or is_left_closed(context.store, lane)
         ]
         self._worked_s += self._loop.time() - started_s
         has_failed = outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None

@@ -54,7 +54,7 @@ from z4sql.tasks.formats.model import (
     validate_namespace,
 )
 from z4sql.tasks.formats.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
-from z4sql.tasks.ordering.lanes import batch_lane
+from z4sql.tasks.ordering.batches import batch_lane
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import ANY
 from z4sql.tasks.transitions.lifecycle import (

@@ -997,7 +997,7 @@ class LifecycleCommands:
     def refresh_lanes(self, lanes: Sequence[bytes]) -> bytes:
         """Return a command that re-evaluates which tasks may start in the given groups and limit keys.
 
-        This is needed after their limits have changed. See `z4sql.tasks.ordering.lanes.LaneTable.refresh`.
+        This is needed after their limits have changed. See `z4sql.tasks.ordering.table.LaneTable.refresh`.
         """
         return self._encode(pb.Command(refresh_lanes=pb.RefreshLanes(lanes=lanes)))
 

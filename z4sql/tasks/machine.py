@@ -87,7 +87,9 @@ from z4sql.tasks.formats.record import (
     State,
     due_value,
 )
-from z4sql.tasks.ordering.lanes import Lane, LaneTable, limit_key_lane, locate_batch
+from z4sql.tasks.ordering.batches import locate_batch
+from z4sql.tasks.ordering.lanes import Lane, limit_key_lane
+from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.reading.reader import (
     APPLIED_KEY,
     FORMAT_KEY,

@@ -45,7 +45,9 @@ from z4sql.tasks.formats.keys import (
     parse_id,
 )
 from z4sql.tasks.formats.record import State
-from z4sql.tasks.ordering.lanes import UNLIMITED, Lane, all_lanes, find_next_lane_owner, lanes_in
+from z4sql.tasks.ordering.gates import read_gates
+from z4sql.tasks.ordering.lanes import Lane, all_lanes, find_next_lane_owner, lanes_in
+from z4sql.tasks.ordering.limits import UNLIMITED
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.reader import TaskReader, task_bounds
 from z4sql.tasks.schedules import format_next_times
@@ -531,7 +533,7 @@ def build_batches_table(
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,
                 **progress.result._asdict(),
-                "waiting_callbacks": sum(one.waiting for one in lane.read_gates(store) or [lane]),
+                "waiting_callbacks": sum(one.waiting for one in read_gates(store, lane) or [lane]),
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )

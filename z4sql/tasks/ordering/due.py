@@ -38,7 +38,8 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import NONE, STATE_AT, Record, State
 from z4sql.tasks.formats.weights import fill_step, read_records
-from z4sql.tasks.ordering.lanes import LEVELS, is_waiting_task_due, uses_wall_clock
+from z4sql.tasks.ordering.lanes import LEVELS, uses_wall_clock
+from z4sql.tasks.ordering.queues import is_waiting_task_due
 from z4sql.tasks.tables.holds import is_held, read_confirmed
 
 _VALUE: Final = struct.Struct("<Qq")

@@ -57,7 +57,9 @@ from z4sql.tasks.formats.record import (
 )
 from z4sql.tasks.formats.weights import ELEMENT_BYTES, fill_step, read_records, weigh_record
 from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.ordering.gates import read_gates
 from z4sql.tasks.ordering.lanes import Lane, lanes_in, limit_key_lane, read_lane
+from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.samples import TaskSampler
 from z4sql.tasks.schedules import (
@@ -451,11 +453,11 @@ class TaskReader:
     def read_competing_lanes(self, group: Lane) -> list[Lane]:
         """Return a group's lane in one namespace, and the other lanes that decide when its tasks start."""
         lanes = [group]
-        if group.twin_name:
-            lanes.append(read_lane(self._store, group.ns_prefix, group.twin_name))
+        if twin_name := encode_twin_name(group.ns_prefix, group.name):
+            lanes.append(read_lane(self._store, group.ns_prefix, twin_name))
         if group.is_gate:
             home = read_lane(self._store, group.scope, group.name)
-            lanes += (home, *home.read_gates(self._store, 1))
+            lanes += (home, *read_gates(self._store, home, 1))
         return lanes
 
     def count_fitting(self, from_key: bytes, to_key: bytes, limit: int) -> int:

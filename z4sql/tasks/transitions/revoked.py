@@ -8,7 +8,7 @@ from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import REVOKED, SUFFIX_BYTES
 from z4sql.tasks.formats.record import Record, State
-from z4sql.tasks.ordering.lanes import LaneTable
+from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
 

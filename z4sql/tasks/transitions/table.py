@@ -48,7 +48,7 @@ from z4sql.tasks.formats.record import (
     due_value,
     read_header,
 )
-from z4sql.tasks.ordering.lanes import LaneTable
+from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.tables.archives import ArchiveTable
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable

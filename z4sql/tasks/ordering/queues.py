@@ -1,0 +1,197 @@
+"""The stored queues in which the tasks of a lane wait.
+
+Each waiting task is one key of the store. The first task of a queue, its *head*, is also stored in the lane's
+record, so that loading a lane needs no scan.
+"""
+
+from __future__ import annotations
+
+import struct
+from bisect import bisect_left, insort
+from contextlib import closing
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftcore import Store
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import (
+    BIAS,
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    level_prefix,
+)
+
+_NOT_INDEXED: Final = b"\0"
+WAITING_VALUE: Final = struct.Struct("<BBqQ")
+"""The binary layout of a waiting task's entry in the queue of a group, limit key or batch.
+
+The fields are the task's section of the due-time index, a flag for wall-clock time, the due time, and a
+running count of the tasks added to the queues (see `Lane.read_latest`).
+"""
+_SORT_KEY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
+_HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTES}s{WAITING_VALUE.size}s")
+"""The binary layout that describes the first waiting task in a queue of a group, limit key or batch.
+
+The fields are the queue number, the type and time of the task's index entry, its sort key and its value.
+"""
+HEAD_BYTES: Final = _HEAD.size
+_READ_AHEAD: Final = 32
+_INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
+
+Item = tuple[bytes, bytes]
+"""The storage key and value of a task that waits in the queue of a group, limit key or batch."""
+
+
+class Head(NamedTuple):
+    """The first waiting task in a queue, together with its entry in the due-time index."""
+
+    suffix: bytes
+    level: int
+    by_clock: bool
+    at_us: int
+    """The time of the task's next attempt."""
+    index_kind: bytes
+    """The one-byte prefix of the index that lists the task, or empty if the task is not in an index."""
+    index_time_us: int
+
+
+class Queue:
+    """A stored queue of the waiting tasks of a group, limit key or batch.
+
+    The object caches the first tasks of the queue, and tracks changes that are not yet written to the store.
+
+    Attributes:
+        head: The first task, as of the end of the last command.
+        index_entry: The first task's key in the due-time index, or empty if that task is not indexed.
+        ahead: The cached first tasks in order, which are all tasks with keys below ``_end``.
+    """
+
+    __slots__ = (
+        "_end",
+        "ahead",
+        "encoded",
+        "head",
+        "index_entry",
+        "last",
+        "prefix",
+        "unwritten",
+        "upper_bound",
+    )
+
+    def __init__(self, lane: bytes, number: int) -> None:
+        """Create an empty queue, whose storage keys start with the prefix ``lane`` and the byte
+        ``number``.
+        """
+        self.prefix, self.upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
+        self.head: Item | None = None
+        self.index_entry = b""
+        self.encoded: bytes | None = None
+        """The cached result of `encode`, or None if it must be recomputed."""
+        self.ahead: list[Item] = []
+        self._end = self.upper_bound
+        self.last: bytes | None = b""
+        """The last key in the queue. It is empty if the queue is empty, and None if it must be looked up."""
+        self.unwritten: dict[bytes, bytes | None] = {}
+        """The queue changes that are not yet written to the store. None marks a deletion.
+
+        Changes to the cached tasks in ``ahead`` are not included.
+        """
+
+    @classmethod
+    def decode(cls, lane: bytes, ns_prefix: bytes, value: bytes) -> Queue:
+        """Return the queue whose head `encode` has stored as ``value``. Later tasks are read on demand."""
+        number, index, time, sort_key, waiting = _HEAD.unpack(value)
+        queue = cls(lane, number)
+        queue.head = (queue.prefix + sort_key, waiting)
+        queue.ahead, queue._end = [queue.head], queue.head[0] + b"\0"
+        if index != _NOT_INDEXED:
+            queue.index_entry = index + level_prefix(ns_prefix, waiting[0]) + time + sort_key[-SUFFIX_BYTES:]
+        return queue
+
+    def begin_unread(self) -> None:
+        """Initialize a stored queue whose first entry is unknown. All entries are read on demand."""
+        self._end = self.prefix
+
+    def add(self, key: bytes, value: bytes) -> None:
+        ahead = self.ahead
+        if key >= self._end:
+            self.unwritten[key] = value
+        elif ahead and key < ahead[-1][0]:
+            insort(ahead, (key, value))
+        else:
+            ahead.append((key, value))
+
+    def remove(self, key: bytes) -> None:
+        ahead = self.ahead
+        if key == self.last:
+            self.last = None
+        if ahead and ahead[0][0] == key:
+            del ahead[0]
+        elif key >= self._end:
+            self.unwritten[key] = None
+        else:
+            at = bisect_left(ahead, (key,))
+            if at < len(ahead) and ahead[at][0] == key:
+                del ahead[at]
+
+    def encode(self) -> bytes:
+        if self.head is None:
+            self.encoded = b""
+        else:
+            (key, task_key), index_entry = self.head, self.index_entry
+            number, sort_key = self.prefix[-1], key[-_SORT_KEY_BYTES:]
+            self.encoded = _HEAD.pack(number, index_entry[:1], index_entry[_INDEX_TIME], sort_key, task_key)
+        return self.encoded
+
+    def written(self) -> None:
+        """Clear the pending changes and shrink the cache. Call this after the changes have been written."""
+        self.unwritten.clear()
+        if len(self.ahead) > 2 * _READ_AHEAD:
+            del self.ahead[_READ_AHEAD:]
+            self._end = self.ahead[-1][0] + b"\0"
+
+    def read_last(self, store: Store) -> int:
+        """Load the key of the queue's last task, and return that task's arrival number.
+
+        Tasks are numbered as they are added. Return 0 if the queue is empty. The queue must have no unwritten
+        changes.
+        """
+        with closing(store.scan(self.prefix, self.upper_bound, backwards=True)) as scan:
+            self.last, value = next(scan, (b"", b""))
+        return WAITING_VALUE.unpack(value)[3] if value else 0
+
+    def find_last(self, store: Store) -> bytes:
+        """Find, cache and return the last key of the queue, including unwritten changes."""
+        known = [self.ahead[-1][0]] if self.ahead else [b""]
+        if self._end < self.upper_bound:
+            unwritten = self.unwritten
+            known += [key for key, value in unwritten.items() if value is not None and key >= self._end]
+            with closing(store.keys(self._end, self.upper_bound, backwards=True)) as keys:
+                known += islice((key for key in keys if key not in unwritten), 1)
+        self.last = max(known)
+        return self.last
+
+    def first(self, store: Store) -> Item | None:
+        """Return the first task of the queue, or None. Refill the cache from ``store`` if it is empty."""
+        if not self.ahead and self._end < self.upper_bound:
+            self._read(store)
+        return self.ahead[0] if self.ahead else None
+
+    def _read(self, store: Store) -> None:
+        unwritten, begin = self.unwritten, self._end
+        with closing(store.scan(begin, self.upper_bound)) as scan:
+            stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
+        self._end = self.upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
+        fresh = ((key, value) for key, value in unwritten.items() if value is not None)
+        self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
+
+
+def split_index_entry(key: bytes) -> tuple[bytes, int]:
+    """Return the one-byte index prefix and the due time that a key of the due-time index contains."""
+    return key[:1], int.from_bytes(key[_INDEX_TIME], "big") - BIAS
+
+
+def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
+    """Return True if the queue entry of a waiting task shows that the task is due."""
+    _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
+    return bool(at_us <= (now.clock_us if by_clock else now.monotonic_us))

@@ -1,0 +1,67 @@
+"""Keeps a group in order when only some of its tasks have a scope.
+
+A typed task's group has no scope if its caller opts out or lacks access to the scope. Such a group in
+``shop.charge`` and that namespace's gate of ``shop.*`` with the same name are *twins*: they run one task at a
+time between them, in order. The twin that must wait is closed (`Lane.is_closed`).
+
+An ordinary group has no twin, and nothing in this module affects it.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from z4sql.proto.fields import Extra
+from z4sql.tasks.formats.record import (
+    encode_lane,
+)
+from z4sql.tasks.ordering.cache import LaneCache
+from z4sql.tasks.ordering.lanes import GROUP, Lane, split_lane_name
+
+_MAX_CACHED_NAMES: Final = 16_384
+
+
+class Twins:
+    """Decides which of two twins may run its next task."""
+
+    def __init__(self, cache: LaneCache) -> None:
+        self._cache = cache
+
+    def find(self, group: Lane) -> Lane | None:
+        """Return the twin of a group if it has waiting or running tasks."""
+        if not (name := encode_twin_name(group.ns_prefix, group.name)):
+            return None
+        twin = self._cache.find(group.ns_prefix, name)
+        return twin if twin is not None and (twin.waiting or twin.running) else None
+
+    def must_wait(self, group: Lane) -> bool:
+        """Return True if the twin of a group with waiting tasks is running or has an earlier task."""
+        if (twin := self.find(group)) is None:
+            return False
+        store = self._cache.store
+        return twin.running > 0 or twin.read_first_suffix(store) < group.read_first_suffix(store)
+
+    def update(self, group: Lane) -> None:
+        """Mark the twin of a changed group to be reindexed, and open or close the one that has no scope.
+
+        `z4sql.tasks.ordering.gates.Gates` switches the one that has a scope.
+        """
+        if not (name := encode_twin_name(group.ns_prefix, group.name)):
+            return
+        twin = self.find(group) and self._cache.touch(group.ns_prefix, name)
+        if unscoped := twin if group.is_gate else group:
+            unscoped.max_concurrency = 0 if unscoped.waiting and self.must_wait(unscoped) else None
+
+
+@lru_cache(maxsize=_MAX_CACHED_NAMES)
+def encode_twin_name(ns_prefix: bytes, name: bytes) -> bytes:
+    """Return the encoded name of a lane's twin, or empty bytes if the lane cannot have one."""
+    if not name.startswith(GROUP) or b"." not in ns_prefix:
+        return b""
+    own_scope, text = split_lane_name(name)
+    application, _, function = ns_prefix[1:].partition(b".")
+    scope = application + b".*"
+    if function in (b"", b"*") or own_scope[1:] not in (b"", scope):
+        return b""
+    return encode_lane(Extra.GROUP, text, b"" if own_scope else scope)

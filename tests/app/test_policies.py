@@ -13,10 +13,11 @@ from types import ModuleType
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.releases import COMMITS, LAST
+from tests.system.releases import COMMITS
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
+from z4sql.client.runtime import origins
 from z4sql.proto.fields import SETTINGS
 from z4sql.testing import TestCluster
 
@@ -211,11 +212,7 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
     source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
     if source.returncode:
         pytest.skip(f"release {release} is not in the repository")
-    # Release 0.5.0 uses this function and this method of the client.
-    monkeypatch.setattr(
-        "z4sql.client.connections.compatibility.read_latest", lambda read: read(True), raising=False
-    )
-    monkeypatch.setattr(Client, "schedule", property(lambda client: client.schedules.set), raising=False)
+    monkeypatch.setitem(sys.modules, "z4sql.client.origins", origins)  # This module has moved.
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102
     return previous.PolicyReconciler
@@ -224,34 +221,22 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
 def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
     client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    previous = load_previous(LAST, monkeypatch)
-    old = previous(client, "a", {"a.job": {"max_attempts": 1}, "a.gone": {"cron": CRON}})
+    previous = load_previous("0.6.0", monkeypatch)
+    old = previous(client, "a", {"a.job": {"attempt_timeout": 1}, "a.gone": {"cron": CRON}})
     old.reconcile(force=True)
-    new = start(job={"max_attempts": 2}, added={"cron": CRON})
+    new = start(job={"attempt_timeout": 2}, added={"cron": CRON})
     other = previous(client, "a", {"a.resize": {"max_attempts": 3}})
     for worker in (old, other, new, old, other):
         worker.reconcile(force=worker is not new)
         assert list_crons(client).keys() == {"gone", "added"}
-        assert client.namespaces.get("a.job").max_attempts == 2
+        assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
     expire(client, old, other)
     new.reconcile()
     assert list_crons(client).keys() == {"added"}
     expire(client, new)
     old.reconcile()
-    assert client.namespaces.get("a.job").max_attempts == 1 and "gone" in list_crons(client)
-
-
-def test_attempt_timeout_is_the_option_that_release_0_5_0_calls_timeout(
-    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old = load_previous("0.5.0", monkeypatch)(client, "a", {"a.job": {"timeout": 1}})
-    old.reconcile(force=True)
-    new = start(job={"attempt_timeout": 2})
-    old.reconcile(force=True)
-    assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
-    expire(client, old)
-    new.reconcile()
-    assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=2)
+    assert client.namespaces.get("a.job").attempt_timeout == timedelta(seconds=1)
+    assert "gone" in list_crons(client)
 
 
 def test_defaults_that_removed_options_return_to_are_those_of_the_server(client: Client) -> None:

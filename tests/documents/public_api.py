@@ -197,7 +197,7 @@ def _list_formats() -> Iterator[str]:
     yield f"cluster versions {versions.OLDEST} to {versions.NEWEST}"
     yield f"peer protocol {versions.RELEASES[-1].peer_protocol}"
     yield f"task record {RECORD_VERSION}"
-    yield from (f"encrypted value {one.decode()}" for one in (encryption.LEGACY_PREFIX, encryption._PREFIX))
+    yield f"encrypted value {encryption._PREFIX.decode()}"
     yield from (f"backup manifest {field.name}: {field.type}" for field in fields(BackupInfo))
     yield from (f"archive column {field.name}: {field.type}" for field in SCHEMA)
 

@@ -10,8 +10,7 @@ also authenticates the value's context:
 - The context of a result is its task. The plaintext starts with a hash that identifies the call.
 
 No plaintext can be mistaken for a ciphertext, because the member is not a parameter name, and the other
-values are not JSON. For the same reason, an older worker postpones such a task. Release 0.4.0 wrote format 1,
-whose context is only the namespace and the name. It is never written, and a sealed task does not accept it.
+values are not JSON. For the same reason, an older worker postpones such a task.
 """
 
 from __future__ import annotations
@@ -29,7 +28,8 @@ from z4sql.client import NewTask, Task
 from z4sql.client.serialization.equality import to_json
 
 _PREFIX: Final = b"z4enc:2:"
-LEGACY_PREFIX: Final = b"z4enc:1:"
+_OBSOLETE_PREFIX: Final = b"z4enc:1:"
+"""The start of a value that release 0.4.0 encrypted. It must not be mistaken for a plaintext."""
 _MEMBER_SUFFIX: Final = ":encrypted"
 _MEMBER_MARKER: Final = f'{_MEMBER_SUFFIX}"'.encode()
 _ADDED_KEY_PREFIXES: Final = ("outbox ", "schedule ")
@@ -91,24 +91,24 @@ class Keyring:
         ciphertext = self._ciphers[key_id].encrypt(data + b" ", [_PREFIX + to_json(context), nonce])
         return _PREFIX + b":".join((key_id.encode(), nonce, b64encode(ciphertext)))
 
-    def decrypt(self, data: bytes, context: Sequence[str], *, is_legacy: bool = False) -> bytes:
+    def decrypt(self, data: bytes, context: Sequence[str]) -> bytes:
         """Return the plaintext of `data`, whose `context` starts with its namespace and its name.
 
         Raises:
             ValueError: The key is missing or wrong, or the value is plain, modified or belongs elsewhere.
         """
-        name, prefix = context[1], LEGACY_PREFIX if is_legacy else _PREFIX
-        if not (parts := re.fullmatch(prefix + rb"([\w.-]{1,32}):([^:]+):(.+)", data)):
+        name = context[1]
+        _check_format(data, name)
+        if not (parts := re.fullmatch(_PREFIX + rb"([\w.-]{1,32}):([^:]+):(.+)", data)):
             raise ValueError(f"cannot decrypt {name!r}: it was not encrypted for this task")
         if (key_id := parts[1].decode()) not in self.key_ids:
             raise ValueError(f"cannot decrypt {name!r}: add the key {key_id!r} to encryption_keys")
         from cryptography.exceptions import InvalidTag
 
-        associated = [part.encode() for part in context[:2]] if is_legacy else [prefix + to_json(context)]
         with suppress(InvalidTag, ValueError):
             # The decoder ignores some characters, which would then be unauthenticated.
             if b64encode(ciphertext := b64decode(parts[3])) == parts[3]:
-                return self._ciphers[key_id].decrypt(ciphertext, [*associated, parts[2]])[:-1]
+                return self._ciphers[key_id].decrypt(ciphertext, [_PREFIX + to_json(context), parts[2]])[:-1]
         raise ValueError(
             f"cannot decrypt {name!r}: the key {key_id!r} differs from the one that encrypted it, or the "
             "task was modified, or the value was copied from another task"
@@ -130,18 +130,15 @@ class Keyring:
         """
         if not (encrypted := _find_encrypted(task.payload)):
             return task.payload, ()
-        members = json.loads(task.payload)
-        if _find_seal(task.payload):
-            head, prefix, tail = task.payload.rpartition(_PREFIX)
-            data, unique_key, opened = prefix + tail[:-2], task.unique_key or "", b""
-            if unique_key.startswith(_ADDED_KEY_PREFIXES):
-                with suppress(ValueError):
-                    opened = self.decrypt(data, (task.namespace, "arguments", "", head.decode("latin-1")))
-            context = task.namespace, "arguments", unique_key, head.decode("latin-1")
-            members |= json.loads(opened or self.decrypt(data, context))
-        else:
-            for name, data in encrypted.items():
-                members[name] = json.loads(self.decrypt(data, (task.namespace, name), is_legacy=True))
+        for name, data in encrypted.items():
+            _check_format(data, name)
+        head, prefix, tail = task.payload.rpartition(_PREFIX)
+        data, unique_key, opened = prefix + tail[:-2], task.unique_key or "", b""
+        if unique_key.startswith(_ADDED_KEY_PREFIXES):
+            with suppress(ValueError):
+                opened = self.decrypt(data, (task.namespace, "arguments", "", head.decode("latin-1")))
+        context = task.namespace, "arguments", unique_key, head.decode("latin-1")
+        members = json.loads(task.payload) | json.loads(opened or self.decrypt(data, context))
         for label in encrypted:
             del members[label + _MEMBER_SUFFIX]
         return to_json(members), ",".join(encrypted).split(",")
@@ -163,12 +160,6 @@ class Keyring:
                 "replaced or an unencrypted call held its unique key; to accept that, use get_handle(id)"
             )
         return plain[len(_PLAIN_CALL) :]
-
-    def decrypt_legacy_result(self, task: Task, data: bytes, call: bytes) -> bytes:
-        """Return the plaintext of a result in format 1, unless the call was sealed. See `decrypt_result`."""
-        # A sealed call can return an older task only if that task holds its unique key.
-        is_sealed = _find_seal(task.payload) or (call and not task.unique_key)
-        return self.decrypt(data, (task.namespace, "return"), is_legacy=not is_sealed)
 
 
 class TaskCipher:
@@ -197,8 +188,7 @@ class TaskCipher:
         """Return the plaintext of the step `name`. Unless the task is sealed, `data` may be plain."""
         if not (self._seal or is_encrypted(data)):
             return data
-        is_legacy = not self._seal and data.startswith(LEGACY_PREFIX)
-        return self._keyring.decrypt(data, self._build_context(f"step {name}"), is_legacy=is_legacy)
+        return self._keyring.decrypt(data, self._build_context(f"step {name}"))
 
     def sign_sleep(self, name: str) -> str:
         """Return the name under which the sleep `name` is stored."""
@@ -216,7 +206,7 @@ class TaskCipher:
 
 def is_encrypted(data: bytes) -> bool:
     """Return True if `data`, which is a result or the value of a step, is encrypted in any format."""
-    return data.startswith((_PREFIX, LEGACY_PREFIX))
+    return data.startswith((_PREFIX, _OBSOLETE_PREFIX))
 
 
 def identify_call(task: Task | NewTask) -> bytes:
@@ -224,6 +214,11 @@ def identify_call(task: Task | NewTask) -> bytes:
     if not _find_encrypted(task.payload):
         return _PLAIN_CALL
     return sha256(to_json(task.unique_key) if task.unique_key else task.payload).digest()[: len(_PLAIN_CALL)]
+
+
+def _check_format(data: bytes, name: str) -> None:
+    if data.startswith(_OBSOLETE_PREFIX):
+        raise ValueError(f"cannot decrypt {name!r}: it has format 1, which needs z4 0.6.0 or earlier")
 
 
 def _find_encrypted(payload: bytes) -> dict[str, bytes]:

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from functools import cached_property, update_wrapper
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 
-from z4sql.app.encryption import LEGACY_PREFIX, Keyring, TaskCipher, identify_call, is_encrypted
+from z4sql.app.encryption import Keyring, TaskCipher, identify_call, is_encrypted
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.injection import QueuedCall
 from z4sql.app.policies import HOOK_HOLD, TaskPolicy
@@ -20,7 +20,7 @@ from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.model import encode_result, to_timedelta, to_timeout_s
 from z4sql.client.runtime.hook_checks import is_async, is_generator
 from z4sql.client.runtime.origins import find_origin
-from z4sql.client.serialization.results import report_unstorable
+from z4sql.client.serialization.results import check_stored, report_unstorable
 from z4sql.client.serialization.serializer import Serializer
 from z4sql.proto.fields import OnExisting
 
@@ -132,10 +132,6 @@ class TaskHandle(Generic[ResultT]):
 
     async def _wait(self, store: TaskStore, timeout: timedelta | float | None) -> ResultT:
         data = await store.wait(self.namespace, self.id, to_timeout_s(timeout))
-        if data.startswith(LEGACY_PREFIX):
-            task = await store.get(self.namespace, self.id)
-            plain = self._function._app.keyring.decrypt_legacy_result(task, data, self._call)
-            return cast("ResultT", self._function._serializer.decode_result(plain))
         return self._function._decode_result(self.namespace, self.id, data, self._call)
 
     def cancel(self) -> None:
@@ -364,6 +360,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         Raises:
             ValueError: The result is invalid, cannot be decrypted, or is plain although it must be encrypted.
         """
+        check_stored(data)  # This record is never encrypted.
         if "return" in self.encrypted or is_encrypted(data):
             data = self._app.keyring.decrypt_result(data, namespace, task_id, call)
         return cast("ResultT", self._serializer.decode_result(data))
@@ -421,7 +418,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             # Errors never quote an encrypted result, but a plain result may contain encrypted arguments.
             is_public = "return" in self.encrypted or not names
             reason = str(error) if is_public else "the details are omitted because the task uses encrypt"
-        return self._protect(task, report_unstorable(task, reason), names)
+        return report_unstorable(task, reason)
 
     def _protect(self, task: Task, data: bytes, names: frozenset[str]) -> bytes:
         return self._app.keyring.encrypt_result(task, data) if "return" in names else data

@@ -1,12 +1,14 @@
 """The stored form of results and step values, which typed tasks and Django tasks share.
 
 A value is one JSON document, or empty for None. If a result cannot be stored, the task is done nevertheless,
-because a retry would repeat its effects. Its result is then an object whose only member has the reason.
+because a retry would repeat its effects. Its result is then an object whose only member has the reason. It is
+never encrypted, so that every reader can recognize it.
 """
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Any, Final
 
 from z4sql.client.model import Task
@@ -14,33 +16,25 @@ from z4sql.client.runtime.worker_log import log
 from z4sql.client.serialization.equality import to_json
 
 _NOT_STORED: Final = "z4_not_stored"
+_NOT_STORED_PREFIX: Final = f'{{"{_NOT_STORED}":'.encode()
 _MAX_REASON_CHARACTERS: Final = 2_000
-_NOTE_LINE: Final = b"\ntypes:"
-_HARMLESS_NOTES: Final = (None, ["as annotated"])
-"""The notes of release 0.5.0 whose value is pydantic's JSON."""
+HAS_NOTE: Final = (
+    "z4 0.5.0 stored it with a note about its types; keep a worker or client of 0.5.0 for this task"
+)
 
 
 def dump_value(dumped: Any) -> bytes:
     """Return the stored form of a JSON value, or raise `ValueError` if it resembles a missing result."""
-    if is_unstorable(dumped):
+    if type(dumped) is dict and dumped.keys() == {_NOT_STORED}:
         raise ValueError(f"the key {_NOT_STORED!r} is reserved. Rename it")
     return b"" if dumped is None else to_json(dumped)
 
 
 def parse_value(data: bytes) -> Any:
     """Return the JSON value in `data`, or raise `ValueError` if it is invalid or needs release 0.5.0."""
-    text, _, note = data.partition(_NOTE_LINE)
-    check_note(json.loads(note) if note else None)
-    return json.loads(text) if text else None
-
-
-def check_note(note: object) -> None:
-    """Raise `ValueError` if release 0.5.0 has stored a value with a note that only it can interpret."""
-    if note not in _HARMLESS_NOTES:
-        raise ValueError(
-            "z4 0.5.0 stored it with a note about its types, which only 0.5.0 can read; keep a worker or "
-            "client of 0.5.0 running for this task"
-        )
+    if b"\ntypes:" in data:
+        raise ValueError(HAS_NOTE)
+    return json.loads(data) if data else None
 
 
 def report_unstorable(task: Task, reason: str) -> bytes:
@@ -50,11 +44,15 @@ def report_unstorable(task: Task, reason: str) -> bytes:
     return to_json({_NOT_STORED: reason})
 
 
-def is_unstorable(stored: Any) -> bool:
-    """Return True if the JSON value `stored` stands for a result that could not be stored."""
-    return type(stored) is dict and len(stored) == 1 and _NOT_STORED in stored
+def read_unstored_reason(result: bytes) -> str | None:
+    """Return the reason why a task's `result` was not stored, or None if it is an ordinary result."""
+    with suppress(ValueError, RecursionError):
+        if result.startswith(_NOT_STORED_PREFIX) and len(stored := json.loads(result)) == 1:
+            return str(stored[_NOT_STORED])[:_MAX_REASON_CHARACTERS]
+    return None
 
 
-def explain_unstorable(stored: Any) -> ValueError:
-    """Return the error for a reader of a result for which `is_unstorable` is True."""
-    return ValueError(f"the task is done, but its result could not be stored: {stored[_NOT_STORED]}")
+def check_stored(result: bytes) -> None:
+    """Raise `ValueError` if `result` stands for a result that could not be stored."""
+    if (reason := read_unstored_reason(result)) is not None:
+        raise ValueError(f"the task is done, but its result could not be stored: {reason}")

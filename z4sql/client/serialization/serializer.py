@@ -18,13 +18,7 @@ from z4sql.client.errors import PublicText
 from z4sql.client.runtime.hook_checks import read_signature
 from z4sql.client.serialization.annotations import is_record, walk
 from z4sql.client.serialization.equality import to_json
-from z4sql.client.serialization.results import (
-    check_note,
-    dump_value,
-    explain_unstorable,
-    is_unstorable,
-    parse_value,
-)
+from z4sql.client.serialization.results import HAS_NOTE, check_stored, dump_value, parse_value
 from z4sql.proto.fields import NOTE_SUFFIX
 
 if TYPE_CHECKING:
@@ -121,17 +115,14 @@ class Serializer:
         bound = inspect.BoundArguments(self._signature, OrderedDict())
         for name, value in members.items():
             if name not in self._signature.parameters:
-                if name.endswith(NOTE_SUFFIX) and name.removesuffix(NOTE_SUFFIX) in members:
-                    continue
+                if name.endswith(NOTE_SUFFIX):
+                    raise ValueError(f"invalid argument {name.removesuffix(NOTE_SUFFIX)!r}: {HAS_NOTE}")
                 raise TypeError(f"unknown argument {name!r}")
-            if self._is_plain_scalar(name, value) and name + NOTE_SUFFIX not in members:
+            if self._is_plain_scalar(name, value):
                 bound.arguments[name] = value
                 continue
-            content, note = value, members.get(name + NOTE_SUFFIX)
-            if name in decrypted and _has_inner_note(value):
-                content, note = value["value"], value[NOTE_SUFFIX]
             try:
-                check_note(note)
+                content = _remove_escape(value) if name in decrypted else value
                 bound.arguments[name] = self._get_codec(name).decode(content, name in decrypted)
             except ValueError as error:
                 raise ValueError(f"invalid argument {name!r}: {error}") from None
@@ -188,20 +179,28 @@ class Serializer:
             ValueError: The result could not be stored, does not match the return annotation, or has an
                 unknown field.
         """
+        check_stored(data)
         try:
-            if not is_unstorable(stored := parse_value(data)):
-                return self._codecs["return"].decode(stored)
+            return self.load_result(data)
         except ValueError as error:
             raise ValueError(
                 f"the task is done, but its result cannot be read: {error}. Another version of the code may "
                 "have run it. The stored data is in handle.get().result."
             ) from error
-        raise explain_unstorable(stored)
 
 
 def _has_inner_note(value: Any) -> bool:
     """Return True if `value` has the form in which release 0.5.0 encrypted an argument with its note."""
     return type(value) is dict and value.keys() == {NOTE_SUFFIX, "value"}
+
+
+def _remove_escape(value: Any) -> Any:
+    """Return a decrypted argument. One that resembles a note is stored inside an empty note."""
+    if not _has_inner_note(value):
+        return value
+    if value[NOTE_SUFFIX] is not None:
+        raise ValueError(HAS_NOTE)
+    return value["value"]
 
 
 def build_result_serializer(function: Callable[..., object], *, is_confidential: bool) -> Serializer:

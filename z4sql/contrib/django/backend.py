@@ -32,10 +32,9 @@ from z4sql.client.model import encode_result, to_arguments
 from z4sql.client.runtime.hook_checks import is_generator, read_signature
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.results import (
-    check_note,
+    HAS_NOTE,
+    check_stored,
     dump_value,
-    explain_unstorable,
-    is_unstorable,
     parse_value,
     report_unstorable,
 )
@@ -91,8 +90,8 @@ class _TaskResult(TaskResult):
 
     @property
     def return_value(self) -> Any:
-        if is_unstorable(value := super().return_value):
-            raise explain_unstorable(value)
+        if isinstance(value := super().return_value, dict) and len(value) == 1:
+            check_stored(json.dumps(value).encode())
         return value
 
 
@@ -333,7 +332,9 @@ class Z4Backend(BaseTaskBackend):
         queue = stored.namespace.removeprefix(self.prefix)
         priority = int(stored.metadata.get("priority", task.priority))
         call = json.loads(stored.payload or b"{}")
-        expected = {"args": list, "kwargs": dict, f"args{NOTE_SUFFIX}": list, f"kwargs{NOTE_SUFFIX}": list}
+        if isinstance(call, dict) and any(name.endswith(NOTE_SUFFIX) for name in call):
+            raise ValueError(HAS_NOTE)
+        expected = {"args": list, "kwargs": dict}
         if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
             raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')
         result = self._build_result(
@@ -342,8 +343,6 @@ class Z4Backend(BaseTaskBackend):
             call.get("args", []),
             call.get("kwargs", {}),
         )
-        for name in ("args", "kwargs"):
-            check_note(call.get(name + NOTE_SUFFIX))
         leases = [event for event in stored.events if event.kind == "leased"]
         # A delivery has no history, and a stored task has only its recent events.
         workers = [""] * stored.attempts + ([event.detail for event in leases] or [stored.lease_owner])

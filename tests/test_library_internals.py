@@ -34,7 +34,7 @@ CELERY_INTERNALS = {
     "celery.app.backends": ("BACKEND_ALIASES",),
     # `retries.py` cuts a stack at the frame with this name.
     "celery.app.trace:build_tracer": ("trace_task",),
-    # `fencing.py` wraps these methods in the class of each result backend.
+    # `backend_adapter.py` wraps these methods in the class of each result backend.
     "celery.backends.base:Backend": (
         "mark_as_failure",
         "mark_as_retry",

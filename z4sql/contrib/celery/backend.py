@@ -24,7 +24,7 @@ from z4sql.contrib.celery import large_values
 from z4sql.contrib.celery.chords import Chord, Outcome
 from z4sql.contrib.celery.cluster import MAX_TTL_MS, TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.delivery import Delivery
-from z4sql.contrib.celery.fencing import is_late
+from z4sql.contrib.celery.late_attempts import is_late
 from z4sql.contrib.celery.options import warn_about_ignored
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ErrorKind

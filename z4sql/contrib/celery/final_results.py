@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Final
 
 from celery import exceptions, states
@@ -16,17 +16,54 @@ from kombu.utils.functional import maybe_list
 
 from z4sql.client.errors import QuotaExceeded, Z4Error
 from z4sql.contrib.celery import envelopes
-from z4sql.contrib.celery.backend import Backend
+from z4sql.contrib.celery.backend_adapter import BackendAdapter
 from z4sql.contrib.celery.cluster import Cluster
-from z4sql.contrib.celery.fencing import is_readable
 from z4sql.contrib.celery.later_runs import LaterRuns
-from z4sql.contrib.celery.message import DISCARDED, DROPPED_KINDS, read_ending, read_worker_revocation
+from z4sql.contrib.celery.message import DISCARDED, read_ending, read_worker_revocation
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ErrorKind, ReasonKind, classify
 
 _MEMBERSHIP: Final = ("chord", "group_id", "group_index")
 
 _log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class _Outcome:
+    """The actions that one kind of ending needs, in addition to storing a result and reporting to a chord.
+
+    Attributes:
+        error_type: The class of the exception that becomes the result.
+        fails_links: False if the task's chain has continued.
+        is_logged: False if Celery has logged the ending.
+        sends_revoked: Whether to send the signal ``task_revoked``.
+        calls_errbacks: False if Celery has called them, or would call none with any broker.
+    """
+
+    error_type: type[Exception]
+    fails_links: bool = True
+    is_logged: bool = True
+    sends_revoked: bool = False
+    calls_errbacks: bool = True
+
+
+_SUCCESS_DROPPED: Final = _Outcome(
+    exceptions.BackendError, fails_links=False, is_logged=False, calls_errbacks=False
+)
+_REVOKED_BY_WORKER: Final = _Outcome(exceptions.TaskRevokedError, calls_errbacks=False)
+_EXPIRED_AT_WORKER: Final = _Outcome(exceptions.TaskRevokedError)
+_REVOKED_WHILE_QUEUED: Final = _Outcome(exceptions.TaskRevokedError, sends_revoked=True, calls_errbacks=False)
+_WITHDRAWN_IN_Z4: Final = _Outcome(exceptions.TaskRevokedError, sends_revoked=True)
+_UNREGISTERED: Final = _Outcome(exceptions.NotRegistered)
+_FAILED: Final = _Outcome(exceptions.TaskError)
+_FAILURES: Final = {
+    ErrorKind.TIMED_OUT: _Outcome(exceptions.TimeLimitExceeded),
+    ErrorKind.WORKER_LOST: _Outcome(exceptions.WorkerLostError),
+    ErrorKind.CELERY_DROPPED: _Outcome(exceptions.TaskError, is_logged=False, calls_errbacks=False),
+    ErrorKind.CELERY_LOST_DROPPED: _Outcome(
+        exceptions.WorkerLostError, is_logged=False, calls_errbacks=False
+    ),
+}
 
 
 class FinalResult:
@@ -36,9 +73,14 @@ class FinalResult:
         self._app, self._task, self._request = app, task, request
         self._type = app.tasks.get(request.task)
         self._backend = app.backend if self._type is None else self._type.backend
+        self._adapter = BackendAdapter(self._backend)
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
         self._kind, self._reason = read_ending(task)
         self._revocation = read_worker_revocation(task)
+        self._is_revoked_while_queued = any(
+            classify(ReasonKind, event.reason, event.cause) is ReasonKind.CELERY_REVOKE
+            for event in task.events[-1:]
+        )
 
     @classmethod
     def read(cls, app: Any, cluster: Cluster, task: pb.Task) -> FinalResult | None:
@@ -64,95 +106,92 @@ class FinalResult:
 
         If the task has a later run, that run decides the result, and the parts of the canvas that both share.
         """
-        request, backend, error = self._request, self._backend, self._build_error()
-        stored: Any = backend.get_task_meta(request.id, cache=False) if is_readable(backend) else {}
-        is_success = self._kind is ErrorKind.CELERY_SUCCESS_DROPPED
-        if is_success and request.chord and stored.get("status") == states.SUCCESS:
-            try:
-                backend.on_chord_part_return(request, states.SUCCESS, stored["result"])
-            except QuotaExceeded:
-                # The chord's copy of a large result may never fit, which would block all later reports.
-                self._count_in_chord(request, error)
-        # Clients may have seen a success, and its chain has continued.
+        outcome = self._select_outcome()
+        error, stored = self._build_error(outcome), self._adapter.read_result(self._request.id)
         if stored.get("status") == states.SUCCESS:
+            # Clients may have seen the success, and its chain has continued.
+            if outcome is _SUCCESS_DROPPED and self._request.chord:
+                self._count_success(stored["result"], error)
             return
         later = self._find_later_run(later_runs, stored.get("status"))
-        if later is None and not (self._revocation and stored.get("status") == states.REVOKED):
-            is_ignored = request.ignore_result or getattr(self._type, "ignore_result", False)
-            if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
-                backend.store_result(request.id, error, self._state, request=request)
-        # Only z4's backend can have dropped a worker's revocation, and only it never counts a member twice.
-        is_same_member = later is not None and later.group == request.group
-        if not is_same_member and (not self._revocation or isinstance(backend, Backend)):
-            self._count_in_chord(request, error)
-        if is_success:
-            return  # The chain has continued.
-        shared = set() if later is None else {options.get("task_id") for options in _list_links(later)}
-        for options in _list_links(request):
-            if options.get("task_id") not in shared:
-                self._fail_link(options, error)
-        if self._state == states.FAILURE and self._kind in DROPPED_KINDS:
-            return  # Celery has logged the failure, and called the errbacks.
-        # Error trackers learn of a lost worker's task only from this record. Old tasks must not flood them.
-        level = logging.ERROR if self._state == states.FAILURE and calls_errbacks else logging.INFO
-        _log.log(level, "Task %s[%s] has ended in z4: %r", request.task, request.id, error)
-        if self._state == states.REVOKED and not self._revocation:
-            is_expired = self._task.state == "expired"
-            task_revoked.send(self._type, request=request, terminated=False, signum=None, expired=is_expired)
-        if calls_errbacks and not self._is_revoked_by_application():
-            self._call_errbacks(error)
+        if later is None:
+            self._store_error(error, stored.get("status"))
+        if later is None or later.group != self._request.group:
+            self._count_failure(error)
+        if outcome.fails_links:
+            self._fail_links(error, later)
+        self._announce(outcome, error, is_recent=calls_errbacks)
 
     def is_outage(self, error: Exception) -> bool:
         """Return True if `error` means that the result backend is unavailable or full."""
-        known = (OSError, QuotaExceeded, *getattr(self._backend, "connection_errors", ()))
-        return isinstance(error, known) or bool(self._backend.exception_safe_to_retry(error))
+        return self._adapter.is_outage(error)
+
+    def _select_outcome(self) -> _Outcome:
+        if self._kind is ErrorKind.CELERY_SUCCESS_DROPPED:
+            return _SUCCESS_DROPPED
+        if self._revocation:
+            return _EXPIRED_AT_WORKER if self._kind is ErrorKind.CELERY_EXPIRED else _REVOKED_BY_WORKER
+        if self._state == states.REVOKED:
+            return _REVOKED_WHILE_QUEUED if self._is_revoked_while_queued else _WITHDRAWN_IN_Z4
+        if self._kind is ErrorKind.CELERY_UNREGISTERED and self._type is None:
+            return _UNREGISTERED
+        return _FAILURES.get(self._kind, _FAILED)
+
+    def _build_error(self, outcome: _Outcome) -> Exception:
+        reason = self._reason.removesuffix(DISCARDED)
+        if outcome.error_type is exceptions.TaskRevokedError:
+            reason = self._revocation or f"{self._task.state} in z4"
+        return outcome.error_type(self._request.task if outcome is _UNREGISTERED else reason)
 
     def _find_later_run(self, later_runs: LaterRuns, stored_state: str | None) -> Any:
         """Return the Celery request of a later run with the same ID, or None."""
-        if self._revocation or self._is_revoked_by_application():
+        if self._revocation or self._is_revoked_while_queued:
             return None  # Celery has stored the state itself, or the revocation applies to every run.
         # A run that is done has stored a success, or a failure that its task lists in `throws`.
         task = later_runs.find(self._task, includes_done=stored_state == states.FAILURE)
         later = None if task is None else self.read(self._app, later_runs.cluster, task)
         return None if later is None else later._request
 
-    def _build_error(self) -> Any:
-        reason = self._reason.removesuffix(DISCARDED)
-        if self._kind is ErrorKind.CELERY_SUCCESS_DROPPED:
-            return exceptions.BackendError(reason)
-        if self._state == states.REVOKED:
-            return exceptions.TaskRevokedError(self._revocation or f"{self._task.state} in z4")
-        if self._kind is ErrorKind.CELERY_UNREGISTERED and self._type is None:
-            return exceptions.NotRegistered(self._request.task)
-        if self._kind is ErrorKind.TIMED_OUT:
-            return exceptions.TimeLimitExceeded(reason)
-        if self._kind in (ErrorKind.WORKER_LOST, ErrorKind.CELERY_LOST_DROPPED):
-            return exceptions.WorkerLostError(reason)
-        return exceptions.TaskError(reason)
+    def _store_error(self, error: Exception, stored_state: str | None) -> None:
+        if self._revocation and stored_state == states.REVOKED:
+            return
+        is_ignored = self._request.ignore_result or getattr(self._type, "ignore_result", False)
+        if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
+            self._backend.store_result(self._request.id, error, self._state, request=self._request)
 
-    def _count_in_chord(self, request: Any, error: Exception) -> None:
-        if request.chord:
-            self._backend.on_chord_part_return(request, self._state, error)
-        elif request.group and request.get("is_undecodable") and not isinstance(self._backend, Backend):
-            # The callback is unknown, so this fails for the last member. z4's backend has its own copy.
-            with suppress(AttributeError):
-                self._backend.on_chord_part_return(request, self._state, error)
+    def _count_success(self, result: Any, error: Exception) -> None:
+        try:
+            self._adapter.count_in_chord(self._request, states.SUCCESS, result)
+        except QuotaExceeded:
+            # The chord's copy of a large result may never fit, which would block all later reports.
+            self._adapter.count_in_chord(self._request, self._state, error)
 
-    def _fail_link(self, options: Mapping[str, Any], error: Exception) -> None:
-        if task_id := options.get("task_id"):
-            request = Context(options, id=task_id, group=options.get("group_id"))
-            if not options.get("ignore_result"):
-                self._backend.store_result(task_id, error, self._state, request=request)
-            self._count_in_chord(request, error)
+    def _count_failure(self, error: Exception) -> None:
+        # Only z4's backend can have dropped a worker's revocation, and only it never counts a member twice.
+        if not self._revocation or self._adapter.is_z4:
+            self._adapter.count_in_chord(self._request, self._state, error)
 
-    def _is_revoked_by_application(self) -> bool:
-        """Return True after Celery's ``revoke``, which calls no errbacks with any broker."""
-        if self._revocation:
-            return self._kind is not ErrorKind.CELERY_EXPIRED
-        return any(
-            classify(ReasonKind, event.reason, event.cause) is ReasonKind.CELERY_REVOKE
-            for event in self._task.events[-1:]
-        )
+    def _fail_links(self, error: Exception, later: Any) -> None:
+        """Fail the tasks that would have followed, except those that follow the `later` request too."""
+        shared = set() if later is None else {options.get("task_id") for options in _list_links(later)}
+        for options in _list_links(self._request):
+            if (task_id := options.get("task_id")) and task_id not in shared:
+                request = Context(options, id=task_id, group=options.get("group_id"))
+                if not options.get("ignore_result"):
+                    self._backend.store_result(task_id, error, self._state, request=request)
+                self._adapter.count_in_chord(request, self._state, error)
+
+    def _announce(self, outcome: _Outcome, error: Exception, *, is_recent: bool) -> None:
+        request = self._request
+        if outcome.is_logged:
+            # Error trackers learn of a lost worker's task only from this record. Old tasks would flood them.
+            level = logging.ERROR if self._state == states.FAILURE and is_recent else logging.INFO
+            _log.log(level, "Task %s[%s] has ended in z4: %r", request.task, request.id, error)
+        if outcome.sends_revoked:
+            is_expired = self._task.state == "expired"
+            task_revoked.send(self._type, request=request, terminated=False, signum=None, expired=is_expired)
+        if outcome.calls_errbacks and is_recent:
+            self._call_errbacks(error)
 
     def _call_errbacks(self, error: Exception) -> None:
         for errback in self._request.errbacks or ():

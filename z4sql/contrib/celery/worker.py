@@ -22,7 +22,8 @@ from z4sql.contrib.celery.backend import IS_DROPPED, Backend
 from z4sql.contrib.celery.chords import ChordMonitor
 from z4sql.contrib.celery.endings import EndingMonitor
 from z4sql.contrib.celery.failures import FAILURE, Failure, observe_failures, read_log
-from z4sql.contrib.celery.fencing import IS_LATE, fence_backend, fence_task
+from z4sql.contrib.celery.fencing import fence_task
+from z4sql.contrib.celery.late_attempts import IS_LATE
 from z4sql.contrib.celery.message import DeliveredMessage
 from z4sql.contrib.celery.retries import IS_EXPECTED, is_expected, observe_retries
 from z4sql.contrib.celery.revocations import list_revoked_ids
@@ -80,7 +81,6 @@ def _extend_tasks(app: Any) -> None:
     for task in app.tasks.values():
         observe_retries(task)
         fence_task(task)
-        fence_backend(type(task.backend), checks_writes=isinstance(task.backend, Backend))
     task_failure.connect(_on_task_failure)
     task_retry.connect(_on_task_retry)
 

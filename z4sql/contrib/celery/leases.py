@@ -31,6 +31,11 @@ _LINGER_S: Final = 0.02
 
 The delay does not prevent the channel from fetching its next task.
 """
+_LONG_LINGER_S: Final = 0.1
+"""The same delay for the start and the ack of a task with ``acks_late``, which may run twice in any case.
+
+The ack of a short task then replaces the report of its start.
+"""
 _MAX_BATCH: Final = 1_000
 _EXTENSIONS_PER_LEASE: Final = 3
 _CANCEL_WINDOW_MS: Final = 3_600_000
@@ -62,6 +67,12 @@ class Lease:
     @property
     def is_lost(self) -> bool:
         return bool(self.revocation) or time.monotonic() >= self.expires_s
+
+    @property
+    def can_linger(self) -> bool:
+        """True if the task has started with ``acks_late``, and no task of its group or key waits for it."""
+        is_awaited = self.task is not None and (self.task.group or self.task.limit_key)
+        return self.started_s is not None and not (self.is_last_run or self.revocation or is_awaited)
 
 
 HELD: Final = WeakValueDictionary[int, Lease]()
@@ -100,6 +111,8 @@ class Leases:
         self._changed = threading.Condition()
         self._leases: dict[int, Lease] = {}
         self._unsent: dict[int, Settlement] = {}
+        self._is_urgent = False
+        """True if an unsent settlement must not wait for `_LONG_LINGER_S`."""
         self._thread: threading.Thread | None = None
         self._is_closed = False
 
@@ -151,8 +164,10 @@ class Leases:
         with self._changed:
             token = settlement.lease_token
             if token in self._leases and isinstance(self._unsent.get(token), pb.Extension | None):
-                if not self._unsent:
+                is_urgent = isinstance(settlement, pb.Nack | Cancel) or not self._leases[token].can_linger
+                if not self._unsent or (is_urgent and not self._is_urgent):
                     self._changed.notify()
+                self._is_urgent |= is_urgent
                 self._unsent[token] = settlement
 
     def close(self) -> None:
@@ -191,7 +206,11 @@ class Leases:
                             self._unsent.setdefault(token, pb.Extension(lease_token=token))
                 if len(self._unsent) < _MAX_BATCH:
                     self._changed.wait_for(lambda: self._is_closed, _LINGER_S)
+                    self._changed.wait_for(
+                        lambda: self._is_closed or self._is_urgent, _LONG_LINGER_S - _LINGER_S
+                    )
                 batch = dict(islice(self._unsent.items(), _MAX_BATCH))
+                self._is_urgent &= len(batch) < len(self._unsent)
             if not batch:
                 continue
             sent_s = time.monotonic()

@@ -1,0 +1,53 @@
+"""Tests which settlements of a Celery worker wait for others to join their request."""
+
+import time
+from contextlib import closing
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.contrib.celery import leases
+from z4sql.contrib.celery.cluster import Cluster
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.testing import TestCluster
+
+
+@pytest.mark.parametrize(
+    ("options", "acks_late", "outcome"),
+    [
+        ({}, False, pb.Ack),
+        ({}, True, pb.Nack),
+        ({"group": "a"}, True, pb.Ack),
+        ({"limit_key": "a"}, True, pb.Ack),
+    ],
+)
+def test_only_a_success_with_acks_late_for_which_no_task_waits_lingers(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, options: Any, acks_late: bool, outcome: Any
+) -> None:
+    monkeypatch.setattr(leases, "_LONG_LINGER_S", 2 * HANG_TIMEOUT_S)
+    client, namespace, duration_s = cluster.client, uuid4().hex, 10 * HANG_TIMEOUT_S
+    lingering, urgent = client.create(namespace), client.create(namespace, **options)
+
+    def read_state(task_id: str) -> str:
+        return client.get(namespace, task_id, linearizable=True).state
+
+    with (
+        closing(Cluster(f"z4://{cluster.address}")) as peer,
+        closing(leases.Leases(peer, duration_s)) as held,
+    ):
+        running = {}
+        while len(running) < 2:
+            request = pb.LeaseRequest(namespaces=[namespace], max_tasks=2, wait_ms=1_000)
+            for delivery in peer.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries:
+                running[delivery.task.id] = held.hold(delivery, time.monotonic())
+        held.start(running[lingering])
+        held.settle(pb.Ack(lease_token=running[lingering].token))
+        time.sleep(10 * leases._LINGER_S)
+        assert read_state(lingering) == "leased"
+        held.start(running[urgent], is_last_run=not acks_late)
+        held.settle(outcome(lease_token=running[urgent].token))
+        wait_for(lambda: read_state(urgent) != "leased", "the urgent settlement is sent")
+        assert read_state(lingering) == "done"

@@ -12,7 +12,7 @@ from tests.tasks.audit import audit
 from z4sql.backup import restore
 from z4sql.delivery.consumer import MAX_LEASE_MS, SessionClaim
 from z4sql.tasks.formats.model import NewTask
-from z4sql.tasks.transitions.lifecycle import ChangeKind
+from z4sql.tasks.transitions.changes import ChangeKind
 
 pytestmark = pytest.mark.fast
 

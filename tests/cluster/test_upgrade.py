@@ -15,7 +15,7 @@ from z4sql.cluster import upgrade
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 pytestmark = pytest.mark.fast

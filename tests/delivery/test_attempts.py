@@ -17,7 +17,8 @@ from z4sql.proto.failures import FailureReport
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
 pytestmark = pytest.mark.system
 

@@ -34,12 +34,13 @@ from raftcore.replica import Done
 from tests.samples import first_seed
 from tests.tasks.audit import audit
 from z4sql.cluster.clock_sync import TICK_S, ClockSynchronizer
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.transitions.lifecycle import lease_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
 
 pytestmark = pytest.mark.system
 

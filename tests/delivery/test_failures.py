@@ -12,7 +12,8 @@ from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
 from z4sql.tasks.formats.model import NewTask, Task
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.versions import NEWEST
 
 

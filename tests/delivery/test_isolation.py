@@ -28,14 +28,14 @@ from z4sql.delivery.leases import SettleRequest
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import LocalCall
 from z4sql.services import change_tasks
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats import weights
 from z4sql.tasks.formats.keys import TASK
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading import reader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

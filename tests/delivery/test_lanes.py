@@ -19,7 +19,8 @@ from z4sql.tasks.formats.record import Record
 from z4sql.tasks.ordering.gates import MAX_SWITCHED_GATES
 from z4sql.tasks.ordering.lanes import all_lanes
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind
+from z4sql.tasks.transitions.changes import ChangeKind
+from z4sql.tasks.transitions.settlement import SettleKind
 
 pytestmark = pytest.mark.system
 

@@ -20,7 +20,8 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, lease_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.fast
 

@@ -18,13 +18,8 @@ from z4sql.tasks.formats.model import NewTask, Task
 from z4sql.tasks.formats.record import State, read_header
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import (
-    SettleKind,
-    Settlement,
-    SettleOutcome,
-    lease_outcome,
-    settle_outcome,
-)
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome, settle_outcome
 
 LEASE_MS = 200
 LEASE_S = LEASE_MS / 1000

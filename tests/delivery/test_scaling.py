@@ -26,7 +26,8 @@ from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
+from z4sql.tasks.transitions.settlement import SettleKind
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

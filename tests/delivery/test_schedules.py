@@ -20,10 +20,10 @@ from z4sql.proto import z4_pb2 as api_pb
 from z4sql.rpc.methods import Context
 from z4sql.services.schedules import Schedules
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.commands.schedules import ScheduleCommands, format_next_times, validate_plan
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import NewTask, Task
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, format_next_times, validate_plan
 from z4sql.tasks.transitions import table
 from z4sql.versions import OLDEST
 

@@ -14,8 +14,9 @@ from tests.delivery.world import RecordingObserver
 from z4sql.delivery.batching import BatchGate
 from z4sql.delivery.settlements import COST_PER_COMMAND, SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, SettleOutcome
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast

@@ -18,7 +18,8 @@ from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
 SLEEP_S = 600
 

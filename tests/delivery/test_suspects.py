@@ -11,7 +11,8 @@ from tests.delivery.test_attempts import Stream, play, read
 from tests.delivery.test_scaling import create_suspects
 from tests.delivery.world import World
 from z4sql.tasks.formats.model import NewTask
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind
+from z4sql.tasks.transitions.changes import ChangeKind
+from z4sql.tasks.transitions.settlement import SettleKind
 
 pytestmark = pytest.mark.fast
 

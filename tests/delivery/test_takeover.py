@@ -23,7 +23,8 @@ from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, SettleKind, SettleOutcome
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]

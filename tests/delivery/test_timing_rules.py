@@ -14,7 +14,7 @@ from tests.delivery.test_attempts import LEASE_S, Stream, play, read
 from tests.delivery.world import World
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
 pytestmark = pytest.mark.fast
 

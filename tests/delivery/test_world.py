@@ -20,7 +20,7 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import FINISHED, HEADER_BYTES, State
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind
+from z4sql.tasks.transitions.changes import ChangeKind
 from z4sql.versions import NEWEST, OLDEST
 
 pytestmark = pytest.mark.system

@@ -30,7 +30,8 @@ from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.model import NewTask, Task, id_key
 from z4sql.tasks.formats.record import FLAG_BY_CLOCK, Interruptions, read_header
@@ -39,8 +40,10 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, SettleOutcome, TaskChange, lease_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.revoked import RevokedLeases
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.versions import NEWEST
 
 T = TypeVar("T")

@@ -20,8 +20,8 @@ from z4sql.rpc.forwarding import Forwarding, LeaderAddress, leadership_moved
 from z4sql.rpc.methods import LocalCall
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.creation.forwarder import Forwarder
-from z4sql.tasks.commands import CommandBuilder
-from z4sql.tasks.transitions.lifecycle import RangeChangeResult, range_result
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.transitions.changes import RangeChangeResult, range_result
 from z4sql.versions import NEWEST
 
 Lead = Callable[[bytes], Awaitable[bytes]]

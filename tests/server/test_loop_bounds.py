@@ -53,8 +53,8 @@ from z4sql.services.consume import ConsumeStream, StreamEnd
 from z4sql.services.leasing import apply_settlements
 from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks._pb.command_pb2 import Step
-from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.costs import BULK_STEP_ITEMS, estimate_cost_us
+from z4sql.tasks.commands.costs import BULK_STEP_ITEMS, estimate_cost_us
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import EXPIRY, LANE, SEQUENCE_BITS
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
@@ -62,7 +62,8 @@ from z4sql.tasks.reading import reader
 from z4sql.tasks.reading.reader import PAGE_BYTES, TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import RangeChange, RangeKind, SettleKind, range_outcome
+from z4sql.tasks.transitions.changes import RangeChange, RangeKind, range_outcome
+from z4sql.tasks.transitions.settlement import SettleKind
 
 pytestmark = pytest.mark.fast
 

@@ -47,8 +47,8 @@ from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 from z4sql.tasks.formats.keys import TASK, encode_suffix, namespace_prefix
 from z4sql.tasks.formats.record import NONE, RECORD_VERSION, Header, metadata_json
+from z4sql.tasks.tables.counters import CounterTable
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.transitions.table import CounterTable
 
 _NAME: Final = SqlType(Kind.STRING, 255, collation=Collation.BIN_0900)
 _INSTANT: Final = SqlType(Kind.TIMESTAMP, scale=6)

@@ -15,7 +15,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.changefeed.feed import ChangeFeed
 from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import NEWEST

@@ -22,7 +22,7 @@ from z4sql.delivery.scheduler import Scheduler, _DueSchedule
 from z4sql.delivery.settlements import SettleCallback, SettlementBatcher
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.formats.record import Order, Record
 from z4sql.tasks.ordering import lanes, table
 from z4sql.tasks.ordering.batches import BatchProgress
@@ -30,12 +30,12 @@ from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.ordering.lanes import Lane
 from z4sql.tasks.ordering.limits import Limits
 from z4sql.tasks.ordering.table import LaneTable
-from z4sql.tasks.schedules import ScheduleTable, load_schedule
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.tasks.tables.requests import KnownRequest, RequestTable
+from z4sql.tasks.tables.schedules import ScheduleTable, load_schedule
 from z4sql.tasks.tables.unique_keys import KeyHolder, UniqueKeys
-from z4sql.tasks.transitions import lifecycle
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, SettleOutcome
+from z4sql.tasks.transitions import settlement
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome
 
 _AHEAD_US = 200_000
 _SQL = "--sql"
@@ -140,21 +140,21 @@ def sql_ignores_acks() -> None:
 
 
 def _sql() -> int:
-    original = lifecycle.apply_ack  # type: ignore[attr-defined]
+    original = settlement.apply_ack  # type: ignore[attr-defined]
     calls = count()
 
     def acknowledged(data: bytes, token: int, stamp_us: int) -> tuple[bytes, int] | None:
         return None if next(calls) % 2 else original(data, token, stamp_us)
 
-    lifecycle.apply_ack = acknowledged  # type: ignore[attr-defined]  # patch the call site
+    settlement.apply_ack = acknowledged  # type: ignore[attr-defined]  # patch the call site
     return sql_main()
 
 
 def one_replica_differs() -> None:
     """Inject a bug that makes peer2 store a different error text than the other peers."""
     if os.environ["Z4_PEER_ID"] == "peer2":
-        original = lifecycle._schedule_retry
-        lifecycle._schedule_retry = lambda record, at_us, error: original(record, at_us, error + b"!")
+        original = settlement._schedule_retry
+        settlement._schedule_retry = lambda record, at_us, error: original(record, at_us, error + b"!")
 
 
 def unique_keys_are_ignored() -> None:
@@ -227,18 +227,18 @@ def skips_are_not_counted() -> None:
 
 
 def progress_is_not_stored() -> None:
-    report = lifecycle._report_progress
-    lifecycle._report_progress = lambda record, _, until_us: report(record, b"", until_us)
+    report = settlement._report_progress
+    settlement._report_progress = lambda record, _, until_us: report(record, b"", until_us)
 
 
 def steps_are_not_stored() -> None:
     """Inject a bug that confirms steps without storing them. Sleeps are stored, so that tasks finish."""
-    add = lifecycle.add_step
+    add = settlement.add_step
 
     def add_only_sleeps(record: Record, step: Any, at_us: int, wake_at_us: int | None) -> bool:
         return not wake_at_us or add(record, step, at_us, wake_at_us)
 
-    lifecycle.add_step = add_only_sleeps
+    settlement.add_step = add_only_sleeps
 
 
 def steps_are_not_fenced() -> None:

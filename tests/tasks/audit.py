@@ -47,11 +47,12 @@ from z4sql.tasks.ordering.batches import locate_batch
 from z4sql.tasks.ordering.gates import MAX_SWITCHED_GATES
 from z4sql.tasks.ordering.lanes import EXPIRING, Lane, all_lanes, read_lane
 from z4sql.tasks.ordering.twins import encode_twin_name
-from z4sql.tasks.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
 from z4sql.tasks.tables.archives import archives_in
+from z4sql.tasks.tables.counters import decoded_counts
 from z4sql.tasks.tables.grants import grants_in
 from z4sql.tasks.tables.quotas import quotas_in, task_size
-from z4sql.tasks.transitions.table import decoded_counts, get_id_key, get_index_prefix
+from z4sql.tasks.tables.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
+from z4sql.tasks.transitions.table import get_id_key, get_index_prefix
 
 MAX_DIFFERENCES: Final = 1_000
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from tests.tasks.life_model import LifecycleModel, ModelTask
 from tests.tasks.task_log import START_US, TaskLog
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import encode_suffix, format_id, make_sequence, namespace_prefix
 from z4sql.tasks.formats.model import NewTask, task_key_range
 from z4sql.tasks.formats.record import State
@@ -21,23 +21,20 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     ALLOWED_STATES,
     ChangeKind,
     ChangeProblem,
     RangeChange,
     RangeChangeResult,
     RangeKind,
-    RetireResult,
-    SettleKind,
-    Settlement,
     TaskChange,
     change_outcome,
-    lease_outcome,
     range_outcome,
-    retire_outcome,
-    settle_outcome,
 )
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.retirement import RetireResult, retire_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, settle_outcome
 from z4sql.versions import NEWEST
 
 NAMESPACES = ("a", "aa", "é")

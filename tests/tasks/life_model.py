@@ -8,16 +8,14 @@ from dataclasses import dataclass, field
 from z4sql.tasks.formats.events import MAX_EVENTS, EventKind
 from z4sql.tasks.formats.record import FINISHED, State
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
     ChangeKind,
     ChangeProblem,
     RangeKind,
-    SettleKind,
-    Settlement,
-    SettleOutcome,
 )
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome
 
 
 @dataclass

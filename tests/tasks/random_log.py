@@ -15,7 +15,9 @@ from raftcore.core.types import Entry, EntryKind, Member, Membership, NodeId, Sh
 from tests.tasks.task_log import TaskLog
 from z4sql.proto.failures import FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.formats import keys
 from z4sql.tasks.formats.model import MemberAddresses, NewTask, task_key_range
@@ -23,18 +25,10 @@ from z4sql.tasks.formats.record import FINISHED, Interruptions, Record, State, e
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import (
-    ALLOWED_STATES,
-    ChangeKind,
-    RangeChange,
-    RangeKind,
-    SettleKind,
-    Settlement,
-    TaskChange,
-)
+from z4sql.tasks.transitions.changes import ALLOWED_STATES, ChangeKind, RangeChange, RangeKind, TaskChange
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 from z4sql.tasks.transitions.table import get_id_key
 
 T = TypeVar("T")

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from z4sql.tasks.commands import CommandBuilder, CreateCommand, CreateResult
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.creation import CreateCommand, CreateResult
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.versions import NEWEST

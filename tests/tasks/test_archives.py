@@ -16,14 +16,14 @@ from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import FINISHED, Record
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.archives import SET
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     ChangeKind,
     RangeChange,
     RangeKind,

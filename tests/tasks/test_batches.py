@@ -13,7 +13,7 @@ import pytest
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.model import BatchResult, NewTask, Task, id_key
@@ -26,7 +26,9 @@ from z4sql.tasks.ordering.gates import is_left_closed
 from z4sql.tasks.ordering.lanes import Lane, all_lanes
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange, lease_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.system
 

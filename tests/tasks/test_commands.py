@@ -9,13 +9,15 @@ import pytest
 
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.proto.fields import SETTINGS, Setting
-from z4sql.tasks.commands import CommandBuilder, Conflict, settings_outcome
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.creation import Conflict
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.configuration import settings_outcome
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast

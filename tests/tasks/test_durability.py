@@ -17,13 +17,14 @@ from raftcore.core.types import Entry
 from tests.samples import sampled
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import encode_suffix, make_sequence, namespace_prefix
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.transitions.lifecycle import ChangeKind, SettleKind, Settlement, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.system
 

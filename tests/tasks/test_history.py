@@ -11,14 +11,14 @@ import pytest
 
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.formats.keys import HISTORY, HISTORY_INDEX
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.tables import history
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, TaskChange, range_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange, range_outcome
 
 pytestmark = pytest.mark.fast
 

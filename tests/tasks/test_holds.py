@@ -8,11 +8,11 @@ import pytest
 
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.proto.fields import HOLD_KEY
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import TaskHeld
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange, change_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange, change_outcome
 
 pytestmark = pytest.mark.fast
 

@@ -18,7 +18,7 @@ import pytest
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import AT_TIME, DUE, LANE, WAITING, split_index_key
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import Record, State
@@ -31,14 +31,9 @@ from z4sql.tasks.ordering.queues import Queue
 from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import (
-    ChangeKind,
-    SettleKind,
-    Settlement,
-    TaskChange,
-    lease_outcome,
-    settle_outcome,
-)
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, settle_outcome
 
 pytestmark = pytest.mark.system
 

@@ -16,7 +16,8 @@ from raftcore.storage.kv import Batch, Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands, settings_outcome
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
 from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event, decode_events, truncate_utf8
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
@@ -25,23 +26,21 @@ from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     ChangeKind,
     ChangeProblem,
     ChangeResult,
     RangeChange,
     RangeChangeResult,
     RangeKind,
-    SettleKind,
-    Settlement,
-    SettleOutcome,
     TaskChange,
     change_outcome,
-    lease_outcome,
     range_outcome,
-    retire_outcome,
-    settle_outcome,
 )
+from z4sql.tasks.transitions.configuration import settings_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.retirement import retire_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome, settle_outcome
 from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast

@@ -15,7 +15,7 @@ from raftcore.storage.kv import Batch, Store
 from tests.system.disks import SmallDisk
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import Conflict
+from z4sql.tasks.commands.creation import Conflict
 from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
 from z4sql.tasks.formats.keys import (
     DUE,

@@ -9,14 +9,15 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands, settings_outcome
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.keys import HISTORY, HISTORY_INDEX
 from z4sql.tasks.formats.model import NewTask, task_key_range
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
-from z4sql.tasks.transitions.lifecycle import RangeChange, RangeKind
+from z4sql.tasks.transitions.changes import RangeChange, RangeKind
+from z4sql.tasks.transitions.configuration import settings_outcome
 
 pytestmark = pytest.mark.fast
 

@@ -19,13 +19,14 @@ from hypothesis import strategies as st
 from raftcore.core.types import EntryKind
 from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.tasks.commands import Conflict, CreateCommand, CreateResult, settings_outcome
+from z4sql.tasks.commands.creation import Conflict, CreateCommand, CreateResult
 from z4sql.tasks.errors import InvalidTask, RequestIdReused, TaskError
 from z4sql.tasks.formats.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, make_sequence, parse_id
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange, merge_settings
 from z4sql.tasks.tables.requests import WINDOW_US
+from z4sql.tasks.transitions.configuration import settings_outcome
 
 pytestmark = pytest.mark.system
 

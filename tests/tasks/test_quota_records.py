@@ -11,14 +11,15 @@ from raftcore import Store
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.formats.model import NewTask, task_key_range
 from z4sql.tasks.ordering.lanes import all_lanes
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, schedules_in, validate_plan
 from z4sql.tasks.tables import quota_records
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import RangeChange, RangeKind
+from z4sql.tasks.tables.schedules import schedules_in
+from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 
 pytestmark = pytest.mark.system
 

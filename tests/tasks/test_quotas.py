@@ -15,17 +15,17 @@ from tests.samples import more_seeds
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import metadata_json
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.quotas import NO_LIMIT
 from z4sql.tasks.transitions import table
-from z4sql.tasks.transitions.lifecycle import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
 
 NAMESPACES = ("a", "a.x", "a.long", "aé", "b", "a" * 255)
 QUOTAS = ("*", "a*", "a.*", "a", "a.x", "b")

@@ -20,7 +20,6 @@ from z4sql.tasks.formats.record import (
     apply_ack,
     apply_lease,
 )
-from z4sql.tasks.transitions.lifecycle import finish
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 
@@ -53,7 +52,7 @@ def test_fast_ack_matches_ack_through_record(stored: tuple[bytes, bytes], stamp_
     token, until_us = record.lease_token, record.lease_until_us
     found = apply_ack(stored[0], token, stamp_us)
     record.add_event(EventKind.ACKED, stamp_us)
-    finish(record, State.DONE, stamp_us)
+    record.finish(State.DONE, stamp_us)
     record.lease_token = token
     assert found == (record.encode(), until_us)
 

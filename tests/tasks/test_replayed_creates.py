@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from tests.samples import examples
 from tests.tasks.task_log import START_US, TaskLog, opened
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CreateResult
+from z4sql.tasks.commands.creation import CreateResult
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import MAX_TTS_SECONDS, NewTask
 from z4sql.tasks.machine import TaskMachine

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
 KINDS = ("batch", "mixed batch", "change", "settings")
 

@@ -16,22 +16,22 @@ from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.services.schedules import check_intent
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.calendar import Calendar
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import (
+    MAX_TASKS_PER_COMMAND,
+    ScheduleCommands,
+    find_due_occurrences,
+    validate_plan,
+)
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.keys import TASK, encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import (
-    MAX_TASKS_PER_COMMAND,
-    Calendar,
-    Schedule,
-    ScheduleCommands,
-    find_due_occurrences,
-    validate_plan,
-)
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
+from z4sql.tasks.tables.schedules import Schedule
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

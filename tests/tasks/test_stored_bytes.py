@@ -14,20 +14,14 @@ from pathlib import Path
 import pytest
 
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import MemberAddresses, NewTask, id_key, task_key_range
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.lifecycle import (
-    ChangeKind,
-    RangeChange,
-    RangeKind,
-    SettleKind,
-    Settlement,
-    TaskChange,
-    lease_outcome,
-)
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.fast
 

@@ -14,7 +14,8 @@ import pytest
 
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.tasks.commands import CreateResult, LifecycleCommands, UniqueKeyHeld
+from z4sql.tasks.commands.creation import CreateResult, UniqueKeyHeld
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import UNIQUE
 from z4sql.tasks.formats.model import NewTask, Task, id_key
 from z4sql.tasks.formats.record import FINISHED, State
@@ -22,15 +23,9 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.requests import WINDOW_US
-from z4sql.tasks.transitions.lifecycle import (
-    ChangeKind,
-    ChangeProblem,
-    SettleKind,
-    Settlement,
-    TaskChange,
-    change_outcome,
-    lease_outcome,
-)
+from z4sql.tasks.transitions.changes import ChangeKind, ChangeProblem, TaskChange, change_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.fast
 

@@ -53,12 +53,13 @@ from raftcore.transport.grpc_transport import GrpcTransport, GrpcTransportConfig
 from z4sql.backup.format import BackupInfo, InvalidBackup, read_backup
 from z4sql.cluster.shards import REGISTRY, TASKS, parse_backup_name
 from z4sql.tasks._pb import command_pb2 as command_pb
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import UnsupportedCommand
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 from z4sql.versions import NEWEST, OLDEST, describe_required_release
 
 _MAX_EXAMINED: Final = 10_000

@@ -22,7 +22,7 @@ import structlog
 from raftcore import STEP_US, ClockReading, Host, RaftError
 from z4sql.cluster.peer_state import PeerState
 from z4sql.rpc.forwarding import Leadership
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.machine import TaskMachine
 
 TICK_S: Final = 0.1

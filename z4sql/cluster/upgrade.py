@@ -19,7 +19,7 @@ from raftcore import Host
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.forwarding import Forwarding, Leadership
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.versions import NEWEST, RELEASE
 
 _POLL_S: Final = 1.0

@@ -33,7 +33,7 @@ from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.formats.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header
 from z4sql.tasks.formats.weights import SMALL_METADATA_BYTES, read_records, weigh_record
 from z4sql.tasks.tables.namespaces import ANY
-from z4sql.tasks.transitions.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.tasks.transitions.table import decode_task_id
 
 MIN_LEASE_MS: Final = 100

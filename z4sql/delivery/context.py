@@ -8,7 +8,8 @@ from typing import Protocol
 from raftcore import RaftError, Store
 from z4sql.delivery.batching import BatchGate
 from z4sql.delivery.jobs import Jobs
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
 from z4sql.tasks.ordering.due import DueReader
@@ -16,8 +17,8 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
 from z4sql.tasks.tables.namespaces import NamespaceSettings
-from z4sql.tasks.transitions.lifecycle import SettleOutcome
 from z4sql.tasks.transitions.revoked import RevokedLeases
+from z4sql.tasks.transitions.settlement import SettleOutcome
 
 Applied = Callable[[bytes | RaftError], None]
 """A callback for a proposed Raft command. It receives the command's result, or an error."""

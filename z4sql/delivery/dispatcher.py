@@ -43,7 +43,7 @@ from z4sql.delivery.retention import Retention
 from z4sql.delivery.scheduler import Scheduler
 from z4sql.delivery.sessions import Sessions, SessionTakenOver
 from z4sql.delivery.takeover import Takeover
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 
 _RESTART_S: Final = 1.0
 _DRAIN_IDLE_S: Final = 2.0

@@ -36,7 +36,7 @@ from z4sql.tasks.ordering.lanes import EXPIRING, Lane
 from z4sql.tasks.ordering.limits import Limits
 from z4sql.tasks.tables.effects import Effects, Insertion
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, namespaces_in
-from z4sql.tasks.transitions.lifecycle import lease_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
 
 MAX_TASKS_PER_ROUND: Final = 256
 """The size of a batch of leases. A heavy task counts as several (see `z4sql.tasks.formats.weights`)."""

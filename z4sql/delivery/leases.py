@@ -26,7 +26,7 @@ from z4sql.delivery.revocations import Revocations
 from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.costs import BULK_STEP_ITEMS
+from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 from z4sql.tasks.formats.record import (
@@ -41,12 +41,8 @@ from z4sql.tasks.formats.record import (
 from z4sql.tasks.formats.weights import ITEM_BYTES, MESSAGE_BYTES, weigh_record
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.tables.namespaces import NamespaceSettings, backoff_ms
-from z4sql.tasks.transitions.lifecycle import (
-    SettleKind,
-    Settlement,
-    SettleOutcome,
-    retire_outcome,
-)
+from z4sql.tasks.transitions.retirement import retire_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome
 from z4sql.tasks.transitions.table import decode_task_id
 
 _EXPIRED_ERROR: Final = "the lease expired before the task was acknowledged"

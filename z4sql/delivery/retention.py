@@ -29,7 +29,7 @@ from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.delivery.sweep_list import SweepList
-from z4sql.tasks.costs import BULK_STEP_ITEMS
+from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
     SUFFIX_BYTES,
@@ -45,7 +45,7 @@ from z4sql.tasks.tables.archives import position_us, read_archive_progress
 from z4sql.tasks.tables.effects import Insertion
 from z4sql.tasks.tables.holds import is_held, read_confirmed
 from z4sql.tasks.tables.namespaces import NamespaceSettings
-from z4sql.tasks.transitions.lifecycle import MAX_RETIRED, retire_outcome
+from z4sql.tasks.transitions.retirement import MAX_RETIRED, retire_outcome
 
 _PAUSE_S: Final = 0.5
 _RETRY_S: Final = 0.02

@@ -23,17 +23,9 @@ import structlog
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.new_tasks import NewTaskLeases
+from z4sql.tasks.commands.schedules import ON_TIME_US, SET_BACK_US, ScheduleCommands, find_due_occurrences
 from z4sql.tasks.formats.clock_steps import ClockSteps
-from z4sql.tasks.schedules import (
-    ON_TIME_US,
-    SET_BACK_US,
-    Schedule,
-    ScheduleCommands,
-    find_due_occurrences,
-    load_schedule,
-    scan_occurrences,
-    schedule_names,
-)
+from z4sql.tasks.tables.schedules import Schedule, load_schedule, scan_occurrences, schedule_names
 
 _POLL_S: Final = 0.5
 """How often the schedule index is rescanned to detect changed schedules or clock changes, in seconds."""

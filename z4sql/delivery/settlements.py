@@ -15,7 +15,7 @@ from z4sql.delivery.context import (
 )
 from z4sql.delivery.fair_queue import FairQueue
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.settlement import (
     FAILING_KINDS,
     SettleKind,
     Settlement,

@@ -29,9 +29,10 @@ from z4sql.diagnostics.alerts import (
     create_unserved_alert,
 )
 from z4sql.diagnostics.namespaces import MAX_EXAMINED, Consumers, NamespaceStatus
+from z4sql.tasks.commands.schedules import find_error
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.schedules import SKIP_CAUSES, find_error
+from z4sql.tasks.tables.schedules import SKIP_CAUSES
 from z4sql.times import to_epoch_us
 
 _MAX_LISTED: Final = 12

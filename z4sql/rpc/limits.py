@@ -32,10 +32,10 @@ from z4sql.proto.fields import (
     TaskField,
 )
 from z4sql.rpc.errors import invalid
+from z4sql.tasks.commands.calendar import MAX_CRON_LENGTH
 from z4sql.tasks.formats.events import MAX_DETAIL_BYTES
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES, MAX_LEASE_OWNER_BYTES
-from z4sql.tasks.schedules import MAX_CRON_LENGTH
 
 MAX_BATCH_TASKS: Final = 1_000
 """Maximum number of tasks in one `CreateTasksRequest`.

@@ -59,7 +59,7 @@ from z4sql.services.shards import ShardCalls
 from z4sql.services.state_check import StateCheck
 from z4sql.sql.options import ProcessOptions
 from z4sql.sql.supervisor import SqlSupervisor
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.versions import NEWEST
 from z4sql.web.app import ServiceApp
 from z4sql.web.bodies import BodyReader

@@ -21,7 +21,7 @@ from z4sql.rpc.paging import page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.tables.archives import SET, check_archive, position_us
 from z4sql.urls import strip_credentials
 

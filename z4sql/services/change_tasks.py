@@ -40,8 +40,8 @@ from z4sql.services.read_tasks import (
     task_not_found,
     time_range,
 )
-from z4sql.tasks.commands import LifecycleCommands
-from z4sql.tasks.costs import BULK_STEP_ITEMS
+from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.formats.model import (
@@ -57,7 +57,7 @@ from z4sql.tasks.formats.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATC
 from z4sql.tasks.ordering.batches import batch_lane
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import ANY
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     ALLOWED_STATES,
     CHANGE_OF_RANGE,
     ChangeKind,

@@ -11,7 +11,7 @@ from z4sql.cluster.peer_state import ClusterClock, PeerState
 from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.runtime.metrics import Metrics
 from z4sql.services.bulk_turns import BulkTurns
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

@@ -41,7 +41,7 @@ from z4sql.services.create_tasks import StreamItems, TaskCreates
 from z4sql.services.read_tasks import TaskReads
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import id_key, validate_namespace
-from z4sql.tasks.transitions.lifecycle import SettleKind
+from z4sql.tasks.transitions.settlement import SettleKind
 
 MAX_OPEN_TASKS: Final = 256
 """The maximum number of unacknowledged tasks on one stream."""

@@ -25,14 +25,14 @@ from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, requ
 from z4sql.rpc.paging import build_page, page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
-from z4sql.tasks.commands import settings_outcome
-from z4sql.tasks.costs import BULK_STEP_ITEMS
+from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import validate_name
 from z4sql.tasks.ordering.lanes import group_lane, limit_key_lane
 from z4sql.tasks.tables.archives import position_us
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, SettingsChange
 from z4sql.tasks.tables.quotas import check_quota_result
+from z4sql.tasks.transitions.configuration import settings_outcome
 from z4sql.times import format_rate, parse_rate
 
 MAX_ATOMIC_MATCHES: Final = 1_000

@@ -1,4 +1,4 @@
-"""The Schedules service, which manages recurring tasks. `z4sql.tasks.schedules` defines their behavior.
+"""The Schedules service, which manages recurring tasks. `z4sql.tasks.tables.schedules` stores them.
 
 Any peer accepts these calls, and forwards changes to the leader.
 """
@@ -29,12 +29,9 @@ from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands import UniqueKeyHeld
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.schedules import (
-    MAX_CRON_LENGTH,
-    Calendar,
-    Schedule,
+from z4sql.tasks.commands.calendar import MAX_CRON_LENGTH, Calendar
+from z4sql.tasks.commands.creation import UniqueKeyHeld
+from z4sql.tasks.commands.schedules import (
     ScheduleCommands,
     build_manual_task,
     find_error,
@@ -42,7 +39,9 @@ from z4sql.tasks.schedules import (
     next_times,
     validate_plan,
 )
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.tables.quotas import check_quota_result
+from z4sql.tasks.tables.schedules import Schedule
 from z4sql.times import format_duration
 
 _MAX_CATCH_UP_COMMANDS: Final = 3

@@ -35,7 +35,7 @@ from z4sql.rpc.messages import (
 )
 from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES
-from z4sql.tasks.transitions.lifecycle import SettleKind, SettleOutcome
+from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
 MAX_PENDING_SETTLEMENTS: Final = 20_000
 """Maximum number of unconfirmed acks, nacks and lease extensions per consumer.

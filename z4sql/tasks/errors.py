@@ -12,6 +12,11 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
+from typing import TypeVar
+
+K = TypeVar("K", bound=IntEnum)
+
 
 class TaskError(Exception):
     pass
@@ -85,3 +90,15 @@ class TaskHeld(TaskError):
 
 class UnsupportedCommand(TaskError):
     pass
+
+
+def known_kind(kinds: type[K], number: int) -> K:
+    """Convert a number from the log to a member of the enumeration ``kinds``.
+
+    Raises:
+        UnsupportedCommand: If the number is unknown, which means that a newer version wrote it.
+    """
+    try:
+        return kinds(number)
+    except ValueError:
+        raise UnsupportedCommand(f"unknown {kinds.__name__} value {number}") from None

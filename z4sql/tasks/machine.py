@@ -45,19 +45,8 @@ from raftcore import (
 from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX, Extra
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import (
-    BATCH_CONFLICT_ITEM,
-    CREATED,
-    CreateOutcome,
-    ExceededLimits,
-    ItemOutcome,
-    created_count,
-    item_outcomes,
-    repeat_item,
-    settings_result,
-)
-from z4sql.tasks.costs import estimate_cost_us
-from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand
+from z4sql.tasks.commands.costs import estimate_cost_us
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UnsupportedCommand, known_kind
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, NEVER_SET, ClusterMoment, read_clock
 from z4sql.tasks.formats.keys import (
     AT_TIME,
@@ -87,6 +76,16 @@ from z4sql.tasks.formats.record import (
     State,
     due_value,
 )
+from z4sql.tasks.formats.results import (
+    BATCH_CONFLICT_ITEM,
+    CREATED,
+    CreateOutcome,
+    ExceededLimits,
+    ItemOutcome,
+    created_count,
+    item_outcomes,
+    repeat_item,
+)
 from z4sql.tasks.ordering.batches import locate_batch
 from z4sql.tasks.ordering.lanes import Lane, limit_key_lane
 from z4sql.tasks.ordering.table import LaneTable
@@ -97,9 +96,9 @@ from z4sql.tasks.reading.reader import (
     POSITION,
     SHARD_PREFIX,
 )
-from z4sql.tasks.schedules import ScheduleTable, count_schedule_records
 from z4sql.tasks.tables import requests
 from z4sql.tasks.tables.archives import ArchiveTable
+from z4sql.tasks.tables.counters import CounterTable
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
 from z4sql.tasks.tables.history import HistoryTable, describe_duplicate
@@ -108,8 +107,9 @@ from z4sql.tasks.tables.namespaces import NamespaceTable
 from z4sql.tasks.tables.quota_records import measure_records
 from z4sql.tasks.tables.quotas import Quota, QuotaTable, find_violation, quota_result, task_size
 from z4sql.tasks.tables.requests import KnownRequest, RequestTable
+from z4sql.tasks.tables.schedules import ScheduleTable, count_schedule_records
 from z4sql.tasks.tables.unique_keys import OnExisting, UniqueKeys
-from z4sql.tasks.transitions.lifecycle import (
+from z4sql.tasks.transitions.changes import (
     HELD_RESULT,
     OVER_QUOTA_RESULT,
     ChangeProblem,
@@ -117,16 +117,14 @@ from z4sql.tasks.transitions.lifecycle import (
     change_result,
     change_task,
     change_tasks,
-    key_holder,
-    known_kind,
-    lease,
-    lease_new,
     replace_waiting,
-    retire,
-    settle,
 )
+from z4sql.tasks.transitions.configuration import settings_result
+from z4sql.tasks.transitions.leasing import lease, lease_new
+from z4sql.tasks.transitions.retirement import key_holder, retire
 from z4sql.tasks.transitions.revoked import RevokedLeases
-from z4sql.tasks.transitions.table import CounterTable, TaskTable, initial_index_key
+from z4sql.tasks.transitions.settlement import settle
+from z4sql.tasks.transitions.table import TaskTable, initial_index_key
 from z4sql.versions import NEWEST, OLDEST, describe_required_release
 
 _SEQUENCE = struct.Struct(">Q")

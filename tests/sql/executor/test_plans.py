@@ -116,9 +116,10 @@ async def test_order_by_id_stays_correct_when_a_task_is_rescheduled(machine: Tas
     each case.
     """
     from tests.tasks.task_log import TaskLog
-    from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+    from z4sql.tasks.commands.builder import CommandBuilder
+    from z4sql.tasks.commands.lifecycle import LifecycleCommands
     from z4sql.tasks.formats.model import id_key
-    from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
+    from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
     service, _ = create_service(machine)
     sql = f"SELECT id, deliver_at FROM tasks WHERE {RANGE} ORDER BY deliver_at, id LIMIT 20"

@@ -17,11 +17,11 @@ from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.scan.column_cache import SegmentSettings
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import encode_suffix, make_sequence, namespace_prefix, parse_id
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 BOUND = "namespace LIKE 'shop.%' AND deliver_at >= '1970-01-01'"
 BY_NAME = f"""

@@ -43,10 +43,10 @@ from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
 from z4sql.sql.planner.search_terms import TERM
 from z4sql.sql.scan import search_index
 from z4sql.sql.scan.substring_search import SubstringSearch
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
 pytestmark = pytest.mark.system
 

@@ -25,7 +25,7 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView
 from z4sql.sql.scan.follower import SqlReplica
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks.commands import CommandBuilder
+from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader

@@ -24,9 +24,9 @@ from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, AccessPath, ScanRequest
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.store_scan import TaskSource
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
-from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
 pytestmark = pytest.mark.system
 

@@ -45,7 +45,7 @@ from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.types import Collation
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import (
     encode_suffix,
     get_buckets,
@@ -57,7 +57,7 @@ from z4sql.tasks.formats.keys import (
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.system
 

@@ -31,15 +31,16 @@ from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import TYPES
 from z4sql.sql.scan.store_scan import TaskSource, build_lanes_table, build_schedules_table
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.commands import CommandBuilder, LifecycleCommands
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.formats.events import EVENT_NAMES, decode_events, list_workers
 from z4sql.tasks.formats.keys import MOVED, TASK, encode_suffix, namespace_prefix, parse_id, time_bytes
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import NONE, RECORD_VERSION, Header, Record, State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.schedules import ScheduleCommands, validate_plan
-from z4sql.tasks.transitions.lifecycle import ChangeKind, TaskChange
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.versions import NEWEST
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]

@@ -21,12 +21,13 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.scan import nearest, state_index
 from z4sql.sql.scan.column_cache import SegmentCache
-from z4sql.tasks.commands import LifecycleCommands
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import Due
-from z4sql.tasks.transitions.lifecycle import SettleKind, Settlement, lease_outcome
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 pytestmark = pytest.mark.system
 

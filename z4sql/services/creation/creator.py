@@ -52,9 +52,9 @@ from z4sql.services.creation.responses import (
     rejection_error,
 )
 from z4sql.services.creation.stream_order import Position
-from z4sql.tasks import commands
-from z4sql.tasks.commands import CreateCommand
-from z4sql.tasks.costs import estimate_cost_us
+from z4sql.tasks.commands import creation
+from z4sql.tasks.commands.costs import estimate_cost_us
+from z4sql.tasks.commands.creation import CreateCommand
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import NewTask, check_sizes
 
@@ -103,7 +103,7 @@ class _PendingTask:
     def tasks(self) -> Sequence[pb.CreateTaskRequest]:
         return (self.request,)
 
-    def report(self, created: commands.CreateResult, position: int) -> None:
+    def report(self, created: creation.CreateResult, position: int) -> None:
         """Complete the request, whose task is at `position` in a command with the result `created`."""
         problem = created.problems.get(position)
         self.done(
@@ -132,7 +132,7 @@ class _PendingBatch:
     """The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`."""
     charged_us: int = 0
 
-    def report(self, created: commands.CreateResult, position: int) -> None:
+    def report(self, created: creation.CreateResult, position: int) -> None:
         """Complete a batch of one task. See `_PendingTask.report`."""
         self.done(encode_single_response(created, position, self.tasks[0].namespace, self.with_etags))
 

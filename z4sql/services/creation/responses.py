@@ -22,7 +22,7 @@ from z4sql.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.rpc.messages import set_timestamp, timestamp_us, varint
-from z4sql.tasks.commands import CreateCommand, CreateError, CreateResult, UniqueKeyHeld
+from z4sql.tasks.commands.creation import CreateCommand, CreateError, CreateResult, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.model import read_options

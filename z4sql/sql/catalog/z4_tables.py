@@ -9,9 +9,9 @@ from z4sql.proto.failures import ERROR_KINDS
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, FieldType
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.values.types import ColumnDefinition, Kind
+from z4sql.tasks.commands.schedules import CATCH_UPS, OVERLAPS
 from z4sql.tasks.formats.events import EVENT_NAMES
 from z4sql.tasks.formats.record import STATE_NAMES
-from z4sql.tasks.schedules import CATCH_UPS, OVERLAPS
 from z4sql.tasks.tables.history import KINDS
 
 DATABASE = "z4"

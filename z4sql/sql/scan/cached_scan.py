@@ -73,7 +73,7 @@ from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import COUNTER, SUFFIX_BYTES, TASK, namespace_prefix
 from z4sql.tasks.formats.record import STATE_AT, STATE_NAMES
 from z4sql.tasks.reading.reader import task_bounds
-from z4sql.tasks.transitions.table import decoded_counts
+from z4sql.tasks.tables.counters import decoded_counts
 
 _GROWTH_FACTOR: Final = 4
 _SELECTIVITY_DIVISOR: Final = 32

@@ -31,6 +31,7 @@ from z4sql.sql.scan.record_columns import (
     join_key_suffixes,
 )
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
+from z4sql.tasks.commands.schedules import format_next_times
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import (
@@ -50,7 +51,6 @@ from z4sql.tasks.ordering.lanes import Lane, all_lanes, find_next_lane_owner, la
 from z4sql.tasks.ordering.limits import UNLIMITED
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.reader import TaskReader, task_bounds
-from z4sql.tasks.schedules import format_next_times
 from z4sql.tasks.tables.archives import archives_in, position_us
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, compile_patterns
 from z4sql.times import format_rate

@@ -18,7 +18,7 @@ name or a big-endian number. Each row below shows the first byte, the purpose, a
 ``c``  Task counters: namespace -> number of tasks in each state
 ``r``  Request IDs: scope | request ID -> original result
 ``u``  Unique keys: namespace | unique key -> the task that holds the key (`z4sql.tasks.tables.unique_keys`)
-``s``  Schedules: namespace | name -> next run time and definition (`z4sql.tasks.schedules`)
+``s``  Schedules: namespace | name -> next run time and definition (`z4sql.tasks.tables.schedules`)
 ``o``  Schedules by next run time: next run time | namespace | name -> empty
 ``y``  Schedule histories: namespace | name -> skip counts and recent outcomes
 ``h``  Archives: namespace -> archiving progress (`z4sql.tasks.tables.archives`)

@@ -263,6 +263,19 @@ class Record(Header):
         self.next_attempt_at_us = at_us
         self.flags = self.flags | FLAG_BY_CLOCK if by_clock else self.flags & ~FLAG_BY_CLOCK
 
+    def end_lease(self) -> None:
+        """Clear the lease token, deadline and owner."""
+        self.lease_token = 0
+        self.lease_until_us = NONE
+        self.lease_owner = b""
+
+    def finish(self, state: State, stamp_us: int) -> None:
+        """Move the task to the finished state ``state``, and clear its lease if it has one."""
+        self.end_lease()
+        self.state = state
+        self.next_attempt_at_us = NONE
+        self.finished_at_us = stamp_us
+
     @property
     def index_time_us(self) -> int:
         """The time under which the task is indexed.

@@ -62,7 +62,12 @@ from z4sql.tasks.ordering.lanes import Lane, lanes_in, limit_key_lane, read_lane
 from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.samples import TaskSampler
-from z4sql.tasks.schedules import (
+from z4sql.tasks.tables.archives import Finish, finishes, read_archive_progress
+from z4sql.tasks.tables.counters import decoded_counts
+from z4sql.tasks.tables.holds import is_held, read_confirmed
+from z4sql.tasks.tables.namespaces import NamespaceSettings, decode_settings
+from z4sql.tasks.tables.quotas import Quota, quotas_covering, quotas_in
+from z4sql.tasks.tables.schedules import (
     Schedule,
     load_schedule,
     scan_histories,
@@ -71,12 +76,8 @@ from z4sql.tasks.schedules import (
     schedule_names,
     schedules_in,
 )
-from z4sql.tasks.tables.archives import Finish, finishes, read_archive_progress
-from z4sql.tasks.tables.holds import is_held, read_confirmed
-from z4sql.tasks.tables.namespaces import NamespaceSettings, decode_settings
-from z4sql.tasks.tables.quotas import Quota, quotas_covering, quotas_in
 from z4sql.tasks.tables.unique_keys import decode_holder
-from z4sql.tasks.transitions.table import decoded_counts, get_id_key
+from z4sql.tasks.transitions.table import get_id_key
 
 APPLIED_KEY = META + b"applied"
 FORMAT_KEY = META + b"format"

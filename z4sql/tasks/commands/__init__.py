@@ -1,0 +1,1 @@
+"""Builds the commands of the Raft log on the leader, which alone may read the clock or choose randomly."""

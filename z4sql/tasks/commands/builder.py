@@ -1,0 +1,431 @@
+"""Builds the commands that create tasks and configure namespaces and the cluster.
+
+Everything that depends on time or randomness is decided on the leader and carried in the command. A command's
+stamp is the monotonic cluster time (`raftcore.host.cluster_time`), and is never less than the newest stamp in
+the log. The builder remembers its own stamps and reads those of earlier leaders from the state machine. A
+leader may therefore build commands only after it has applied all entries of earlier leaders.
+
+A task with a delay is scheduled in monotonic time. A task with an explicit delivery time is scheduled in
+wall-clock time (`z4sql.tasks.formats.clock_steps`).
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+
+from raftcore import Membership, ShardId, encode_membership
+from z4sql.proto.fields import (
+    MAX_METADATA_PAIRS,
+)
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.commands.creation import CreateCommand
+from z4sql.tasks.commands.fingerprints import (
+    add_batches,
+    compute_scope,
+    encode_delay,
+    fingerprint_batch,
+    fingerprint_task,
+    identify,
+)
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.formats.events import encode_creator_entry
+from z4sql.tasks.formats.keys import (
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    namespace_prefix,
+    time_bytes,
+)
+from z4sql.tasks.formats.model import (
+    NO_OPTIONS,
+    MemberAddresses,
+    NewTask,
+    check_sizes,
+    check_time,
+    read_options,
+    validate_extras,
+    validate_name,
+    validate_namespace,
+    validate_new_namespace,
+    validate_request_id,
+)
+from z4sql.tasks.formats.record import (
+    FLAG_AWAITS_BATCH,
+    FLAG_IN_BATCH,
+    MAX_PAYLOAD_INLINE_BYTES,
+    add_creator,
+    decode_order,
+    encode_extras,
+    etag,
+    new_record,
+)
+from z4sql.tasks.tables.namespaces import (
+    SettingsChange,
+    check_change,
+)
+
+
+class CommandBuilder:
+    """Builds the leader's Raft log commands, and adds the current time and cluster version to each one.
+
+    The arguments are functions because their values change and are needed for every command.
+
+    Args:
+        monotonic_us: Returns the monotonic cluster time.
+        machine_clock_us: Returns the timestamp of the last applied command.
+        cluster_version: Returns the cluster version of the state.
+        offset_us: Returns the wall-clock time minus the monotonic cluster time.
+    """
+
+    def __init__(
+        self,
+        monotonic_us: Callable[[], int],
+        machine_clock_us: Callable[[], int],
+        cluster_version: Callable[[], int],
+        offset_us: Callable[[], int] = lambda: 0,
+    ) -> None:
+        self.cluster_version = cluster_version
+        self.offset_us = offset_us
+        self.monotonic_us = monotonic_us
+        self._machine_clock_us = machine_clock_us
+        self._last_stamp_us = 0
+
+    def stamp_us(self) -> int:
+        """Return the timestamp for a new command, in monotonic cluster time.
+
+        The result is never less than an earlier result or than the timestamp of the last applied command.
+        """
+        stamp = max(self.monotonic_us(), self._last_stamp_us, self._machine_clock_us())
+        self._last_stamp_us = stamp
+        return stamp
+
+    def forget_stamps(self) -> None:
+        """Let new timestamps be less than earlier ones that did not reach the log.
+
+        Call this method when the peer starts to act as the leader, because its clock may have been ahead.
+        """
+        self._last_stamp_us = 0
+
+    def encode(self, command: pb.Command) -> bytes:
+        """Set the cluster version and the timestamp of ``command``, and return its encoded form."""
+        command.version, command.stamp_us = self.cluster_version(), self.stamp_us()
+        return command.SerializeToString()
+
+    def create_tasks(
+        self,
+        tasks: Sequence[NewTask],
+        request_id: str = "",
+        *,
+        with_etags: bool = False,
+        occurrence: pb.Occurrence | None = None,
+        batch_ids: Sequence[str] = (),
+        creators: Sequence[str] = (),
+    ) -> CreateCommand:
+        """Build one command that creates all valid tasks in ``tasks``.
+
+        Invalid tasks are reported by position in the result and do not affect the others.
+
+        Args:
+            tasks: The tasks to create.
+            request_id: Makes the whole command idempotent. If it is invalid, every task is reported as
+                invalid.
+            with_etags: Whether to compute the etags of the new tasks.
+            occurrence: The schedule occurrence that the tasks belong to. If it is given, ``tasks`` may be
+                empty.
+            batch_ids: For each task, the valid request ID of the batch that had only this task, or an empty
+                string. It cannot be combined with ``request_id``.
+            creators: The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`. It is not
+                part of a fingerprint, because another process may repeat a request.
+        """
+        try:
+            validate_request_id(request_id)
+        except InvalidTask as problem:
+            return CreateCommand(None, tasks, [], dict.fromkeys(range(len(tasks)), problem))
+        stamp, offset_us = self.stamp_us(), self.offset_us()
+        clock_us = stamp + offset_us
+        envelope = pb.Command(version=self.cluster_version(), stamp_us=stamp, request_id=request_id)
+        command = envelope.create_tasks
+        any_by_clock = any_lanes = False
+        task_keys: list[bytes] = []
+        records: list[bytes] = []
+        requested: list[bytes] = []
+        """The records without the origins of their tasks, because a retry may have a different origin."""
+        delays: dict[int, bytes] = {}
+        """The encoded delay of each task that has no explicit delivery time, by position.
+
+        Retries are detected by hashing the request. The hash uses the delay, because the computed delivery
+        time would differ on each retry.
+        """
+        accepted: list[int] = []
+        invalid: dict[int, InvalidTask] = {}
+        prefixes: dict[str, bytes] = {}
+        for position, task in enumerate(tasks):
+            try:
+                due_us = task.due_us(clock_us)
+                check_time(task, due_us)
+                prefix = prefixes.get(task.namespace)
+                if prefix is None:
+                    prefix = prefixes[task.namespace] = namespace_prefix(
+                        validate_new_namespace(task.namespace)
+                    )
+                text = check_sizes(task)
+                task_request_id = validate_request_id(task.request_id) if task.request_id else b""
+                extras, flags, in_lane = b"", 0, False
+                if (options := read_options(task)) != NO_OPTIONS or task.unique_for_ms or task.on_existing:
+                    extras = encode_extras(validate_extras(task, options, envelope.version))
+                    flags = bool(task.batch) * FLAG_IN_BATCH | bool(task.after_batch) * FLAG_AWAITS_BATCH
+                    in_lane = bool(task.priority or task.group or task.limit_key or flags)
+            except InvalidTask as problem:
+                # The traceback would form a reference cycle with this frame. Collecting thousands of such
+                # cycles blocks the event loop.
+                invalid[position] = problem.with_traceback(None)
+                continue
+            except UnicodeEncodeError:
+                invalid[position] = InvalidTask("metadata", "is not valid Unicode")
+                continue
+            by_clock = task.deliver_at_us is not None and not task.is_delayed
+            build_record = partial(
+                new_record,
+                created_at_us=stamp,
+                due_us=due_us if by_clock else due_us - offset_us,
+                payload=task.payload,
+                request_id=task_request_id,
+                expire_at_us=task.expire_at_us,
+                by_clock=by_clock,
+                extras=extras,
+                flags=flags,
+            )
+            record = build_record(metadata_text=text)
+            requested.append(record)
+            record = build_record(metadata_text=_merge_origin(task, text)) if task.origin else record
+            any_by_clock |= by_clock
+            any_lanes = any_lanes or in_lane
+            if task.unique_key:
+                on_existing = task.on_existing.upper() or "SKIP"
+                unique = pb.UniqueTask(on_existing=on_existing, period_us=task.unique_for_ms * 1_000)
+                command.unique_tasks[len(records)].CopyFrom(unique)
+            if (request_id or batch_ids) and not by_clock:
+                delays[len(records)] = prefix + encode_delay(task)
+            if len(task.payload) > MAX_PAYLOAD_INLINE_BYTES:
+                command.payloads[len(records)] = task.payload
+            if task_request_id:
+                request = command.requests[len(records)]
+                request.id = task.request_id
+                request.fingerprint = fingerprint_task(task, text, extras)
+            task_keys.append(prefix + time_bytes(due_us))
+            records.append(record)
+            accepted.append(position)
+        if occurrence is None and not records:
+            return CreateCommand(None, tasks, accepted, invalid)
+        command.by_clock = any_by_clock
+        command.clock_us = clock_us if offset_us else 0
+        creators = [creators[at] for at in accepted] if len(creators) > 1 else creators
+        stored = _add_creators(records, creators)
+        _add_tasks(command, task_keys, stored, occurrence, has_lanes=any_lanes)
+        if request_id:
+            envelope.fingerprint = fingerprint_batch(command, task_keys, requested, delays)
+            envelope.request_scope = compute_scope(prefixes.values())
+        if batch_ids:
+            timings = [*map(delays.get, range(len(task_keys)), task_keys)]
+            add_batches(envelope, [batch_ids[at] for at in accepted], task_keys, timings, requested)
+        data = envelope.SerializeToString()
+        etags = [etag(record).hex() for record in stored] if with_etags else ()
+        return CreateCommand(data, tasks, accepted, invalid, prefixes, etags=etags, clock_us=clock_us)
+
+    def set_namespace(
+        self, namespace: str, change: SettingsChange, request_id: str = "", targets: Sequence[str] = ()
+    ) -> bytes:
+        """Return a command that changes the settings of a namespace, and creates it if necessary.
+
+        Decode the result with `settings_outcome`.
+
+        Args:
+            namespace: A namespace or a pattern.
+            change: The settings to change.
+            request_id: If given, makes the command idempotent.
+            targets: Restricts a pattern to these names.
+
+        Raises:
+            InvalidTask: If the name or the request ID is invalid, or if a setting is out of range.
+        """
+        validate_request_id(request_id)
+        validate_new_namespace(namespace, may_be_pattern=True)
+        check_change(change)
+        scope = compute_scope([namespace_prefix(namespace.encode())])
+        command = pb.SetNamespace(namespace=namespace, **change)  # type: ignore[arg-type]  # by name
+        requested = command.SerializeToString(deterministic=True) if request_id else b""
+        command.targets.extend(targets)
+        return self.encode(
+            identify(pb.Command(set_namespace=command), request_id, b"settings" + requested, scope)
+        )
+
+    def delete_namespace(self, namespace: str) -> bytes:
+        """Return a command that deletes a namespace that has no tasks.
+
+        Raises:
+            InvalidTask: If the name is invalid.
+        """
+        validate_namespace(namespace)
+        return self.encode(pb.Command(delete_namespace=pb.DeleteNamespace(namespace=namespace)))
+
+    def confirm_finished(self, namespace: str, after: bytes) -> bytes:
+        """Return a command that releases the held tasks that have finished up to the position ``after``.
+
+        Raises:
+            InvalidTask: If the namespace or the position is invalid.
+        """
+        validate_namespace(namespace)
+        if len(after) not in (TIME_BYTES, TIME_BYTES + SUFFIX_BYTES):
+            raise InvalidTask("after", "must be a position returned by ReadFinished")
+        command = pb.ConfirmFinished(namespace=namespace, after=after)
+        return self.encode(pb.Command(confirm_finished=command))
+
+    def set_archive(self, namespace: str, revision: int, archive: pb.Archive | None) -> bytes:
+        """Return a command that creates or advances an archive, or deletes it if ``archive`` is None.
+
+        The command has no effect unless ``revision`` is the archive's current revision (0 for a new archive).
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        validate_namespace(namespace)
+        command = pb.SetArchive(namespace=namespace, revision=revision, archive=archive)
+        return self.encode(pb.Command(set_archive=command))
+
+    def set_limit(
+        self,
+        namespace: str,
+        limit_key: str,
+        *,
+        max_concurrency: int | None = None,
+        rate_limit: float | None = None,
+        burst: int | None = None,
+    ) -> bytes:
+        """Return a command that sets the concurrency and rate limits of a limit key.
+
+        Args:
+            namespace: The namespace of the key.
+            limit_key: The key.
+            max_concurrency: The concurrency limit. -1 restores the namespace's default, and None leaves it
+                unchanged.
+            rate_limit: The rate limit. 0 restores the namespace's default, and None leaves it
+                unchanged.
+            burst: The burst size, with the same special values.
+
+        Raises:
+            InvalidTask: If a name is invalid or a limit is out of range.
+        """
+        validate_new_namespace(namespace)
+        validate_name("limit_key", limit_key)
+        check_change(SettingsChange(max_concurrency=max_concurrency, rate_limit=rate_limit, burst=burst))
+        limit = pb.SetLimit(
+            namespace=namespace,
+            limit_key=limit_key,
+            max_concurrency=max_concurrency,
+            rate_limit=rate_limit,
+            burst=burst,
+        )
+        return self.encode(pb.Command(set_limit=limit))
+
+    def set_quota(
+        self,
+        namespace: str,
+        max_tasks: int | None = None,
+        max_bytes: int | None = None,
+        max_records: int | None = None,
+    ) -> bytes:
+        """Return a command that sets a quota and starts or continues to measure its usage.
+
+        A new quota must add up the sizes of the tasks that already exist. Each command does this for a
+        limited number of tasks. Its result is 1 if the command must be repeated to count more tasks, and
+        otherwise 0.
+
+        Args:
+            namespace: A namespace or a pattern.
+            max_tasks: The maximum number of tasks. `NO_LIMIT` removes the limit, and None leaves it
+                unchanged.
+            max_bytes: The maximum total size of the tasks, with the same special values.
+            max_records: The maximum number of records, with the same special values.
+
+        Raises:
+            InvalidTask: If the name is invalid.
+        """
+        validate_new_namespace(namespace, may_be_pattern=True)
+        quota = pb.SetQuota(
+            namespace=namespace, max_tasks=max_tasks, max_bytes=max_bytes, max_records=max_records
+        )
+        return self.encode(pb.Command(set_quota=quota))
+
+    def record_changes(
+        self, rows: Iterable[tuple[str, str, Mapping[str, object]]] = (), expired: Sequence[bytes] = ()
+    ) -> bytes:
+        """Return a command that adds rows to the history and deletes the rows with the keys ``expired``.
+
+        Each of ``rows`` consists of a namespace (empty for the whole cluster), a kind and the details.
+        """
+        command = pb.RecordChanges(expired=expired)
+        for name, kind, detail in rows:
+            command.entries.add(
+                ns_prefix=namespace_prefix(name.encode()), kind=kind, detail=json.dumps(detail)
+            )
+        return self.encode(pb.Command(record_changes=command))
+
+    def raise_cluster_version(self, version: int) -> bytes:
+        """Return a command that raises the cluster version.
+
+        A replica that does not support ``version`` halts.
+        """
+        return pb.Command(
+            version=version, stamp_us=self.stamp_us(), raise_cluster_version=pb.RaiseClusterVersion()
+        ).SerializeToString()
+
+    def create_shard(self, shard: ShardId, membership: Membership) -> bytes:
+        """Return a command that creates another shard. Pass the task shard's current ``membership``."""
+        return self.encode(
+            pb.Command(create_shard=pb.CreateShard(shard=shard, membership=encode_membership(membership)))
+        )
+
+    def set_clock(self, offset_us: int) -> bytes:
+        """Return a command that sets the offset of wall-clock time from monotonic cluster time."""
+        return self.encode(pb.Command(set_clock=pb.SetClock(offset_us=offset_us)))
+
+    def register_member(self, member: MemberAddresses) -> bytes:
+        """Return a command that publishes a peer's addresses to the cluster."""
+        return self.encode(pb.Command(register_member=pb.RegisterMember(**asdict(member))))
+
+
+def _add_creators(records: Sequence[bytes], creators: Sequence[str]) -> Sequence[bytes]:
+    """Return new records with their creators. ``creators`` has one item for all records, or one for each."""
+    if not any(creators):
+        return records
+    entries = [*map(encode_creator_entry, creators)] * (len(records) if len(creators) == 1 else 1)
+    return [*map(add_creator, records, entries)]
+
+
+def _add_tasks(
+    command: pb.CreateTasks,
+    task_keys: Sequence[bytes],
+    records: Sequence[bytes],
+    occurrence: pb.Occurrence | None,
+    *,
+    has_lanes: bool,
+) -> None:
+    """Add encoded tasks to ``command``. If a schedule is creating them, ``occurrence`` identifies its run."""
+    command.task_keys.extend(task_keys)
+    command.records.extend(records)
+    if has_lanes:
+        command.orders.extend(map(decode_order, records))
+    if occurrence is not None:
+        command.occurrence.CopyFrom(occurrence)
+
+
+def _merge_origin(task: NewTask, metadata_text: bytes) -> bytes:
+    """Return the encoded metadata of a task with its origin, or `metadata_text` if that does not fit."""
+    if len(task.origin) > MAX_METADATA_PAIRS:
+        return metadata_text
+    try:
+        return check_sizes(replace(task, metadata={**task.origin, **task.metadata}))
+    except InvalidTask:
+        return metadata_text

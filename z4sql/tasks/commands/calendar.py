@@ -1,0 +1,222 @@
+"""Computes the run times of a schedule on the leader, because they depend on the peer's time zone data."""
+
+from __future__ import annotations
+
+from calendar import monthrange
+from copy import copy
+from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo
+from difflib import get_close_matches
+from functools import cache, lru_cache
+from typing import Final
+from zoneinfo import ZoneInfo, available_timezones
+
+from cronsim import CronSim, CronSimError
+
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import InvalidTask
+from z4sql.times import EPOCH, to_datetime, to_epoch_us
+
+MAX_CRON_LENGTH: Final = 1_024
+"""The maximum length of a cron expression. Listing every value of every field takes about 400 characters."""
+_MAX_COUNTED: Final = 100
+"""The maximum number of missed runs that are counted exactly. A larger number is estimated."""
+_MAX_YEAR: Final = 9_900
+"""The last supported year. A later last_day, such as 9999-12-31, means that there is no end."""
+_SEARCH_YEARS: Final = 50
+"""How many years ahead to search for a date that matches a cron expression.
+
+Every combination of a date and a weekday recurs within 40 years.
+"""
+_FIELDS: Final = "minute, hour, day of the month, month, day of the week"
+_NAMED: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+"""The cron shorthands of Debian's crontab(5)."""
+
+
+class Calendar:
+    """Computes the run times of a schedule in the schedule's time zone.
+
+    Daylight saving time is handled as in Debian's cron. An expression with a fixed hour and minute fires only
+    once if that local time occurs twice. If the clock change skips that time, the expression fires in the
+    first minute after the change. An expression with ``*`` in the minute or hour field keeps firing at its
+    regular interval.
+    """
+
+    def __init__(self, plan: pb.Schedule) -> None:
+        """Parse the timing fields of ``plan``.
+
+        Raises:
+            InvalidTask: If the cron expression, the time zone, or the first or last day is invalid.
+        """
+        if len(plan.cron) > MAX_CRON_LENGTH:
+            raise InvalidTask("cron", f"has {len(plan.cron)} characters; the limit is {MAX_CRON_LENGTH}")
+        self._every_us = plan.every_ms * 1_000
+        self._anchor_us = plan.anchor_us
+        self._zone = parse_zone(plan.time_zone)
+        first, last = _day("first_day", plan.first_day), _day("last_day", plan.last_day)
+        if first is not None and last is not None and last < first:
+            raise InvalidTask("last_day", "must not be before first_day")
+        if first is not None and first.year > _MAX_YEAR:
+            raise InvalidTask("first_day", f"must not be after the year {_MAX_YEAR}")
+        self._first_us = None if first is None else self._start_us(first)
+        if last is not None and last.year > _MAX_YEAR:
+            last = None
+        self._end_us = None if last is None else self._start_us(last + timedelta(days=1))
+        self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
+
+    def after(self, at_us: int) -> int | None:
+        """Return the schedule's first run time after ``at_us``, or None if there is none."""
+        if self._first_us is not None:
+            at_us = max(at_us, self._first_us - 1)
+        found = self._next_interval(at_us) if self._every_us else self._next_cron(at_us)
+        return None if found is None or (self._end_us is not None and found >= self._end_us) else found
+
+    def last(self, from_us: int, until_us: int) -> int:
+        """Return the schedule's latest run time at or before ``until_us``.
+
+        The search starts at ``from_us``, which must itself be one of the schedule's run times.
+        """
+        if self._end_us is not None:
+            until_us = min(until_us, self._end_us - 1)
+        if self._every_us:
+            return max(from_us, self._next_interval(until_us) - self._every_us)
+        # Bisect, because a long outage can contain millions of occurrences. None lies after until_us.
+        last_us = from_us
+        while (found := self.after(last_us)) is not None and found <= until_us:
+            last_us = found
+            middle_us = (last_us + until_us) // 2
+            found = self.after(middle_us)
+            if found is not None and found <= until_us:
+                last_us = found
+            else:
+                until_us = middle_us
+        return last_us
+
+    def count(self, from_us: int, before_us: int) -> int:
+        """Count the schedule's run times in ``[from_us, before_us)``. ``from_us`` must be a run time.
+
+        For a cron expression, a result above `_MAX_COUNTED` is an estimate.
+        """
+        before_us = min(before_us, self._end_us or before_us)
+        at_us: int | None = from_us
+        for count in range(_MAX_COUNTED):
+            if at_us is None or at_us >= before_us:
+                return count
+            at_us = self.after(at_us)
+        if at_us is None or at_us >= before_us:
+            return _MAX_COUNTED
+        return -((from_us - before_us) * _MAX_COUNTED // (at_us - from_us))
+
+    def _next_interval(self, at_us: int) -> int:
+        first_us = self._anchor_us if self._first_us is None else self._first_us
+        # The anchor may be in the future if the schedule was created while the clock was ahead.
+        return first_us + ((at_us - first_us) // self._every_us + 1) * self._every_us
+
+    def _next_cron(self, at_us: int) -> int | None:
+        at = to_datetime(at_us)
+        assert self._cron is not None
+        # Copying the parsed expression is much cheaper than parsing it for every occurrence.
+        times = copy(self._cron)
+        local = at.astimezone(self._zone).replace(microsecond=0)
+        times.dt = local.replace(tzinfo=None) if times.fixup_tz else local
+        for found in times:
+            # If an hour repeats, the match may be in its first pass, which is already over.
+            if (found_us := to_epoch_us(found)) > at_us:
+                return found_us
+        return None
+
+    def _start_us(self, day: date) -> int:
+        return to_epoch_us(datetime(day.year, day.month, day.day, tzinfo=self._zone))
+
+
+class _Cron(CronSim):
+    """A cron iterator that skips months without a matching day.
+
+    The cronsim library tests each day for up to 50 years, which is slow. Months with the same length and
+    first weekday have the same matching days, so this class tests each of those 28 combinations at most once.
+    """
+
+    def __init__(self, expression: str, start: datetime) -> None:
+        super().__init__(expression, start)
+        self._has_match: dict[tuple[int, int], bool] = {}
+
+    def advance_month(self) -> None:
+        """Advance to the first month, starting with the current one, in which the cron expression matches a
+        day.
+
+        Raises:
+            StopIteration: If there is no such month.
+        """
+        year, month = self.dt.year, self.dt.month
+        end_year = min(year + _SEARCH_YEARS + 1, MAXYEAR)
+        while month not in self.months or not self._has_matching_day(year, month):
+            year, month = (year, month + 1) if month < 12 else (year + 1, 1)
+            if year >= end_year:
+                raise StopIteration
+        if (year, month) != (self.dt.year, self.dt.month):
+            self.dt = datetime(year, month, 1, tzinfo=self.dt.tzinfo)
+
+    def _has_matching_day(self, year: int, month: int) -> bool:
+        shape = monthrange(year, month)
+        if shape not in self._has_match:
+            days = (date(year, month, day) for day in range(1, shape[1] + 1))
+            self._has_match[shape] = any(map(self.match_day, days))
+        return self._has_match[shape]
+
+
+@lru_cache(maxsize=256)
+def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
+    """Parse a cron expression, or raise `InvalidTask` if it is invalid.
+
+    The returned iterator is cached and shared, so callers must copy it before they advance it.
+    """
+    expression = _NAMED.get(expression.strip().lower(), expression)
+    if len(expression.split()) != 5:
+        raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
+    try:
+        return _Cron(expression, EPOCH.astimezone(zone))
+    except CronSimError as problem:
+        hint = f"the fields are {_FIELDS}, as in 0 9 * * MON"
+        if "day-of-month" in str(problem):
+            hint = "the day must exist in one of the months. Use L for the last day of a month"
+        raise InvalidTask("cron", f"{problem}; {hint}") from None
+
+
+_MACHINE_SPECIFIC_ZONES: Final = frozenset({"localtime", "Factory"})
+"""The time zone names that are rejected because their meaning can differ from one peer to another."""
+
+
+@cache
+def _list_zones() -> list[str]:
+    """Return the sorted names of all time zones. The result is cached because this opens every zone file."""
+    return sorted(available_timezones() - _MACHINE_SPECIFIC_ZONES)
+
+
+def parse_zone(name: str) -> tzinfo:
+    if name in ("", "UTC"):
+        return UTC
+    try:
+        if name in _MACHINE_SPECIFIC_ZONES:
+            raise ValueError(name)
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        known = _list_zones()
+        # A high cutoff lets difflib reject most names without comparing them in full.
+        near = get_close_matches(name, known, n=1, cutoff=0.8)
+        near = near or [zone_name for zone_name in known if zone_name.endswith(f"/{name}")]
+        hint = f"did you mean {near[0]}?" if near else "use an IANA name such as Europe/Berlin"
+        raise InvalidTask("time_zone", f"unknown time zone {name!r}; {hint}") from None
+
+
+def _day(name: str, text: str) -> date | None:
+    try:
+        return date.fromisoformat(text) if text else None
+    except ValueError:
+        raise InvalidTask(name, f"invalid date {text!r}; use the format YYYY-MM-DD") from None

@@ -1,0 +1,175 @@
+"""Converts the result of a command that creates tasks into an ID or an error for each requested task."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.formats.keys import (
+    ID_CHARACTERS,
+    decode_suffix,
+    format_id,
+    format_ids,
+)
+from z4sql.tasks.formats.model import (
+    NewTask,
+)
+from z4sql.tasks.formats.results import CREATED, ITEM_BYTES, OVER_QUOTA_ITEM, CreateOutcome, ItemOutcome
+
+_KNOWN = int(ItemOutcome.KNOWN)
+
+
+@dataclass(slots=True, frozen=True)
+class CreateResult:
+    """The result of a create request: an ID or an error for each requested task."""
+
+    ids: list[str]
+    """The ID of each requested task. The ID is empty if the task has an error in ``problems``."""
+    problems: dict[int, CreateError]
+    etags: list[str] = field(default_factory=list)
+    """The etag of each task, if etags were requested. The etag is empty if this request did not create it."""
+
+
+@dataclass(slots=True, frozen=True)
+class Conflict:
+    """A rejection because the request ID was already used for a different request.
+
+    ``task_id`` is the task that the earlier request created, or empty if that is unknown.
+    """
+
+    task_id: str
+
+
+@dataclass(slots=True, frozen=True)
+class UniqueKeyHeld:
+    """A rejection because the task ``task_id`` already holds the unique key."""
+
+    task_id: str
+
+
+CreateError = InvalidTask | Conflict | UniqueKeyHeld | QuotaExceeded
+"""Why a task was not created."""
+
+
+class CreateCommand:
+    """An encoded command that creates tasks, with the information needed to decode its result."""
+
+    __slots__ = ("_accepted", "_clock_us", "_etags", "_namespaces", "_tasks", "data", "invalid")
+
+    def __init__(
+        self,
+        data: bytes | None,
+        tasks: Sequence[NewTask],
+        accepted: list[int],
+        invalid: dict[int, InvalidTask],
+        namespaces: Collection[str] = (),
+        *,
+        etags: Sequence[str] = (),
+        clock_us: int = 0,
+    ) -> None:
+        """Store the command and the requested tasks.
+
+        Args:
+            data: The encoded command, or None if no task is valid.
+            tasks: All requested tasks.
+            accepted: The positions in ``tasks`` of the tasks that the command contains.
+            invalid: The validation errors of the other tasks, by position.
+            namespaces: The namespaces of the tasks.
+            etags: The etags of the accepted tasks, if they were requested.
+            clock_us: The wall-clock time from which delays are measured.
+        """
+        self.data = data
+        """The encoded command, or None if no task is valid and there is nothing to propose."""
+        self.invalid = invalid
+        self._tasks = tasks
+        self._accepted = accepted
+        self._namespaces = namespaces
+        self._etags = etags
+        self._clock_us = clock_us
+
+    def counts(self, created: CreateResult) -> Mapping[str, int]:
+        """Count the successfully created tasks in the result ``created``, by namespace."""
+        if len(self._namespaces) == 1:
+            (namespace,) = self._namespaces
+            return {namespace: len(created.ids) - len(created.problems)}
+        return Counter(
+            task.namespace for task, task_id in zip(self._tasks, created.ids, strict=True) if task_id
+        )
+
+    def outcome(self, result: bytes | None) -> CreateResult:
+        """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""
+        ids = [""] * (len(self._accepted) + len(self.invalid))
+        problems: dict[int, CreateError] = dict(self.invalid)
+        if result is None:
+            return CreateResult(ids, problems)
+        outcome, first, clock_us = CREATED.unpack_from(result)
+        if outcome == CreateOutcome.CONFLICT:
+            problems |= {position: Conflict("") for position in self._accepted}
+        elif outcome == CreateOutcome.MIXED:
+            self._read_items(result, ids, problems)
+        elif self.invalid:
+            new_ids = _format_new_ids(self._list_delivery_times(clock_us), first)
+            for position, task_id in zip(self._accepted, new_ids, strict=True):
+                ids[position] = task_id
+        else:
+            ids = _format_new_ids(self._list_delivery_times(clock_us), first)
+        return CreateResult(ids, problems, self._compute_etags(outcome, clock_us, result))
+
+    def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
+        """Return the delivery time of each valid task, with delays measured from ``clock_us``."""
+        return [self._tasks[position].due_us(clock_us) for position in self._accepted]
+
+    def _compute_etags(self, outcome: int, clock_us: int, result: bytes) -> list[str]:
+        """Return the etag of each task that this command created, and empty strings for the others.
+
+        A duplicate refers to an existing task, which may have changed. Its etag is therefore unknown.
+        """
+        if not self._etags:
+            return []
+        etags = [""] * (len(self._accepted) + len(self.invalid))
+        if outcome == CreateOutcome.CONFLICT or clock_us != self._clock_us:
+            return etags
+        all_created = outcome == CreateOutcome.DONE
+        for ordinal, position in enumerate(self._accepted):
+            if all_created or result[CREATED.size + ITEM_BYTES * ordinal] == ItemOutcome.CREATED:
+                etags[position] = self._etags[ordinal]
+        return etags
+
+    def _read_items(self, result: bytes, ids: list[str], problems: dict[int, CreateError]) -> None:
+        at = CREATED.size
+        trailer = result[at + ITEM_BYTES * len(self._accepted) :]
+        limits = json.loads(trailer) if trailer else []
+        for position in self._accepted:
+            outcome, task_key = result[at], result[at + 1 : at + 17]
+            task_id = format_id(*decode_suffix(task_key))
+            if outcome <= _KNOWN:
+                ids[position] = task_id
+            elif outcome == ItemOutcome.CONFLICT:
+                problems[position] = Conflict(task_id)
+            elif outcome == ItemOutcome.HELD:
+                problems[position] = UniqueKeyHeld(task_id)
+            elif outcome == ItemOutcome.OVER_QUOTA:
+                index, added, used = OVER_QUOTA_ITEM.unpack(task_key)
+                quota, limit_field, limit = limits[index]
+                problems[position] = QuotaExceeded(quota, limit_field, limit, used, added)
+            else:
+                problems[position] = Conflict("")
+            at += ITEM_BYTES
+
+
+def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
+    """Return the IDs of new tasks, given their delivery times.
+
+    The tasks have consecutive sequence numbers, starting at ``first``.
+    """
+    count = len(delivery_times_us)
+    if count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
+        return list(map(format_id, delivery_times_us, range(first, first + count)))
+    sequences = np.uint64(first) + np.arange(count, dtype=np.uint64)
+    text = format_ids(np.array(delivery_times_us, np.int64), sequences).tobytes().decode()
+    return [text[at : at + ID_CHARACTERS] for at in range(0, len(text), ID_CHARACTERS)]

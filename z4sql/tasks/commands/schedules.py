@@ -1,0 +1,340 @@
+"""Validates the definitions of schedules, and builds the commands that change them and create their tasks.
+
+All times are the cluster's wall-clock time (`z4sql.tasks.formats.clock_steps`), in microseconds.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from datetime import UTC, timedelta
+from typing import Final, NamedTuple, get_args
+
+from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.commands.calendar import Calendar, parse_zone
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.formats.model import NewTask, validate_name, validate_new_namespace
+from z4sql.tasks.formats.record import metadata_json
+from z4sql.tasks.tables.quotas import Quota, find_violation
+from z4sql.tasks.tables.schedules import NO_RUN, Schedule
+from z4sql.times import format_duration, to_datetime
+
+MAX_NAME_BYTES: Final = 200
+MIN_EVERY_MS: Final = 1_000
+MAX_EVERY_MS: Final = 366 * 86_400_000
+MAX_JITTER_MS: Final = 86_400_000
+MAX_EXPIRE_AFTER_MS: Final = 366 * 86_400_000
+OVERLAPS: Final = get_args(Overlap)
+CATCH_UPS: Final = get_args(CatchUp)
+CATCH_UP_WITHIN_MS: Final = 7 * 86_400_000
+"""The default maximum age of a missed run that is still executed, in milliseconds.
+
+It applies to schedules with ``catch_up="all"``.
+"""
+ON_TIME_US: Final = 60_000_000
+"""How late a scheduled run can be without counting as missed, in microseconds.
+
+This tolerance prevents a leader election from causing missed runs.
+"""
+SET_BACK_US: Final = 3 * 3_600_000_000
+"""How far the clock can be set back without making schedules repeat their runs, in microseconds.
+
+A larger change is treated as the correction of a wrong clock, as in Debian's cron(8).
+"""
+MAX_TASKS_PER_COMMAND: Final = 100
+"""The maximum number of tasks that one command creates for a schedule."""
+MAX_BACKLOG_COMMAND_BYTES: Final = 512 << 10
+"""The maximum size of the tasks that one command creates for a schedule, in bytes.
+
+Only payloads and metadata count.
+
+A single task may exceed this limit.
+"""
+
+
+_TIMES: Final = ("cron", "every_ms", "time_zone", "first_day", "last_day")
+
+
+def has_same_times(plan: pb.Schedule, other: pb.Schedule) -> bool:
+    """Return True if two schedule definitions have the same timing: cron, interval, zone and date range."""
+    return all(getattr(plan, name) == getattr(other, name) for name in _TIMES)
+
+
+def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: int) -> pb.Schedule:
+    """Validate a requested schedule definition, fill in its defaults, and return the version to store.
+
+    Applications typically submit their schedules again at every startup, so these rules apply if the schedule
+    already exists:
+
+    - If its interval is unchanged, the schedule continues to run at the same times.
+    - If the schedule is paused, it remains paused.
+    - If its run times are unchanged, the definition is accepted even if all of those times are in the past.
+
+    Args:
+        requested: The requested definition.
+        previous: The stored definition, or None if the schedule is new.
+        now_us: The current wall-clock time.
+
+    Raises:
+        InvalidTask: If a field is invalid, or if the schedule would never run again and its run times are
+            new or changed.
+    """
+    plan = pb.Schedule()
+    plan.CopyFrom(requested)
+    if bool(plan.cron) == bool(plan.every_ms):
+        raise InvalidTask("cron", "specify exactly one of cron and every_ms")
+    if plan.every_ms and not MIN_EVERY_MS <= plan.every_ms <= MAX_EVERY_MS:
+        raise InvalidTask(
+            "every_ms",
+            (f"must be between {MIN_EVERY_MS} (1 second) and {MAX_EVERY_MS} (366 days), got {plan.every_ms}"),
+        )
+    for name, max_ms in (("jitter_ms", MAX_JITTER_MS), ("expire_after_ms", MAX_EXPIRE_AFTER_MS)):
+        if (value_ms := getattr(plan, name)) > max_ms:
+            limit = format_duration(timedelta(milliseconds=max_ms))
+            raise InvalidTask(name, f"must not exceed {max_ms} ({limit}), got {value_ms}")
+    plan.catch_up = plan.catch_up or CATCH_UPS[0]
+    if not plan.overlap:
+        # With catch_up = all, missed occurrences must not be skipped while the first one runs.
+        backlog_overlap = "all" if plan.group or plan.limit_key else "queue"
+        plan.overlap = backlog_overlap if plan.catch_up == "all" else OVERLAPS[0]
+    for name, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
+        if value not in known:
+            raise InvalidTask(name, f"must be one of {', '.join(known)}, got {value!r}")
+    if plan.catch_up_within_ms and plan.catch_up != "all":
+        raise InvalidTask("catch_up_within_ms", "requires catch_up = all")
+    if plan.overlap == "queue" and (plan.group or plan.limit_key):
+        raise InvalidTask(
+            "overlap",
+            (
+                "queue cannot be combined with group or limit_key, because it puts the schedule's tasks "
+                "in a dedicated group"
+            ),
+        )
+    same_interval = previous is not None and previous.every_ms == plan.every_ms
+    plan.anchor_us = previous.anchor_us if previous is not None and same_interval else now_us
+    plan.paused = previous is not None and previous.paused
+    plan.created_at_us = now_us if previous is None else previous.created_at_us
+    is_unchanged = previous is not None and has_same_times(plan, previous)
+    if Calendar(plan).after(now_us) is None and not is_unchanged:
+        hint = "choose a later last_day" if plan.last_day else "choose a day that occurs in the given months"
+        raise InvalidTask(
+            "last_day" if plan.last_day else "cron", f"the schedule has no future occurrences; {hint}"
+        )
+    return plan
+
+
+class DueOccurrences(NamedTuple):
+    """The runs of a schedule that are now due, and the time of the run that follows them."""
+
+    times: Sequence[int]
+    next_us: int | None
+
+
+def find_due_occurrences(
+    schedule: Schedule, now_us: int, max_tasks: int = MAX_TASKS_PER_COMMAND
+) -> DueOccurrences:
+    """Return up to ``max_tasks`` due run times of a schedule, and the next run time after them.
+
+    The schedule's catch_up setting determines which missed runs are included. If the schedule is not due, the
+    result has no due times. The next run time may still change if the clock has been set back.
+    """
+    due_us, plan = schedule.next_us, schedule.plan
+    if due_us is None:
+        return DueOccurrences((), None)
+    calendar = Calendar(plan)
+    if due_us > now_us:
+        is_retained = now_us < (schedule.last_us or 0) <= now_us + SET_BACK_US
+        return DueOccurrences((), due_us if is_retained else min(due_us, calendar.after(now_us) or due_us))
+    within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
+    since_us = now_us - (max(within_us, ON_TIME_US) if plan.catch_up == "all" else ON_TIME_US)
+    next_us = due_us if due_us > since_us else calendar.after(since_us)
+    times: list[int] = []
+    while next_us is not None and next_us <= now_us and len(times) < max_tasks:
+        times.append(next_us)
+        next_us = calendar.after(next_us)
+    if not times and plan.catch_up == "last":
+        times.append(calendar.last(due_us, now_us))
+    return DueOccurrences(times, next_us)
+
+
+class ScheduleCommands:
+    """Builds the commands that change schedules and create their tasks, on the leader."""
+
+    def __init__(self, builder: CommandBuilder) -> None:
+        self._builder = builder
+
+    def clock_us(self) -> int:
+        """Return the cluster's current wall-clock time, in microseconds."""
+        return self._builder.stamp_us() + self._builder.offset_us()
+
+    def set(
+        self,
+        namespace: str,
+        name: str,
+        plan: pb.Schedule | None,
+        now_us: int | None = None,
+        *,
+        keep_next: bool = False,
+    ) -> bytes:
+        """Return a command that creates, changes or deletes a schedule.
+
+        Args:
+            namespace: The namespace of the schedule.
+            name: Its name.
+            plan: The result of `validate_plan`, or None to delete the schedule.
+            now_us: The schedule continues with its first occurrence after this time (default: now).
+            keep_next: Keep the stored next time instead.
+
+        Raises:
+            InvalidTask: If a name is invalid, or if the plan would create invalid tasks.
+        """
+        validate_new_namespace(namespace)
+        if len(validate_name("name", name)) > MAX_NAME_BYTES:
+            raise InvalidTask("name", f"must not exceed {MAX_NAME_BYTES} bytes")
+        command = pb.SetSchedule(namespace=namespace, name=name, keep_next=keep_next)
+        if plan is not None:
+            for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():
+                raise problem
+            if not plan.paused:
+                command.next_us = (
+                    Calendar(plan).after(self.clock_us() if now_us is None else now_us) or NO_RUN
+                )
+            command.plan = plan.SerializeToString()
+        return self._encode(command)
+
+    def pause(self, schedule: Schedule) -> bytes:
+        """Return a command that pauses a schedule.
+
+        The schedule's definition is not validated, so that a schedule that has become invalid can still be
+        paused.
+        """
+        plan = pb.Schedule()
+        plan.CopyFrom(schedule.plan)
+        plan.paused = True
+        return self._encode(
+            pb.SetSchedule(namespace=schedule.namespace, name=schedule.name, plan=plan.SerializeToString())
+        )
+
+    def _encode(self, command: pb.SetSchedule) -> bytes:
+        return self._builder.encode(pb.Command(set_schedule=command))
+
+    def create_due_tasks(self, schedule: Schedule, quotas: Sequence[Quota] = ()) -> bytes:
+        """Return a command that creates the next due tasks of a schedule and advances its next time.
+
+        The command has no effect if another command has advanced the schedule first.
+
+        Args:
+            schedule: The schedule as it is stored.
+            quotas: The quotas of its namespace. The command contains only tasks that fit into them.
+
+        Raises:
+            InvalidTask: If the stored plan is invalid on this peer.
+            QuotaExceeded: If a task is due and does not fit into a quota.
+        """
+        size_bytes = _task_size(schedule)
+        max_tasks = max(1, min(MAX_TASKS_PER_COMMAND, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
+        while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
+            max_tasks //= 2
+        now_us = self.clock_us()
+        times, next_us = find_due_occurrences(schedule, now_us, max_tasks)
+        if times and (violation := find_violation(quotas, 1, size_bytes)):
+            raise violation
+        occurrence = pb.Occurrence(
+            namespace=schedule.namespace,
+            name=schedule.name,
+            due_us=schedule.next_us or NO_RUN,
+            next_us=next_us or NO_RUN,
+            last_us=times[-1] if times else NO_RUN,
+        )
+        if schedule.is_due(now_us):
+            before_us = times[0] if times else now_us + 1
+            occurrence.missed = Calendar(schedule.plan).count(occurrence.due_us, before_us)
+        tasks = [_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
+        if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
+            # The previous task may be waiting for a future time that came from a wrong clock.
+            tasks[0].on_existing = "replace"
+        command = self._builder.create_tasks(tasks, occurrence=occurrence, creators=[schedule.name])
+        for problem in command.invalid.values():
+            raise problem
+        assert command.data is not None
+        return command.data
+
+
+def find_error(
+    schedule: Schedule, quotas: Sequence[Quota], now_us: int
+) -> InvalidTask | QuotaExceeded | None:
+    """Return the reason why a schedule cannot create tasks, or None if it can.
+
+    The result depends only on the replicated state, so every peer can report it.
+    """
+    try:
+        Calendar(schedule.plan)
+    except InvalidTask as problem:
+        return problem
+    return find_violation(quotas, 1, _task_size(schedule)) if schedule.is_due(now_us) else None
+
+
+def _task_size(schedule: Schedule) -> int:
+    """Return the combined payload and metadata size of one task that the schedule creates, in bytes."""
+    task = _task(schedule.namespace, schedule.name, schedule.plan, None)
+    return len(task.payload) + len(metadata_json(task.metadata))
+
+
+def build_manual_task(schedule: Schedule) -> NewTask:
+    """Return the task to create when a user triggers a schedule manually.
+
+    If the overlap policy is "skip", creating the task fails while another task of the schedule is unfinished.
+    """
+    task = _task(schedule.namespace, schedule.name, schedule.plan, None)
+    if task.unique_key:
+        task.on_existing = "refuse"
+    return task
+
+
+def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> NewTask:
+    """Build the task for a schedule's run at ``at_us``. If ``at_us`` is None, the task is due immediately."""
+    if at_us is not None and plan.jitter_ms:
+        at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
+    schedule_label = f"schedule {name}"
+    options = {row.name: getattr(plan, row.name) for row in SCHEDULE_OPTIONS}
+    if plan.overlap == "queue":
+        options["group"] = schedule_label
+    return NewTask(
+        namespace,
+        {**plan.metadata, "schedule": name},
+        plan.payload,
+        at_us,
+        expire_at_us=at_us + plan.expire_after_ms * 1_000 if at_us and plan.expire_after_ms else None,
+        unique_key=schedule_label if plan.overlap == "skip" else "",
+        **options,
+    )
+
+
+def next_times(schedule: Schedule, count: int) -> list[int]:
+    """Return up to ``count`` upcoming run times of a schedule.
+
+    If the schedule's definition is invalid on this peer, for example because its time zone is unknown, return
+    only the stored time of the next run.
+    """
+    if schedule.next_us is None:
+        return []
+    times = [schedule.next_us]
+    try:
+        calendar = Calendar(schedule.plan)
+    except InvalidTask:
+        return times
+    while len(times) < count and (next_us := calendar.after(times[-1])) is not None:
+        times.append(next_us)
+    return times
+
+
+def format_next_times(schedule: Schedule, count: int) -> list[str]:
+    """Return up to ``count`` upcoming run times as RFC 3339 strings in the schedule's time zone."""
+    try:
+        zone = parse_zone(schedule.plan.time_zone)
+    except InvalidTask:
+        zone = UTC
+    times = next_times(schedule, count)
+    return [to_datetime(at_us).astimezone(zone).isoformat() for at_us in times]

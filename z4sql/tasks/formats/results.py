@@ -1,0 +1,132 @@
+"""Defines the results of commands, which peers of different releases must encode identically."""
+
+from __future__ import annotations
+
+import json
+import struct
+from enum import IntEnum
+
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.formats.keys import (
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    decode_suffix,
+    time_bytes,
+)
+from z4sql.tasks.formats.record import (
+    FLAG_BY_CLOCK,
+    FLAGS_AT,
+)
+
+CREATED = struct.Struct("<BQq")
+"""The binary layout of a CreateTasks command's result.
+
+The fields are a `CreateOutcome`, the first new task's sequence number, and the time from which delays were
+measured.
+"""
+ITEM_BYTES = 17
+OVER_QUOTA_ITEM = struct.Struct("<IIQ")
+"""The binary layout of the error details for a task that exceeded a quota.
+
+The fields identify the exceeded limit, the amount that the task would add, and the quota's current usage.
+"""
+
+
+class CreateOutcome(IntEnum):
+    """The overall result of a command that creates tasks."""
+
+    DONE = 0
+    """All tasks of the command were created, in order."""
+    MIXED = 1
+    """Each task has its own outcome. The result lists an `ItemOutcome` and a task ID for every task."""
+    CONFLICT = 2
+    """The command's request ID was already used for a different request. Nothing was created."""
+    STALE = 3
+    """Nothing was created, because the command was built from an outdated version of a recurring schedule."""
+    OVER_QUOTA = 4
+    """Nothing was created, because a recurring schedule's tasks would exceed a quota.
+
+    The schedule remains due.
+    """
+
+
+class ItemOutcome(IntEnum):
+    """The outcome for one task, in a command whose tasks may succeed or fail individually."""
+
+    CREATED = 0
+    KNOWN = 1
+    """The task is a duplicate and was not created. The result contains the existing task's ID.
+
+    The existing task has the same request ID or the same unique key.
+    """
+    CONFLICT = 2
+    HELD = 3
+    """The task was rejected because another task holds its unique key."""
+    OVER_QUOTA = 4
+    """The task was rejected because it would exceed a quota. See `ExceededLimits`."""
+    BATCH_CONFLICT = 5
+    """The request ID of the task's merged batch was already used for a different batch."""
+
+
+BATCH_CONFLICT_ITEM = bytes((ItemOutcome.BATCH_CONFLICT,)).ljust(ITEM_BYTES, b"\0")
+
+
+class ExceededLimits:
+    """Encodes the quota errors in the result of a CreateTasks command.
+
+    Each task's entry in the result has a fixed size, which is too small for a quota's name. The exceeded
+    limits are therefore appended to the result as a JSON list of (quota, field, limit). Each entry refers to
+    its limit by position in that list.
+    """
+
+    def __init__(self) -> None:
+        self._indexes: dict[tuple[str, str, int], int] = {}
+
+    def encode_item(self, violation: QuotaExceeded) -> bytes:
+        """Encode a quota error as the fixed-size details of the rejected task's result entry."""
+        quota, limit_field, limit, used, added = violation.args
+        index = self._indexes.setdefault((quota, limit_field, limit), len(self._indexes))
+        return OVER_QUOTA_ITEM.pack(index, added, used)
+
+    def encode_list(self) -> bytes:
+        """Encode the list of exceeded quota limits, which is appended to the command's result.
+
+        Return empty bytes if no limit was exceeded.
+        """
+        return json.dumps(list(self._indexes)).encode() if self._indexes else b""
+
+
+def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
+    """Extract the `ItemOutcome` of each task from the result of a CreateTasks command, one byte per task.
+
+    Return empty bytes unless the overall outcome is `CreateOutcome.MIXED`.
+    """
+    return result[CREATED.size :: ITEM_BYTES][: len(command.records)]
+
+
+def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: int) -> bytes:
+    """Return the result entry for a task of a merged batch that was applied before.
+
+    Args:
+        stored: The original result of the batch, which had only this task.
+        create: The command that repeats the batch.
+        position: The position of the task in ``create``.
+        clock_us: The wall-clock time from which ``create`` measures delays.
+    """
+    outcome, sequence, original_clock_us = CREATED.unpack_from(stored)
+    if outcome == CreateOutcome.MIXED:
+        item = stored[CREATED.size :]
+        return bytes((item[0] or ItemOutcome.KNOWN,)) + item[1:]
+    suffix: bytes = sequence.to_bytes(SUFFIX_BYTES - TIME_BYTES, "big")
+    deliver_at_us, _ = decode_suffix(create.task_keys[position][-TIME_BYTES:] + suffix)
+    if not create.records[position][FLAGS_AT] & FLAG_BY_CLOCK:
+        deliver_at_us += original_clock_us - clock_us
+    return bytes((ItemOutcome.KNOWN,)) + time_bytes(deliver_at_us) + suffix
+
+
+def created_count(command: pb.CreateTasks, result: bytes) -> int:
+    """Return how many tasks a CreateTasks command created."""
+    if result[0] == CreateOutcome.DONE:
+        return len(command.records)
+    return item_outcomes(command, result).count(ItemOutcome.CREATED)

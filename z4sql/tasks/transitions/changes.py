@@ -1,0 +1,483 @@
+"""Applies the changes that users request for one task or for a range of tasks."""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import Final, assert_never
+
+from raftcore import require
+from z4sql.proto.failures import ReasonKind
+from z4sql.proto.fields import Extra
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import QuotaExceeded, TaskHeld, known_kind
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.events import (
+    EventKind,
+    append_replacement,
+    encode_author,
+    get_creator_entry,
+)
+from z4sql.tasks.formats.keys import (
+    SUFFIX_BYTES,
+    decode_suffix,
+    format_id,
+)
+from z4sql.tasks.formats.record import (
+    FLAG_BY_CLOCK,
+    NONE,
+    Record,
+    State,
+    etag,
+)
+from z4sql.tasks.formats.steps import find_resume_us, read_steps, remove_steps
+from z4sql.tasks.tables.history import format_time_us
+from z4sql.tasks.tables.quotas import find_violation
+from z4sql.tasks.transitions.retirement import key_holder
+from z4sql.tasks.transitions.table import TaskTable, get_id_key
+from z4sql.times import to_datetime
+
+MAX_RANGE_LIMIT: Final = 1_000
+"""The maximum number of tasks that one bulk change command examines, even if more are requested."""
+_MAX_COPIED_BYTES: Final = 4 << 20
+"""The maximum number of bytes that one bulk redrive command may copy.
+
+A redrive copies each task that has not been archived yet.
+
+The value affects the replicated state, so it must be the same on all replicas.
+"""
+
+
+_CHANGED_RANGE = struct.Struct("<II")
+OVER_QUOTA_RESULT: Final = b"\xff"
+"""The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
+HELD_RESULT: Final = b"\xfeheld:"
+"""The start of the result of a deletion that a hold has prevented. The task's ID follows."""
+_RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
+"""The bytes that start a result if a bulk change exceeded a quota.
+
+A successful result starts with a task count instead, and no count is encoded as these bytes.
+"""
+
+
+class ChangeKind(IntEnum):
+    CANCEL = 0
+    """Cancel a scheduled or leased task."""
+    RESCHEDULE = 1
+    """Set a new deliver_at for a scheduled task. Its ID and expire_at do not change."""
+    RUN_NOW = 2
+    """Make a scheduled task due immediately. Its attempt count does not change."""
+    UPDATE = 3
+    """Replace the metadata, the payload or both of a scheduled task."""
+    REDRIVE = 4
+    """Schedule a dead, expired or canceled task for immediate delivery.
+
+    The attempt count is reset, and an expire_at in the past is cleared. The change is rejected if another
+    unfinished task holds the task's unique key.
+
+    A task that was stopped during a sleep is due at the end of that sleep, unless its steps are discarded.
+    """
+    REMOVE = 5
+    """Delete the task, regardless of its state."""
+
+
+class RangeKind(IntEnum):
+    PURGE = 0
+    """Delete the tasks."""
+    CANCEL = 1
+    RUN_NOW = 2
+    REDRIVE = 3
+
+
+ALLOWED_STATES: Final[Mapping[ChangeKind, frozenset[State]]] = {
+    ChangeKind.CANCEL: frozenset({State.SCHEDULED, State.LEASED}),
+    ChangeKind.RESCHEDULE: frozenset({State.SCHEDULED}),
+    ChangeKind.RUN_NOW: frozenset({State.SCHEDULED}),
+    ChangeKind.UPDATE: frozenset({State.SCHEDULED}),
+    ChangeKind.REDRIVE: frozenset({State.DEAD, State.EXPIRED, State.CANCELED}),
+    ChangeKind.REMOVE: frozenset(State),
+}
+"""The task states in which each change is allowed.
+
+A leased task cannot be updated, because its consumer would not see the update.
+"""
+
+CHANGE_OF_RANGE: Final[Mapping[RangeKind, ChangeKind]] = {
+    RangeKind.PURGE: ChangeKind.REMOVE,
+    RangeKind.CANCEL: ChangeKind.CANCEL,
+    RangeKind.RUN_NOW: ChangeKind.RUN_NOW,
+    RangeKind.REDRIVE: ChangeKind.REDRIVE,
+}
+"""A mapping from each kind of bulk change to the equivalent change of a single task."""
+
+
+_HISTORY_KINDS: Final[Mapping[ChangeKind, str]] = {
+    ChangeKind.CANCEL: "canceled",
+    ChangeKind.RESCHEDULE: "rescheduled",
+    ChangeKind.RUN_NOW: "run_now",
+    ChangeKind.UPDATE: "updated",
+    ChangeKind.REDRIVE: "redriven",
+    ChangeKind.REMOVE: "deleted",
+}
+
+
+class ChangeProblem(IntEnum):
+    """The reason why a change to a task was rejected."""
+
+    NOT_FOUND = 1
+    WRONG_STATE = 2
+    WRONG_ETAG = 3
+    CONFLICT = 4
+    """The request ID was already used for a different request."""
+    UNIQUE_KEY_HELD = 5
+
+
+@dataclass(slots=True, frozen=True)
+class TaskChange:
+    """A request to change one task.
+
+    Attributes:
+        id_key: The storage key that corresponds to the task's ID, as returned by `id_key`.
+        kind: The change to apply.
+        etag: If given, the change is applied only if the task has this etag.
+        deliver_at_us: The new delivery time for RESCHEDULE.
+        metadata: The new metadata for UPDATE, or None to leave it unchanged.
+        payload: The new payload for UPDATE, or None to leave it unchanged.
+        unique_key: If given, the change applies to the task that most recently acquired this unique key, and
+            ``id_key`` supplies only the namespace.
+        discard_steps: Whether REDRIVE deletes the task's steps.
+        force: Whether REMOVE deletes a held task.
+    """
+
+    id_key: bytes
+    kind: ChangeKind
+    etag: str = ""
+    deliver_at_us: int = 0
+    metadata: Mapping[str, str] | None = None
+    payload: bytes | None = None
+    unique_key: bytes = b""
+    discard_steps: bool = False
+    force: bool = False
+
+
+@dataclass(slots=True, frozen=True)
+class RangeChange:
+    """A request to change the tasks with keys in ``[from_key, to_key)`` (see `task_key_range`).
+
+    At most ``limit`` tasks are examined, and only those in one of ``states`` are changed. If ``states`` is
+    empty, all states that allow the change are included.
+    """
+
+    from_key: bytes
+    to_key: bytes
+    kind: RangeKind
+    states: frozenset[State] = frozenset()
+    limit: int = MAX_RANGE_LIMIT
+    suffixes: Sequence[bytes] = ()
+    """If not empty, only the tasks whose keys end in one of these are changed."""
+    discard_steps: bool = False
+    force: bool = False
+
+
+@dataclass(slots=True, frozen=True)
+class ChangeResult:
+    """The result of a change to one task.
+
+    Attributes:
+        task_key: The task's key after the change, or its last key if it was removed. For a unique key
+            conflict, it is the key encoded in the ID of the conflicting task. For other problems, it is None.
+        problem: The reason why the change was rejected, or None on success.
+    """
+
+    task_key: bytes | None
+    problem: ChangeProblem | None
+
+
+@dataclass(slots=True, frozen=True)
+class RangeChangeResult:
+    """The result of one step of a bulk change. Each step processes a limited number of tasks.
+
+    To continue, pass ``next_key`` as `RangeChange.from_key`. It is None when the whole range has been
+    processed.
+    """
+
+    changed: int
+    examined: int
+    next_key: bytes | None
+
+
+def change_result(changed: ChangeResult) -> bytes:
+    """Encode the result of a task change as an error code (0 on success) followed by the task key."""
+    return bytes((changed.problem or 0,)) + (changed.task_key or b"")
+
+
+def change_outcome(result: bytes) -> ChangeResult:
+    """Decode the result of a command that changes one task.
+
+    Raises:
+        QuotaExceeded: If an update or a redrive was rejected because it would exceed a quota.
+        TaskHeld: If the task to delete is held.
+    """
+    _raise_if_held(result)
+    if result.startswith(OVER_QUOTA_RESULT):
+        raise QuotaExceeded(*json.loads(result[1:]))
+    if result[0]:
+        return ChangeResult(result[1:] or None, ChangeProblem(result[0]))
+    return ChangeResult(result[1:], None)
+
+
+def _held_result(id_key: bytes) -> bytes:
+    return HELD_RESULT + id_key[-SUFFIX_BYTES:]
+
+
+def _raise_if_held(result: bytes) -> None:
+    if result.startswith(HELD_RESULT):
+        raise TaskHeld(format_id(*decode_suffix(result[-SUFFIX_BYTES:])))
+
+
+def range_result(changed: RangeChangeResult) -> bytes:
+    return _CHANGED_RANGE.pack(changed.changed, changed.examined) + (changed.next_key or b"")
+
+
+def range_outcome(result: bytes) -> RangeChangeResult:
+    """Decode the result of a bulk change command.
+
+    Raises:
+        QuotaExceeded: If a bulk redrive changed nothing because its first task would exceed a quota.
+        TaskHeld: If a purge changed nothing because its first task is held.
+    """
+    _raise_if_held(result)
+    if result.startswith(_RANGE_OVER_QUOTA):
+        raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
+    changed, examined = _CHANGED_RANGE.unpack_from(result)
+    return RangeChangeResult(changed, examined, result[_CHANGED_RANGE.size :] or None)
+
+
+def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment) -> bytes:
+    """Apply a change to one task, and return a result that `change_outcome` decodes."""
+    id_key = command.id_key
+    if command.unique_key:
+        id_key = table.unique_keys.find_latest(id_key[:-SUFFIX_BYTES], command.unique_key) or id_key
+    task_key = table.resolve_key(id_key)
+    data = table.find(task_key)
+    record = None if data is None else Record(data)
+    # The key that a task was moved to is not a valid ID for it.
+    if data is None or record is None or get_id_key(task_key, record) != id_key:
+        return _rejection_result(ChangeProblem.NOT_FOUND)
+    if command.etag and command.etag != etag(data):
+        return _rejection_result(ChangeProblem.WRONG_ETAG)
+    kind = known_kind(ChangeKind, command.kind)
+    if record.state not in ALLOWED_STATES[kind]:
+        return _rejection_result(ChangeProblem.WRONG_STATE)
+    if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
+        return _held_result(id_key)
+    if (
+        kind is ChangeKind.REDRIVE
+        and (holder := _find_conflicting_holder(table, task_key, record, now)) is not None
+    ):
+        return change_result(ChangeResult(holder, ChangeProblem.UNIQUE_KEY_HELD))
+    if _makes_counted_copy(table, task_key, record, kind) and (
+        violation := _check_copy(table, task_key, record)
+    ):
+        return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
+    if kind is ChangeKind.UPDATE:
+        added_bytes = _added_bytes(record, command)
+        if violation := find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, added_bytes):
+            return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
+        table.quotas.count(task_key, 0, added_bytes)
+    changed = _change(table, task_key, record, kind, now, requested=command)
+    detail: dict[str, object] = {}
+    if kind is ChangeKind.RESCHEDULE:
+        old_us = decode_suffix(task_key[-SUFFIX_BYTES:])[0]
+        detail["deliver_at"] = {"old": format_time_us(old_us), "new": format_time_us(command.deliver_at_us)}
+    elif kind is ChangeKind.UPDATE:
+        detail["fields"] = _list_updated_fields(command)
+    name = "purged" if kind is ChangeKind.REMOVE and table.history.author.call else _HISTORY_KINDS[kind]
+    table.history.record_tasks(name, [task_key], [id_key], [record.was_state], detail=detail)
+    return change_result(ChangeResult(changed, None))
+
+
+def _list_updated_fields(update: pb.ChangeTask) -> list[str]:
+    return [name for name in ("metadata", "payload") if update.HasField(name)]
+
+
+def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
+    """Return True if the change will copy the task for archiving, and that copy counts toward quotas."""
+    return kind is ChangeKind.REDRIVE and table.archives.needs_copy(task_key, record)
+
+
+def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
+    """Return the quota error that copying the task would cause, or None if the quotas allow the copy."""
+    return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
+
+
+def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
+    """Return the number of bytes by which an update makes a task grow. It is negative if the task shrinks."""
+    metadata = update.metadata if update.HasField("metadata") else record.metadata
+    payload_bytes = len(update.payload) if update.HasField("payload") else record.payload_length
+    return len(metadata) + payload_bytes - len(record.metadata) - record.payload_length
+
+
+def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
+    """Apply a bulk change to the next batch of tasks, and return a result that `range_outcome` decodes."""
+    kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
+    states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
+    limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
+    found = list(table.walk(command.from_key, command.to_key, limit + 1))
+    changed: dict[bytes, Record] = {}
+    copied_bytes, end = 0, min(len(found), limit)
+    selected, requested = set(command.suffixes), pb.ChangeTask(discard_steps=command.discard_steps)
+    for examined, (task_key, data) in enumerate(found[:limit]):
+        if selected and task_key[-SUFFIX_BYTES:] not in selected:
+            continue
+        record = Record(data)
+        if record.state not in states:
+            continue
+        if kind is ChangeKind.REDRIVE and _find_conflicting_holder(table, task_key, record, now) is not None:
+            continue
+        if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
+            if not changed:
+                return _held_result(get_id_key(task_key, record))
+            end = examined
+            break
+        if _makes_counted_copy(table, task_key, record, kind):
+            violation = _check_copy(table, task_key, record)
+            if violation and not changed:
+                return _RANGE_OVER_QUOTA + json.dumps(violation.args).encode()
+            if violation or copied_bytes >= _MAX_COPIED_BYTES:
+                # The next command starts with this task, and reports a violation that remains.
+                end = examined
+                break
+            copied_bytes += record.size_bytes
+        _change(table, task_key, record, kind, now, requested=requested)
+        changed[task_key] = record
+    table.history.record_tasks(
+        "purged" if kind is ChangeKind.REMOVE else _HISTORY_KINDS[kind],
+        list(changed),
+        [get_id_key(*task) for task in changed.items()],
+        [record.was_state for record in changed.values()],
+    )
+    return range_result(RangeChangeResult(len(changed), end, found[end][0] if len(found) > end else None))
+
+
+def _change(
+    table: TaskTable,
+    task_key: bytes,
+    record: Record,
+    kind: ChangeKind,
+    now: ClusterMoment,
+    *,
+    requested: pb.ChangeTask,
+) -> bytes:
+    """Apply a change to a task whose state has already been checked.
+
+    Return the task's key after the change, or its former key if the task was deleted.
+    """
+    stamp_us = now.monotonic_us
+    author = encode_author(table.history.author.user, table.history.author.reason)
+    cause = table.history.author.kind
+    match kind:
+        case ChangeKind.REMOVE:
+            table.remove(task_key, record)
+            return task_key
+        case ChangeKind.CANCEL:
+            table.revoked.add(task_key, record, "canceled", "the task was canceled")
+            record.add_event(EventKind.CANCELED, stamp_us, author, cause)
+            record.finish(State.CANCELED, stamp_us)
+        case ChangeKind.RESCHEDULE:
+            record.add_event(
+                EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author, cause
+            )
+            record.wait_until(requested.deliver_at_us, by_clock=True)
+            return table.move(task_key, record, requested.deliver_at_us)
+        case ChangeKind.RUN_NOW:
+            record.add_event(EventKind.RUN_NOW, stamp_us, author, cause)
+            if record.flags & FLAG_BY_CLOCK:
+                record.wait_until(min(record.next_attempt_at_us - now.clock_us, 0) + stamp_us)
+            else:
+                record.wait_until(min(record.next_attempt_at_us, stamp_us))
+        case ChangeKind.UPDATE:
+            record.add_event(
+                EventKind.UPDATED,
+                stamp_us,
+                ", ".join(_list_updated_fields(requested)).encode() + author,
+                cause,
+            )
+            if requested.HasField("metadata"):
+                record.metadata = requested.metadata
+            if requested.HasField("payload"):
+                table.put_payload(task_key, record, requested.payload)
+        case ChangeKind.REDRIVE:
+            table.retain_for_archive(task_key, record)
+            record.attempts = 0
+            record.extras.pop(Extra.INTERRUPTIONS, None)
+            count = len(read_steps(record)) if requested.discard_steps else 0
+            detail = b"discarded its stored steps (%d)" % count if count else b""
+            record.add_event(EventKind.REDRIVEN, stamp_us, detail + author, cause)
+            record.state = int(State.SCHEDULED)
+            record.finished_at_us = NONE
+            if requested.discard_steps:
+                size_bytes = record.size_bytes
+                remove_steps(record)
+                table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+            record.wait_until(find_resume_us(record, stamp_us))
+            if record.expire_at_us != NONE and record.expire_at_us <= now.clock_us:
+                record.expire_at_us = NONE
+            if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
+                origin = get_id_key(task_key, record)
+                table.unique_keys.reassign(origin[:-SUFFIX_BYTES], name, origin[-SUFFIX_BYTES:])
+        case _:
+            assert_never(kind)
+    table.put(task_key, record)
+    return task_key
+
+
+def _find_conflicting_holder(
+    table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment
+) -> bytes | None:
+    """Find another unfinished task that holds this task's unique key.
+
+    Return the storage key that corresponds to the other task's ID, or None if there is no such task.
+    """
+    if (name := record.extras.get(Extra.UNIQUE_KEY)) is None:
+        return None
+    holder = key_holder(table, task_key[:-SUFFIX_BYTES], name, now)
+    if holder is None or not holder.is_unfinished or holder.id_key == get_id_key(task_key, record):
+        return None
+    return holder.id_key
+
+
+def replace_waiting(
+    table: TaskTable,
+    id_key: bytes,
+    data: bytes,
+    *,
+    deliver_at_us: int,
+    payload: bytes | None,
+    stamp_us: int,
+) -> None:
+    """Replace a scheduled task with the record ``data``, retaining its ID, creation time and history.
+
+    ``payload`` is the new payload if it is stored separately from the record, otherwise None.
+    """
+    task_key = table.resolve_key(id_key)
+    found = table.find(task_key)
+    require(found is not None, "the task to replace must exist")
+    assert found is not None
+    previous, record = Record(found), Record(data)
+    # The new record's only entry is its creator, which has supplied the task's content from now on.
+    record.events += previous.events.removeprefix(get_creator_entry(previous.events))
+    record.created_at_us = previous.created_at_us
+    record.events = append_replacement(record.events, stamp_us, ReasonKind.REPLACED)
+    table.replace(task_key, previous, record, deliver_at_us, payload)
+
+
+def _format_timestamp(timestamp_us: int) -> bytes:
+    return to_datetime(timestamp_us).strftime("%Y-%m-%d %H:%M:%S.%f").encode()
+
+
+def _rejection_result(problem: ChangeProblem) -> bytes:
+    return change_result(ChangeResult(None, problem))

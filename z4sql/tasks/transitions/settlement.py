@@ -1,0 +1,316 @@
+"""Ends or extends leases, which the code calls *settling* them.
+
+The leader decides everything that depends on randomness or settings, such as when to retry and whether an
+attempt was the last one.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Final, NamedTuple
+
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
+from z4sql.proto.fields import Extra
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.errors import known_kind
+from z4sql.tasks.formats.events import (
+    EventKind,
+    truncate_utf8,
+)
+from z4sql.tasks.formats.failures import add_failure, amend_failure
+from z4sql.tasks.formats.keys import (
+    DUE,
+    FINISH,
+    SUFFIX_BYTES,
+    index_key,
+    time_bytes,
+)
+from z4sql.tasks.formats.record import (
+    FLAG_EXTRAS,
+    FLAG_IN_BATCH,
+    FLAGS_AT,
+    MAX_LAST_ERROR_BYTES,
+    STATE_AT,
+    Record,
+    State,
+    apply_ack,
+    apply_start,
+    decode_order,
+    decode_token,
+)
+from z4sql.tasks.formats.steps import add_step
+from z4sql.tasks.tables.quotas import find_violation
+from z4sql.tasks.transitions.table import TaskTable
+
+_DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
+"""The error for an expired lease if the command has none. It is replicated state and must not change."""
+_SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
+_PLAIN_END: Final = pb.AttemptEnd()
+
+
+class SettleKind(IntEnum):
+    """The ways in which a lease can be ended or extended. Some of them use the time `Settlement.at_us`."""
+
+    ACK = 0
+    """The attempt succeeded, and the task is done."""
+    NACK = 1
+    """The attempt failed, and the task is retried at ``at_us``."""
+    DEAD = 2
+    """The attempt failed, and the task is not retried."""
+    EXTEND = 3
+    """The lease deadline moves to ``at_us``."""
+    RELEASE = 4
+    """The task is returned unprocessed and retains its due time. The attempt does not count."""
+    LEASE_EXPIRED = 5
+    """The lease expired, and the task is retried at ``at_us``. This has no effect before the lease
+    deadline.
+    """
+    LEASE_EXPIRED_DEAD = 6
+    """Like `LEASE_EXPIRED`, but no attempts remain and the task becomes dead."""
+    SNOOZE = 7
+    """The task is postponed until ``at_us``. The attempt does not count."""
+    START = 8
+    """The lease continues, and only `Settlement.started_us` is recorded."""
+
+
+FAILING_KINDS: Final = frozenset(
+    {SettleKind.NACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD}
+)
+
+
+class Settlement(NamedTuple):
+    """A request to ack, nack, extend or otherwise end the lease ``token`` on the task ``task_key``."""
+
+    task_key: bytes
+    token: int
+    kind: SettleKind
+    at_us: int = 0
+    error: str = ""
+    result: bytes = b""
+    """The result to store in the task when it is acknowledged."""
+    progress: bytes | None = None
+    """The progress to store in the task when its lease is extended, or None to leave it unchanged."""
+    end: pb.AttemptEnd | None = None
+    """Additional changes to record for an unsuccessful attempt, such as a traceback."""
+    started_us: int = 0
+    """The time at which the attempt started, or 0 to leave it unchanged."""
+    report: FailureReport = NO_REPORT
+    """The details of a failed attempt."""
+    step: pb.Step | None = None
+    """The step to store with an extension or a snooze."""
+
+
+class SettleOutcome(IntEnum):
+    DONE = 0
+    STALE = 1
+    """The task no longer exists or no longer has this lease. Nothing was changed."""
+    REPEATED = 2
+    """The acknowledgment was already applied. Nothing was changed, and the request counts as a success."""
+    REJECTED = 3
+    """The item's step cannot be stored. Nothing was changed, and the lease continues."""
+
+
+_OUTCOMES: Final = tuple(SettleOutcome)
+_ACK: Final = int(SettleKind.ACK)
+_OUTCOME_DONE: Final = int(SettleOutcome.DONE)
+
+
+def settle_outcome(result: bytes) -> list[SettleOutcome]:
+    """Decode the result of a settle command into one outcome per ack, nack or extension, in order."""
+    return [_OUTCOMES[outcome] for outcome in result]
+
+
+def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
+    """Apply a command that acks, nacks or extends leases, and return one `SettleOutcome` byte per item.
+
+    An item whose token does not match the task's current lease leaves the task unchanged and is reported as
+    stale. If the token belongs to a revoked lease, the item can still end that lease.
+    """
+    task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
+    outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
+    seen: set[bytes] = set()
+    done: dict[bytes, bytes] = {}
+    old_index_entries: list[bytes] = []
+    errors, results, failures = command.errors, command.results, command.failures
+    detailed = {*errors, *results}
+    revoked, starts = table.revoked.leases, list(command.started_us)
+    ended: dict[int, bytes] = {}
+    items = zip(
+        task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
+    )
+    for position, (task_key, found, token, number, at_us) in enumerate(items):
+        data = (done.get(task_key) or table.find(task_key)) if task_key in seen else found
+        seen.add(task_key)
+        if token in revoked:
+            # A retry of the task may have been acknowledged earlier in this command, and is not stored yet.
+            _amend_timeout(table, command, position, None if task_key in done else data)
+            _settle_revoked(
+                table, token, known_kind(SettleKind, number), command.ends.get(position), stamp_us
+            )
+            continue
+        if data is None or (number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token):
+            outcomes[position] = SettleOutcome.STALE if data is None else SettleOutcome.REPEATED
+            continue
+        data = apply_start(data, starts[position]) if starts and starts[position] else data
+        is_plain = position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH
+        if number == _ACK and is_plain:
+            acked = apply_ack(data, token, stamp_us)
+            if acked is not None:
+                done[task_key] = acked[0]
+                ended[token] = task_key
+                old_index_entries.append(index_key(DUE, task_key, acked[1]))
+                if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
+                    table.lanes.ended(task_key, order)
+                outcomes[position] = _OUTCOME_DONE
+            continue
+        record = Record(data)
+        if record.state != _LEASED or record.lease_token != token:
+            continue
+        error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
+        size_bytes = record.size_bytes
+        step, is_extension = command.steps.get(position), number == SettleKind.EXTEND
+        wake_at_us = None if is_extension else at_us
+        if step is not None and not add_step(record, step, stamp_us, wake_at_us):
+            outcomes[position] = SettleOutcome.REJECTED
+            continue
+        if position in results:
+            record.result = results[position]
+        end = command.ends.get(position, _PLAIN_END)
+        if end.is_revoked:
+            table.revoked.add(task_key, record, ErrorKind.TIMED_OUT, error.decode(), stamp_us)
+        cause = command.causes.get(position, "")
+        if position in failures:
+            cause, details = failures[position].kind, _fit_quota(table, task_key, failures[position])
+            add_failure(record, error, end.traceback, details, stamp_us)
+        if position in command.progress or (step is not None and is_extension):
+            _report_progress(record, command.progress.get(position), at_us)
+        elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error, cause=cause):
+            continue
+        _record_end(record, end)
+        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+        table.put(task_key, record)
+        if record.state != _LEASED and token not in revoked:
+            ended[token] = task_key
+        outcomes[position] = _OUTCOME_DONE
+    table.grants.end(ended, stamp_us)
+    table.put_encoded(done, old_index_entries, FINISH, finished)
+    table.count(done, State.LEASED, State.DONE)
+    return bytes(outcomes)
+
+
+def _amend_timeout(table: TaskTable, command: pb.Settle, position: int, data: bytes | None) -> None:
+    """Store the details in an item whose lease was revoked, if the revocation was for a timeout."""
+    lease = table.revoked.leases[command.tokens[position]]
+    if lease.kind != ErrorKind.TIMED_OUT or position not in command.failures or data is None:
+        return
+    record, task_key = Record(data), command.task_keys[position]
+    if Extra.FAILURES in record.extras:
+        size_bytes, log = record.size_bytes, _fit_quota(table, task_key, command.failures[position]).log
+        amend_failure(record, lease.at_us, command.ends.get(position, _PLAIN_END).traceback, log)
+        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+        table.put(task_key, record)
+
+
+def _fit_quota(table: TaskTable, task_key: bytes, details: pb.Failure) -> pb.Failure:
+    """Return ``details`` without the log if that exceeds a quota. A quota never rejects a failure."""
+    if find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, len(details.log.encode())):
+        return pb.Failure(fingerprint=details.fingerprint, error_type=details.error_type, kind=details.kind)
+    return details
+
+
+def _report_progress(record: Record, progress: bytes | None, lease_until_us: int) -> None:
+    """Extend the lease for a step or a progress report, and store the report if there is one.
+
+    No event is added to the task's history, because frequent reports would displace the other events.
+    """
+    record.lease_until_us = lease_until_us
+    if progress:
+        record.extras[Extra.PROGRESS] = progress
+    elif progress is not None:
+        record.extras.pop(Extra.PROGRESS, None)
+
+
+def _settle_revoked(
+    table: TaskTable, token: int, kind: SettleKind, end: pb.AttemptEnd | None, stamp_us: int
+) -> None:
+    """Handle an ack, nack or expiry for a lease that was revoked while its task was running.
+
+    The lease is removed if it has expired, or if the consumer reports that the task has stopped.
+    """
+    if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
+        has_ended = table.revoked.leases[token].until_us <= stamp_us
+    else:
+        is_running = kind in (SettleKind.EXTEND, SettleKind.START)
+        has_ended = not is_running and not (end is not None and end.is_revoked)
+    if has_ended:
+        table.revoked.end(token)
+
+
+def _record_end(record: Record, end: pb.AttemptEnd) -> None:
+    if end.traceback:
+        record.extras[Extra.TRACEBACK] = end.traceback
+    if end.interruptions:
+        record.extras[Extra.INTERRUPTIONS] = end.interruptions
+    if end.is_refunded:
+        record.attempts = max(record.attempts - 1, 0)
+
+
+def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes, *, cause: str) -> bool:
+    """Apply an ack, nack, extension or expiry to the record of a leased task.
+
+    Return False, without changing the record, if an expiry is requested before the lease deadline.
+    """
+    match kind:
+        case SettleKind.ACK:
+            record.add_event(EventKind.ACKED, stamp_us, error, cause)
+            token = record.lease_token
+            record.finish(State.DONE, stamp_us)
+            # Retain the token to distinguish a retried acknowledgment from one that arrived too late.
+            record.lease_token = token
+        case SettleKind.EXTEND:
+            record.add_event(EventKind.EXTENDED, stamp_us, record.lease_owner)
+            record.lease_until_us = at_us
+        case SettleKind.RELEASE:
+            record.add_event(EventKind.RELEASED, stamp_us, error)
+            record.end_lease()
+            record.state = _SCHEDULED
+            record.attempts = max(record.attempts - 1, 0)
+        case SettleKind.SNOOZE:
+            record.add_event(EventKind.SNOOZED, stamp_us, error, cause)
+            record.end_lease()
+            record.state = _SCHEDULED
+            record.attempts = max(record.attempts - 1, 0)
+            record.wait_until(at_us)
+        case SettleKind.NACK:
+            record.add_event(EventKind.NACKED, stamp_us, error, cause)
+            _schedule_retry(record, at_us, error)
+        case SettleKind.DEAD:
+            record.add_event(EventKind.DEAD, stamp_us, error, cause)
+            _mark_dead(record, stamp_us, error)
+        case SettleKind.START:
+            pass
+        case _ if record.lease_until_us > stamp_us:
+            # The lease was extended first, and the consumer may rely on that extension.
+            return False
+        case SettleKind.LEASE_EXPIRED:
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR, cause)
+            _schedule_retry(record, at_us, error or _DEFAULT_EXPIRY_ERROR)
+        case SettleKind.LEASE_EXPIRED_DEAD:
+            record.add_event(EventKind.LEASE_EXPIRED, stamp_us, error or _DEFAULT_EXPIRY_ERROR, cause)
+            _mark_dead(record, stamp_us, error or _DEFAULT_EXPIRY_ERROR)
+            record.add_event(EventKind.DEAD, stamp_us)
+    return True
+
+
+def _schedule_retry(record: Record, at_us: int, error: bytes) -> None:
+    record.end_lease()
+    record.state = _SCHEDULED
+    record.wait_until(at_us)
+    record.last_error = error
+    record.extras.pop(Extra.TRACEBACK, None)
+
+
+def _mark_dead(record: Record, stamp_us: int, error: bytes) -> None:
+    record.finish(State.DEAD, stamp_us)
+    record.last_error = error
+    record.extras.pop(Extra.TRACEBACK, None)

@@ -50,11 +50,20 @@ OLDEST: Final = RELEASES[-2].cluster_version
 """The oldest cluster version of a data directory, a log entry or a backup that this release accepts."""
 
 
-def describe_required_release(cluster_version: int) -> str:
-    """Return advice on which release to use for data with an unsupported `cluster_version`."""
+def describe_required_release(cluster_version: int, *, is_backup: bool = False) -> str:
+    """Return advice on how to proceed with a state, a log or a backup of an unsupported `cluster_version`."""
     if cluster_version > NEWEST:
         return f"it was written by a release newer than this one ({RELEASE}); use that release"
     if cluster_version < RELEASES[0].cluster_version:
         return f"it was written by a release older than {RELEASES[0].name}, and only that release can read it"
     *_, last = (release for release in RELEASES if release.cluster_version <= cluster_version + 1)
-    return f"z4 {RELEASE} cannot read it; upgrade to z4 {last.name} first"
+    if is_backup:
+        return (
+            f"z4 {RELEASE} cannot read it. Restore it with z4 {last.name}, upgrade that cluster until its "
+            f"cluster version is {OLDEST}, and take a new backup"
+        )
+    return (
+        f"z4 {RELEASE} cannot read it; upgrade to z4 {last.name} first. If the cluster version is already "
+        f"{OLDEST} or higher, the logs still have older entries. In that case, run each other peer with "
+        "Z4_REWRITE_INTERVAL=1m until it logs files_rewritten, and add this peer again with empty directories"
+    )

@@ -333,8 +333,7 @@ class ClusterTime:
         fields, received_us = json.loads(response), self.clocks.uptime_us()
         try:
             wall_us, cluster_us = int(fields["clock_us"]), int(fields["count_us"])
-            # Hosts of release 0.5.0 report no uptime. Their wall clock is their only independent clock.
-            uptime_us = int(fields.get("uptime_us", wall_us))
+            uptime_us = int(fields["uptime_us"])
             return ClockReading(
                 sent_us, received_us, uptime_us, wall_us, cluster_us if fields["told"] else None
             )

@@ -166,8 +166,6 @@ class Leader:
                 self._wait(peer.delay_us + world.random.randrange(world.jitter_us))
                 response = peer.time.respond(request)
                 self._wait(self.peer.delay_us + world.random.randrange(world.jitter_us))
-                if peer.name in world.old_peers:
-                    response = response.replace(b"uptime_us", b"unknown")
                 responses[peer.name] = self.time.decode_response(response, sent_us)
         return responses
 
@@ -230,8 +228,6 @@ class History:
         self.machine = TaskMachine(directory)
         self.machine.open()
         self.peers = [Peer(f"p{number}", self) for number in range(self.random.choice(sizes))]
-        self.old_peers: set[str] = set()
-        """The names of the peers that respond as release 0.5.0 does."""
         self.jitter_us = 2 * MS
         self.leader: Leader | None = None
         self.changed_at_us = 0
@@ -637,20 +633,11 @@ def test_minority_of_clocks_that_jump_or_drift_makes_nothing_early_or_late(tmp_p
 
 
 @pytest.mark.parametrize(
-    ("rate_ppm", "leader", "old_peers"),
-    [
-        (CHRONY_PPM, 0, ()),
-        (-CHRONY_PPM, 0, ()),
-        (2_000, 0, ()),
-        (CHRONY_PPM, 1, ()),
-        (CHRONY_PPM, 0, ("p1", "p2")),
-    ],
+    ("rate_ppm", "leader"), [(CHRONY_PPM, 0), (-CHRONY_PPM, 0), (2_000, 0), (CHRONY_PPM, 1)]
 )
-async def test_errors_of_a_drifting_clock_do_not_add_up(
-    tmp_path: Path, rate_ppm: int, leader: int, old_peers: tuple[str, ...]
-) -> None:
+async def test_errors_of_a_drifting_clock_do_not_add_up(tmp_path: Path, rate_ppm: int, leader: int) -> None:
     with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
-        history.old_peers, history.jitter_us = set(old_peers), 5 * MS
+        history.jitter_us = 5 * MS
         await history.lead(history.peers[leader])
         history.set_rate(history.peers[0], rate_ppm)
         history.tolerance_us += history.jitter_us

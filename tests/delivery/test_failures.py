@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from tests.delivery.test_attempts import LEASE_S, Stream, play, read
-from tests.delivery.world import World, run
+from tests.delivery.world import World
 from z4sql.proto.failures import FailureReport
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
 from z4sql.tasks.formats.model import NewTask, Task
@@ -14,7 +14,6 @@ from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
-from z4sql.versions import NEWEST
 
 
 async def fail(world: World, error: str, *texts: str, kind: SettleKind = SettleKind.NACK) -> Task:
@@ -96,21 +95,3 @@ def test_timeouts_and_lost_workers_are_failures(tmp_path: Path) -> None:
         ]
 
     play(tmp_path, scenario)
-
-
-def test_error_from_before_the_upgrade_is_retained_and_grouped(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        world = World(tmp_path / "state", 1, cluster_version=4)
-        await world.create([NewTask("n")])
-        task = await fail(world, "KeyError: 1", "trace", "not stored")
-        (record,) = world.reader.records_at([task.task_key])
-        assert Record(record).extras.keys() == {Extra.TRACEBACK}
-        (old,) = task.failures
-        assert (old.fingerprint, old.error_type, old.worker) == (task.error_fingerprint, "KeyError", "worker")
-        await world.execute_command(world.builder.raise_cluster_version(NEWEST))
-        await fail(world, "KeyError: 2")
-        first, second = (await fail(world, "other", "", "stored")).failures
-        assert first == old._replace(occurrences=2, last_at_us=first.last_at_us)
-        assert second.log == "stored"
-
-    run(scenario())

@@ -12,7 +12,6 @@ from grpc import StatusCode
 from z4sql.client.connections.compatibility import find_upgrade_error
 from z4sql.proto import since
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS, Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall, Methods
@@ -92,13 +91,3 @@ async def test_new_part_of_a_request_reaches_neither_an_old_peer_nor_the_leader(
     else:
         await methods.unary_calls[rpc](data, LocalCall((), None))
         assert (leader.calls, handled) == (([rpc], []) if rpc.declaration.leader_only else ([], [message]))
-
-
-@pytest.mark.parametrize(
-    "rpc",
-    [rpc for rpc in Rpc if "/List" in rpc and rpc is not Rpc.LIST_KEYS]
-    + [Rpc.GET_NAMESPACE, Rpc.GET_SCHEDULE],
-)
-def test_linearizable_read_is_not_sent_to_a_peer_that_would_ignore_it(rpc: Rpc) -> None:
-    request = get_request_type(rpc)(linearizable=True)
-    assert [find_upgrade_error(rpc, request, version) is None for version in (5, 6)] == [False, True]

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import io
-from contextlib import redirect_stderr
 from pathlib import Path
 
 import pytest
 
-from z4sql.cli.z4 import make_parser
 from z4sql.client.consumer import stream
 from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.server.config import (
-    RENAMED_SETTINGS,
     ConfigError,
     check_setting,
     load,
@@ -257,20 +253,6 @@ def test_own_join_address_is_matched_by_peer_id_or_hostname(monkeypatch: pytest.
 def test_invalid_join_list_is_rejected(wrong: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match="Z4_JOIN"):
         load({}, {"Z4_PEER_ID": "a"} | wrong)
-
-
-@pytest.mark.parametrize(("old", "new"), RENAMED_SETTINGS.items())
-def test_old_name_of_a_setting_is_rejected_with_its_new_name(tmp_path: Path, old: str, new: str) -> None:
-    with pytest.raises(ConfigError, match=f"renamed to Z4_{new.upper()}"):
-        load({"peer_id": "p"}, {f"Z4_{old.upper()}": "1"})
-    file = tmp_path / "z4.toml"
-    file.write_text(f"{old} = 1")
-    with pytest.raises(ConfigError, match=f"renamed to '{new}'"):
-        load({"peer_id": "p", "config": file}, {})
-    errors = io.StringIO()
-    with redirect_stderr(errors), pytest.raises(SystemExit):
-        make_parser().parse_args(["server", f"--{old.replace('_', '-')}", "1"])
-    assert f"did you mean '--{new.replace('_', '-')}'" in errors.getvalue()
 
 
 def test_sql_durations_take_units_and_a_former_number_of_hours_is_rejected() -> None:

@@ -10,11 +10,18 @@ import pytest
 from benchmarks.releases import COMMITS, extract_commit
 from tests.system.peers import FaultyCluster, info_of
 from z4sql.cli.dev.local_cluster import PeerProcess
+from z4sql.server.config import PREFIX
 from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
 LAST = RELEASES[-2].name
 """The release from which this one can be upgraded."""
+_RENAMED_SETTINGS = {
+    "faults": "fault_injection",
+    "keys_max": "kv_max_bytes",
+    "tls_clients": "tls_client_auth",
+}
+"""The current name of each setting that had another name in release 0.2.0."""
 
 
 def source_of(release: str, directory: Path) -> Path:
@@ -31,6 +38,11 @@ def source_of(release: str, directory: Path) -> Path:
 def run_source(peer: PeerProcess, source: Path) -> None:
     """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+    # Release 0.2.0 understands only the old names of the settings, and later releases only the new ones.
+    for old, new in _RENAMED_SETTINGS.items():
+        stale, current = (new, old) if source.name == "z4 0.2.0" else (old, new)
+        if (value := peer.environment.pop(PREFIX + stale.upper(), None)) is not None:
+            peer.environment[PREFIX + current.upper()] = value
 
 
 def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:

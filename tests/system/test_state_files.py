@@ -24,6 +24,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask
+from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = pytest.mark.system
 
@@ -82,14 +83,14 @@ def test_single_peer_reports_damage_and_never_propagates_it(
         peer.stop()
         table = flip_table(peer, 1)
 
-        # Release 0.2.0 wrote such backups, whose own checksums are those of the damaged bytes.
+        # The backup's own checksums are those of the damaged bytes.
         backup, contents = (
             tmp_path / "backup",
             {file.name: file.read_bytes() for file in table.parent.iterdir()},
         )
         with backup.open("wb") as target:
             files = (StateFile(name, len(data), iter([data])) for name, data in contents.items())
-            write_backup(target, BackupInfo("0.2.0", "cluster", peer.name, 1, "", 3), files)
+            write_backup(target, BackupInfo(RELEASE, "cluster", peer.name, 1, "", NEWEST), files)
         directories = ["--db-data-dir", str(tmp_path / "db"), "--peer-data-dir", str(tmp_path / "log")]
         assert z4t.main(["backup", "verify", str(backup)]) == 1
         assert table.name in capsys.readouterr().err

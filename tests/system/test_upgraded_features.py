@@ -57,8 +57,7 @@ def addresses_of(cluster: FaultyCluster) -> list[str]:
 def normalize(tasks: Iterable[Task], clock_offset: timedelta) -> list[Task]:
     """Return the tasks in a form that neither an upgrade nor a failover may change.
 
-    The fields that this release derives from stored data, which the previous one omitted, are cleared. The
-    end of a running delay is converted to cluster time, which a step of the wall clock does not move.
+    The end of a running delay is converted to cluster time, which a step of the wall clock does not move.
     """
     now = datetime.now(UTC)
 
@@ -68,10 +67,6 @@ def normalize(tasks: Iterable[Task], clock_offset: timedelta) -> list[Task]:
     return [
         replace(
             task,
-            worker_name="",
-            worker_release="",
-            schedule="",
-            blocker_kind="",
             next_attempt_at=convert(task.next_attempt_at),
             steps=tuple(replace(step, wake_at=convert(step.wake_at)) for step in task.steps),
         )

@@ -41,9 +41,9 @@ def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
     cluster.revive()
 
 
-def test_consumer_rejects_a_cluster_that_would_ignore_its_steps(tmp_path: Path) -> None:
+def test_consumer_rejects_a_cluster_of_an_unsupported_release(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 1) as cluster:
-        run_source(cluster.members[0], source_of("0.3.0", tmp_path))
+        run_source(cluster.members[0], source_of("0.5.0", tmp_path))
         cluster.form()
         with Client(cluster.members[0].service_address) as client:
             client.create("n")

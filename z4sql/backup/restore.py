@@ -329,7 +329,7 @@ def _check_version(info: BackupInfo) -> None:
     if not OLDEST <= info.cluster_version <= NEWEST:
         raise RecoveryError(
             f"the backup has cluster version {info.cluster_version}; "
-            f"{describe_required_release(info.cluster_version)}"
+            f"{describe_required_release(info.cluster_version, is_backup=True)}"
         )
 
 

@@ -1,7 +1,6 @@
 """Loads the leases of earlier leaders from the replicated state, when this peer becomes the leader.
 
-The leases are listed in their grants (`z4sql.tasks.tables.grants`). A lease of cluster version 4 has no grant
-and is not loaded. It cannot be settled, and expires at its deadline.
+The leases are listed in their grants (`z4sql.tasks.tables.grants`).
 """
 
 from __future__ import annotations

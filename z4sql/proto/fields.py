@@ -58,7 +58,7 @@ PRODUCER_HEADER: Final = "z4-producer"
 HOLD_KEY: Final = "z4_hold"
 """The metadata key that protects a task from deletion. See `z4sql.tasks.tables.holds`."""
 AUTOMATIC_PREFIX: Final = "automatic: "
-"""The start of the reason for a routine change. It is for people, and for peers of release 0.5.0."""
+"""The start of the reason for a routine change. It is for people, and programs use the kind."""
 INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason for a snooze of the kind ``incompatible``. It has the same readers."""
 
@@ -89,7 +89,7 @@ class Field:
         name: The name in protobuf messages, in JSON and on the server. If it ends in ``_ms`` or ``_seconds``,
             the field is a duration, which the Python client presents as a timedelta.
         description: The comment of the SQL column, and the help text of the ``z4t`` flag.
-        since: The first cluster version that supports the field, or 0 if every version does.
+        since: The first cluster version that supports the field, or 0 if all supported versions do.
     """
 
     name: str
@@ -201,15 +201,15 @@ TASK_FIELDS: Final = (
               Extra.RESULT, FieldType.BYTES, MAX_RESULT_BYTES, is_option=False),
     TaskField("progress", "Progress that a worker reported most recently",
               Extra.PROGRESS, FieldType.TEXT, MAX_PROGRESS_BYTES, is_option=False),
-    TaskField("batch", "Batch that the task is a member of", Extra.BATCH, FieldType.NAME, since=4),
+    TaskField("batch", "Batch that the task is a member of", Extra.BATCH, FieldType.NAME),
     TaskField("after_batch", "Batch that must finish before the task starts",
-              Extra.AFTER_BATCH, FieldType.NAME, since=4),
+              Extra.AFTER_BATCH, FieldType.NAME),
     TaskField("traceback", "End of the stack trace that belongs to last_error",
               Extra.TRACEBACK, FieldType.TEXT, MAX_TRACEBACK_BYTES, is_option=False),
     TaskField("batch_result", "Number of members of after_batch in each final state, once all have finished",
               Extra.BATCH_RESULT, FieldType.BATCH_RESULT, is_option=False),
     TaskField("scope", "Pattern of the namespaces that share the task's group and batches",
-              Extra.SCOPE, FieldType.NAME, since=5),
+              Extra.SCOPE, FieldType.NAME),
     TaskField("error_fingerprint", "Fingerprint of the most recent failure, which identifies its cause",
               Extra.ERROR_FINGERPRINT, FieldType.NAME, FINGERPRINT_BYTES, is_option=False),
     TaskField("failures", "First and most recent distinct failures, as in task_failures",
@@ -354,7 +354,7 @@ SETTINGS: Final = (
     Setting("retention_seconds", "Time for which finished tasks are retained, unless they are dead",
             0, _DECADE_SECONDS, "int"),
     Setting("dead_retention_seconds", "Time for which dead tasks are retained",
-            0, _DECADE_SECONDS, "int", since=4),
+            0, _DECADE_SECONDS, "int"),
     Setting("max_concurrency", "Maximum number of concurrently running tasks",
             -1, 1_000_000_000, unset=-1, is_limit=True, stored_name="running_max"),
     Setting("rate_limit", "Maximum number of task starts per second",
@@ -364,13 +364,13 @@ SETTINGS: Final = (
     Setting("rate_limit_per_key", "Default rate limit of each limit key, in tasks per second",
             0, 1_000_000, "double", unset=0, is_limit=True, stored_name="key_starts_per_second"),
     Setting("burst", "Number of tasks that the rate limit lets start together",
-            0, 100_000, unset=0, is_limit=True, since=4),
+            0, 100_000, unset=0, is_limit=True),
     Setting("burst_per_key", "Default burst size of each limit key",
-            0, 100_000, unset=0, is_limit=True, since=4),
+            0, 100_000, unset=0, is_limit=True),
     Setting("attempt_timeout_ms", "Time after which an attempt fails, or 0 if there is no timeout",
-            0, _WEEK_MS, unset=0, since=4),
+            0, _WEEK_MS, unset=0),
     Setting("max_snoozes",
             "Number of snoozes and releases of a task after which each one counts as an attempt",
-            0, 1_000_000_000, since=4),
+            0, 1_000_000_000),
 )  # fmt: skip
 """The numeric settings of a namespace. Add new settings at the end. Pausing is a separate operation."""

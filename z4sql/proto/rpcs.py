@@ -227,7 +227,6 @@ class Rpc(StrEnum):
         audit="cancel_batch",
         leader_only=True,
         timeout_s=_BULK_TIMEOUT_S,
-        since=5,
     )
 
     # Delivery
@@ -289,7 +288,6 @@ class Rpc(StrEnum):
         "consume",
         namespaces="namespace",
         leader_only=True,
-        since=6,
     )
     SET_ARCHIVE = Declaration(
         "/z4.Archives/SetArchive",

@@ -19,26 +19,14 @@ from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS
 
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
-    "SetQuotaRequest": {"max_records": 5, "max_keys": 5, "max_key_bytes": 5},
-    "ListTasksRequest": {"error_fingerprint": 5, "task_name": 5, "linearizable": 6},
-    "ChangeTaskRequest": {"discard_steps": 5, "force": 6},
-    "ChangeTasksRequest": {"error_fingerprint": 5, "task_name": 5, "discard_steps": 5, "force": 6},
-    "DeleteNamespaceRequest": {"force": 6},
-    "GetNamespaceRequest": {"linearizable": 6},
-    "GetScheduleRequest": {"linearizable": 6},
-    "ListLimitsRequest": {"linearizable": 6},
-    "ListNamespacesRequest": {"linearizable": 6},
-    "ListQuotasRequest": {"linearizable": 6},
-    "ListSchedulesRequest": {"linearizable": 6},
     "CreateTaskRequest": {row.name: row.since for row in TASK_OPTIONS},
     "Schedule": {row.name: row.since for row in SCHEDULE_OPTIONS},
     "UpdateNamespaceRequest": {row.name: row.since for row in SETTINGS},
 }
 """The first cluster version of each new request field, keyed by message name and then by field name.
 
-The message may be nested in a request at any depth. The entries of older versions keep a client from sending
-an option that a peer of an unsupported release would ignore. The first version of an RPC is in its
-`z4sql.proto.rpcs.Declaration`.
+The message may be nested in a request at any depth. An entry can be deleted once its version is the oldest
+supported one. The first version of an RPC is in its `z4sql.proto.rpcs.Declaration`.
 """
 
 

@@ -635,8 +635,6 @@ class Settings:
 
 
 _FIELDS: Final = {setting.name: setting for setting in fields(Settings)}
-RENAMED_SETTINGS: Final = {"sql_idle_seconds": "sql_idle_after", "sql_recent_hours": "sql_recent_window"}
-"""The current name of each setting that the previous release named differently. An old name is an error."""
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -713,8 +711,6 @@ def _redact(message: str, value: object) -> str:
 
 
 def _describe_unknown(name: str) -> str:
-    if name in RENAMED_SETTINGS:
-        return f"the setting {name!r} has been renamed to {RENAMED_SETTINGS[name]!r}, which takes a duration"
     near = get_close_matches(name, _FIELDS, n=1)
     hint = f"did you mean {near[0]!r}?" if near else f"known: {', '.join(_FIELDS)}"
     return f"unknown setting {name!r}; {hint}"
@@ -728,15 +724,9 @@ def load(flags: Mapping[str, object], environment: Mapping[str, str]) -> Setting
         environment: The environment variables.
 
     Raises:
-        ConfigError: If a setting is missing, invalid, renamed or in conflict with another one. The message
-            names its variable or file key.
+        ConfigError: If a setting is missing, invalid or in conflict with another one. The message names its
+            variable or file key.
     """
-    for old, new in RENAMED_SETTINGS.items():
-        if environment.get(PREFIX + old.upper()):
-            raise ConfigError(
-                f"{PREFIX}{old.upper()} has been renamed to {PREFIX}{new.upper()}, which takes a duration "
-                f"such as {_FIELDS[new].metadata['default']}"
-            )
     values = _collect_values(_FIELDS, flags, environment)
     if "peer_id" not in values:
         raise ConfigError(

@@ -42,7 +42,7 @@ def has_new_option(request: pb.CreateTaskRequest | pb.CreateTasksRequest) -> boo
 
 
 def check_cluster_version(cluster_version: int) -> None:
-    """Raise `PreconditionFailed` if a cluster is too old for a consumer, whose steps it would ignore."""
+    """Raise `PreconditionFailed` if a cluster is too old for a consumer, whose reports it would ignore."""
     if cluster_version < OLDEST:
         problem = f"a consumer of z4 {RELEASE} requires every member to run z4 {RELEASES[-2].name} or newer"
         raise PreconditionFailed(f"{problem}. Upgrade the cluster first", reason=UPGRADE_INCOMPLETE)

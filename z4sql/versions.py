@@ -63,7 +63,7 @@ def describe_required_release(cluster_version: int, *, is_backup: bool = False) 
             f"cluster version is {OLDEST}, and take a new backup"
         )
     return (
-        f"z4 {RELEASE} cannot read it; upgrade to z4 {last.name} first. If the cluster version is already "
-        f"{OLDEST} or higher, the logs still have older entries. In that case, run each other peer with "
-        "Z4_REWRITE_INTERVAL=1m until it logs files_rewritten, and add this peer again with empty directories"
+        f"z4 {RELEASE} cannot read it; upgrade to z4 {last.name} first. When the cluster version is "
+        f"{OLDEST}, run each peer with z4 {RELEASES[-2].name} and Z4_REWRITE_INTERVAL=1m until it logs "
+        "files_rewritten, which removes the older entries from its log"
     )

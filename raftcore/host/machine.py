@@ -164,6 +164,19 @@ class StoreMachine(Protocol):
 
 
 @runtime_checkable
+class VersionedMachine(Protocol):
+    """A `StateMachine` that cannot apply the commands of all its earlier versions.
+
+    The host sends the entries in its log to new replicas, even if it has applied them long ago. It therefore
+    does not start with a log that those replicas could not apply.
+    """
+
+    def check_oldest_command(self, command: bytes, /) -> None:
+        """Raise `UnsupportedFormat` if the oldest command in the log is too old. The machine is closed."""
+        ...
+
+
+@runtime_checkable
 class CostedMachine(Protocol):
     """A `StateMachine` that can estimate how long each command takes to apply.
 

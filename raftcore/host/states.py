@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
+from raftcore.core.codec import decode_group
 from raftcore.core.errors import Corrupt, DataLost, StorageError
-from raftcore.core.types import Index, NodeId, ShardId
-from raftcore.host.machine import DirectoryMachine, StateMachine
+from raftcore.core.types import EntryKind, Index, NodeId, ShardId
+from raftcore.host.machine import DirectoryMachine, StateMachine, VersionedMachine
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.directory import replace_directory, sync_directory
 from raftcore.storage.log_store import RocksLogStore
@@ -46,7 +48,10 @@ def check_state(
         DataLost: If the log has been compacted and there is no state at all, which suggests an unmounted
             disk.
         StorageError: If the state is missing and the state of another host is present instead.
+        UnsupportedFormat: If the log has commands that are too old for a `VersionedMachine`.
     """
+    if isinstance(machine, VersionedMachine) and (command := _read_oldest_command(log, shard, node)):
+        machine.check_oldest_command(command)
     if not isinstance(machine, DirectoryMachine):
         return
     others, has_state = _states(machine, shard, node)
@@ -72,6 +77,17 @@ def check_state(
         "peers are mixed up, and start each peer with its own log and state. If one of them is lost and "
         "the other peers have a quorum, move both aside and restart"
     )
+
+
+def _read_oldest_command(log: RocksLogStore, shard: ShardId, node: NodeId) -> bytes:
+    """Return the first command in a replica's log, or empty bytes if there is none or it is damaged."""
+    first_index, last_index = log.bounds(shard, node)
+    with suppress(Corrupt, DataLost):
+        for index in range(first_index, last_index + 1):
+            for entry in log.entries(shard, node, Index(index), Index(index + 1), 0) or ():
+                if entry.kind == EntryKind.COMMANDS:
+                    return bytes(decode_group(entry.data)[0])
+    return b""
 
 
 def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Index:

@@ -281,7 +281,7 @@ async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Sche
     """
     plan.anchor_us = next_us = world.clock_us() - late_s * 1_000_000
     command = pb.SetSchedule(namespace=namespace, name=name, plan=plan.SerializeToString(), next_us=next_us)
-    version = world.cluster_version() if world.log else 3
+    version = world.cluster_version()
     await world.execute_command(
         pb.Command(version=version, stamp_us=world.stamp_us(), set_schedule=command).SerializeToString()
     )
@@ -371,7 +371,6 @@ def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path) -> None:
     async def history() -> None:
         world = World(tmp_path / "state", 1)
         calls = Calls(world)
-        await world.execute_command(world.builder.raise_cluster_version(OLDEST))
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
         await store_unchecked(world, "n", "n", plan, 900)
         again = api_pb.Schedule(namespace="n", every_ms=1_000, overlap="all", catch_up="all")

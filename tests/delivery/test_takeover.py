@@ -180,30 +180,6 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
     assert not [event for event in events if event["log_level"] == "error"]
 
 
-def test_leases_without_a_grant_expire_at_their_deadline(tmp_path: Path) -> None:
-    """Cluster version 4 stored no grants, so a new leader does not load such leases."""
-
-    async def play() -> None:
-        world = World(tmp_path / "state", 1, 4)
-        _, (canceled, running) = await lease(world, 2, lease_ms=100_000, session=SESSION, stream=1)
-        await world.change("n", canceled.task_id, ChangeKind.CANCEL)
-        await world.execute_command(world.builder.raise_cluster_version(NEWEST))
-        world.depose(from_snapshot=True)
-        consumer = await connect(world, session=b"o" * 16, stream=1)
-        consumer.add_credit(2)
-        await asyncio.sleep(99)
-        assert world.is_valid(running) and world.machine.revoked.leases and not world.machine.grants.by_token
-        await asyncio.sleep(1 + SLACK_S)
-        assert not world.is_valid(running) and not world.machine.revoked.leases
-        (again,) = consumer.take(2, 1 << 30)
-        assert again.task_id == running.task_id
-        assert await settle(world, running.token, SettleKind.ACK) is SettleOutcome.STALE
-        assert await settle(world, again.token, SettleKind.ACK) is SettleOutcome.DONE
-        assert not audit(world.machine.store)
-
-    run(play())
-
-
 def test_lost_worker_frees_its_leases_and_slots_after_a_snapshot(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)

@@ -9,7 +9,8 @@ import pytest
 
 from benchmarks.releases import COMMITS, extract_commit
 from tests.system.peers import FaultyCluster, info_of
-from z4sql.cli.dev.local_cluster import PeerProcess
+from tests.waiting import wait_for
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
 from z4sql.server.config import PREFIX
 from z4sql.versions import RELEASES
 
@@ -51,6 +52,18 @@ def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:
     peer.stop()
     run_source(peer, source)
     cluster.revive()
+
+
+def drop_older_entries(cluster: LocalCluster) -> None:
+    """Restart each peer, and wait until it has removed the applied entries from its log."""
+    for peer in cluster.peers:
+        peer.stop()
+        start, settings = peer.log.stat().st_size, peer.environment
+        peer.environment = settings | {"Z4_REWRITE_INTERVAL": "2s"}
+        peer.start()
+        has_rewritten = lambda log=peer.log, start=start: b"files_rewritten" in log.read_bytes()[start:]  # noqa: E731
+        wait_for(has_rewritten, f"{peer.name} to rewrite its files")
+        peer.environment = settings
 
 
 def versions_of(cluster: FaultyCluster) -> set[int]:

@@ -12,7 +12,7 @@ import pymysql
 import pytest
 
 from tests.rpc.plain_calls import call, create
-from tests.system.releases import ROOT, run_source, source_of
+from tests.system.releases import ROOT, drop_older_entries, run_source, source_of
 from tests.waiting import wait_for
 from z4sql.archive import archiver as archive
 from z4sql.archive.paths import format_folder_name
@@ -164,6 +164,8 @@ def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> No
                 wanted = release.cluster_version
                 wait_for(lambda wanted=wanted: client.cluster_info().cluster_version == wanted, "the upgrade")
             peer.stop()
+        drop_older_entries(cluster)
+        peer.stop()
         run_source(peer, ROOT)
         cluster.form()
         assert run_archiver(peer, root, "--once", *tenants) == 0

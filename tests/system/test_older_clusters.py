@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from datetime import timedelta
@@ -12,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of
-from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.peers import FaultyCluster, FaultyPeer
+from tests.system.releases import ROOT, drop_older_entries, restart_with, run_source, source_of, versions_of
 from tests.system.test_backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import OLDEST
 
 pytestmark = pytest.mark.system
 
@@ -50,24 +49,43 @@ def run_z4t(peer: FaultyPeer, *arguments: str | Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
-def test_data_directory_of_0_5_0_is_left_intact_and_can_be_upgraded_through_0_6_0(
-    tmp_path: Path, is_killed: bool
-) -> None:
-    """A killed peer has not flushed its state, so only its log shows the cluster version."""
-    with FaultyCluster(tmp_path, 1) as cluster:
-        (peer,), task_id = cluster.members, start_0_5_0(cluster, tmp_path)
-        peer.kill() if is_killed else peer.stop()
-        run_source(peer, ROOT)
-        peer.start()
-        assert peer.wait_ended() == 1
-        assert "has cluster version 6" in peer.log_text() and "upgrade to z4 0.6.0 first" in peer.log_text()
-        assert ("the log has" in peer.log_text()) == is_killed
+def assert_rejected(peer: FaultyPeer, problem: str) -> None:
+    """Check that this release neither runs nor recovers the stopped peer, and leaves its state as it is."""
+    read_state = lambda: {path: path.read_bytes() for path in peer.directory.glob("db/state-1-*/*")}  # noqa: E731
+    state, start = read_state(), len(peer.log_text())
+    run_source(peer, ROOT)
+    peer.start()
+    assert peer.wait_ended() == 1
+    directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    recovered = run_cli("z4", "recover", "--yes", f"--peer-id={peer.name}", *directories)
+    assert recovered.returncode == 1
+    for output in (peer.log_text()[start:], recovered.stderr):
+        assert problem in output and "upgrade to z4 0.6.0 first" in output and "Z4_REWRITE_INTERVAL" in output
+    assert state and read_state() == state
 
-        upgrade(cluster, source_of("0.5.0", tmp_path), OLDEST - 1)
+
+def test_older_directories_are_left_intact_and_can_be_upgraded(tmp_path: Path) -> None:
+    """A new peer would stop at the older entries, possibly as a voter, so no peer may retain them."""
+    with FaultyCluster(tmp_path, 2) as cluster:
+        peer, late = cluster.members
+        cluster.peers = cluster.members = [peer]
+        task_id = start_0_5_0(cluster, tmp_path)
+        peer.kill()
+        assert_rejected(peer, "the log has cluster version 6")
+
         upgrade(cluster, source_of("0.6.0", tmp_path), OLDEST)
-        upgrade(cluster, ROOT, OLDEST)
-        assert create_reminder(peer) == task_id
+        peer.stop()
+        assert_rejected(peer, "the log has cluster version 6")
+
+        run_source(peer, source_of("0.6.0", tmp_path))
+        drop_older_entries(cluster)
+        restart_with(cluster, peer.name, ROOT)
+        cluster.members.append(late)
+        late.start()
+        cluster.wait_healthy(late, leaderless=True)
+        run_z4t(peer, "-p", late.peer_address, "-id", late.name, "add-peer")
+        assert check(peer.service_address, HANG_TIMEOUT_S) == EQUAL
+        assert create_reminder(late) == task_id
 
 
 def test_older_backup_is_rejected_and_can_be_converted(tmp_path: Path) -> None:
@@ -100,35 +118,3 @@ def test_older_backup_is_rejected_and_can_be_converted(tmp_path: Path) -> None:
         assert restored(new_file, new.members[0]).returncode == 0
         new.form()
         assert create_reminder(new.members[0]) == task_id
-
-
-@pytest.mark.scenario
-def test_new_peer_stops_at_older_entries_and_joins_after_a_rewrite(tmp_path: Path) -> None:
-    with FaultyCluster(tmp_path, 2) as cluster:
-        first, late = cluster.members
-        cluster.peers = cluster.members = [first]
-        task_id = start_0_5_0(cluster, tmp_path)
-        upgrade(cluster, source_of("0.6.0", tmp_path), OLDEST)
-        upgrade(cluster, ROOT, NEWEST)
-        add_peer = ("-p", late.peer_address, "-id", late.name, "add-peer")
-        try:
-            late.start()
-            wait_for(lambda: info_of(late), "the new peer to start")
-            run_cli("z4t", "-t", first.service_address, "--timeout", "5s", *add_peer)
-            assert late.wait_ended() == 1
-            assert "the log has cluster version 6" in late.log_text()
-            assert "Z4_REWRITE_INTERVAL" in late.log_text()
-            assert create_reminder(first) == task_id
-
-            run_z4t(first, "-id", late.name, "remove-peer")
-            shutil.rmtree(late.directory)
-            first.environment["Z4_REWRITE_INTERVAL"] = "2s"
-            restart_with(cluster, first.name, ROOT)
-            wait_for(lambda: "files_rewritten" in first.log_text(), "the rewrite")
-            late.start()
-            wait_for(lambda: info_of(late), "the new peer to start")
-            run_z4t(first, *add_peer)
-            assert check(first.service_address, HANG_TIMEOUT_S) == EQUAL
-            assert create_reminder(late) == task_id
-        finally:
-            late.stop()

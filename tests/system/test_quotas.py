@@ -12,7 +12,7 @@ import pytest
 
 from tests.rpc.plain_calls import call
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.releases import ROOT, drop_older_entries, restart_with, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import EQUAL, check
 from z4sql.client import Client, Quota, QuotaExceeded
@@ -59,6 +59,8 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
         with Client(endpoints, rpc_timeout=HANG_TIMEOUT_S) as client:
             for release in RELEASES[2:]:
                 source = ROOT if release is RELEASES[-1] else source_of(release.name, tmp_path)
+                if source == ROOT:
+                    drop_older_entries(cluster)
                 for peer in cluster.members:
                     restart_with(cluster, peer.name, source)
                 wanted = {release.cluster_version}

@@ -291,6 +291,12 @@ class TaskMachine:
             raise
         return results
 
+    def check_oldest_command(self, command: bytes) -> None:
+        """Reject a log that is too old. See `raftcore.host.machine.VersionedMachine`."""
+        if (version := pb.Command.FromString(command).version) < OLDEST:
+            advice = describe_required_release(version)
+            raise UnsupportedFormat(f"the log has cluster version {version}; {advice}")
+
     def counts(self, namespace: str) -> Mapping[State, int]:
         """Return the exact number of tasks in each state of a namespace, as of the applied index.
 

@@ -15,10 +15,8 @@ def test_clock_exchange_uses_the_released_keys() -> None:
     response = time.respond(b'{"count_us": 5000000000, "differing": {"b": 7}}')
     assert json.loads(response).keys() == {"count_us", "clock_us", "told", "uptime_us"}
     assert time.now_us() >= 5_000_000_000 and time.skewed_clocks == {"b": 7}
-    assert (
-        time.decode_response(b'{"count_us": 1, "clock_us": 2, "uptime_us": 3, "told": true}', 0).cluster_us
-        == 1
-    )
+    response = b'{"count_us": 1, "clock_us": 2, "uptime_us": 3, "told": true}'
+    assert time.decode_response(response, 0).cluster_us == 1
 
 
 def test_identity_uses_the_released_key_for_log_starts() -> None:

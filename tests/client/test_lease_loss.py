@@ -77,7 +77,7 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
         assert lease.lost.is_set() and waiting.done()
         proxy.drops_all = False
         proxy.disconnect_all()
-        await until(lambda: lease.lost._remaining_s() > 0)
+        await until(lambda: lease.lost.remaining_s() > 0)
         assert lease.lost.is_set(), "a renewal must not hide the loss"
         lease.lost.clear()
         await until(lambda: not lease.lost.is_set() or lease.lost.clear())

@@ -80,7 +80,7 @@ def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: T
             AsyncClient(cluster.address) as client,
             client.consume("prefetch.due", ack_deadline=600) as consumer,
         ):
-            delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer()
+            delivery, buffer = await anext(aiter(consumer)), PrefetchBuffer(consumer._leases)
             delivery._received_s = old_s = delivery._received_s - 300
             buffer.add(delivery)
             async with asyncio.timeout(HANG_TIMEOUT_S):

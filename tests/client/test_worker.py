@@ -149,9 +149,9 @@ def test_handler_notices_an_expired_lease_before_the_worker_does(cluster: TestCl
         attempt = current_attempt()
         seen.append(attempt.is_canceled)
         lost = attempt.delivery.lost
-        deadline_s, lost._deadline_s = lost._deadline_s, 0
+        deadline_s, lost.deadline_s = lost.deadline_s, 0
         seen.append(attempt.is_canceled)
-        lost._deadline_s = deadline_s
+        lost.deadline_s = deadline_s
 
     task_id = cluster.client.create("doubtful")
     worker.run()

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES
@@ -75,51 +75,45 @@ class Tls:
     certificate_file: str | Path | None = None
     key_file: str | Path | None = None
 
-    def _fingerprint(self) -> tuple[tuple[int, int, int], ...]:
-        """Return the inode, modification time and size of each file, to detect that one was replaced.
 
-        Raises:
-            OSError: A file does not exist or is inaccessible.
-        """
-        files = (self.ca_file, self.certificate_file, self.key_file)
-        found = [os.stat(file) for file in files if file is not None]
-        return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
+def stat_tls_files(tls: Tls) -> tuple[tuple[int, int, int], ...]:
+    """Return the inode, modification time and size of each file, to detect that one was replaced.
 
-    def _ssl_context(self) -> ssl.SSLContext:
-        """Build an `ssl` context from the TLS files. This raises the same errors as `_credentials`."""
-        ca, _, _ = self._read_files()
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        if ca is None:
-            context.load_default_certs()
-        else:
-            context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
-        if self.certificate_file is not None:
-            context.load_cert_chain(self.certificate_file, self.key_file)
-        return context
+    Raises:
+        OSError: A file does not exist or is inaccessible.
+    """
+    files = (tls.ca_file, tls.certificate_file, tls.key_file)
+    found = [os.stat(file) for file in files if file is not None]
+    return tuple((stat.st_ino, stat.st_mtime_ns, stat.st_size) for stat in found)
 
-    def _credentials(self) -> Any:
-        """Return gRPC channel credentials with the contents of the files.
 
-        Raises:
-            OSError: A file cannot be read.
-            ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
-        """
-        import grpc
+def build_ssl_context(tls: Tls) -> ssl.SSLContext:
+    """Build an `ssl` context from the TLS files. This raises the errors of `read_tls_files`."""
+    ca, _, _ = read_tls_files(tls)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if ca is None:
+        context.load_default_certs()
+    else:
+        context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
+    if tls.certificate_file is not None:
+        context.load_cert_chain(tls.certificate_file, tls.key_file)
+    return context
 
-        return grpc.ssl_channel_credentials(*self._read_files())
 
-    def _read_files(self) -> tuple[bytes | None, bytes | None, bytes | None]:
-        """Return the CA certificates, the private key and the client certificate from their files.
+def read_tls_files(tls: Tls) -> tuple[bytes | None, bytes | None, bytes | None]:
+    """Return the CA certificates, the private key and the client certificate from their files.
 
-        This method raises the same errors as `_credentials`.
-        """
-        if (self.certificate_file is None) != (self.key_file is None):
-            raise ValueError("certificate_file and key_file must be set together")
-        return (
-            _read_pem("ca_file", self.ca_file),
-            _read_pem("key_file", self.key_file),
-            _read_pem("certificate_file", self.certificate_file),
-        )
+    Raises:
+        OSError: A file cannot be read.
+        ValueError: A file is not in PEM format, or only one of `certificate_file` and `key_file` is set.
+    """
+    if (tls.certificate_file is None) != (tls.key_file is None):
+        raise ValueError("certificate_file and key_file must be set together")
+    return (
+        _read_pem("ca_file", tls.ca_file),
+        _read_pem("key_file", tls.key_file),
+        _read_pem("certificate_file", tls.certificate_file),
+    )
 
 
 class TokenFile:
@@ -199,7 +193,7 @@ class Access:
             self.token._load()
         self.check_endpoints(endpoints)
         if self.tls is not None:
-            self.tls._read_files()
+            read_tls_files(self.tls)
 
     def check_endpoints(self, endpoints: Sequence[str]) -> None:
         """Apply the checks of `check_all` that read no file."""

@@ -44,26 +44,26 @@ class LeaseLoss(asyncio.Event):
             session: The loss of the consumer's session, which also ends this lease.
         """
         super().__init__()
-        self._deadline_s = deadline_s
+        self.deadline_s = deadline_s
         self._session = session
 
-    def _remaining_s(self) -> float:
+    def remaining_s(self) -> float:
         """Return the number of seconds until the lease may expire.
 
         The result is negative after that deadline.
         """
         if self._session is None:
-            return self._deadline_s - lease_clock_s()
-        return min(self._deadline_s, self._session._deadline_s) - lease_clock_s()
+            return self.deadline_s - lease_clock_s()
+        return min(self.deadline_s, self._session.deadline_s) - lease_clock_s()
 
     def is_set(self) -> bool:
         """Return True if the holder must assume that another client can have the lease."""
-        return super().is_set() or self._remaining_s() <= 0
+        return super().is_set() or self.remaining_s() <= 0
 
     async def wait(self) -> Literal[True]:
         """Wait until `is_set` returns True."""
         while not self.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(min(self._remaining_s(), _POLL_S)):
+                async with asyncio.timeout(min(self.remaining_s(), _POLL_S)):
                     return await super().wait()
         return True

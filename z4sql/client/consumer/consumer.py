@@ -155,7 +155,7 @@ class AsyncConsumer:
             self._failure = (
                 error if isinstance(error, Z4Error) else Z4Error(f"{type(error).__name__}: {error}")
             )
-        self._leases.session_loss._deadline_s = -math.inf
+        self._leases.session_loss.deadline_s = -math.inf
         self._leases.changed.set()
         self._stream.started.set()
         self._outbox.is_closed = True

@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from datetime import timedelta
 from itertools import chain
 
-from z4sql.client.consumer.leases import AsyncDelivery, LeaseTable, TimedOut
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseTable, TimedOut, has_elapsed
 from z4sql.client.consumer.outbox import Outcome
-from z4sql.client.consumer.stalls import STALL_S
-from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ErrorKind, classify
 
@@ -35,20 +32,18 @@ class Inbox:
         leases, now_s = self._leases, asyncio.get_running_loop().time()
         leases.outbox.credit.use(len(messages))
         for message in messages:
-            delivery = AsyncDelivery(leases, Task._from_message(message.task), message.lease_token, now_s)
-            leases.open[delivery.token] = delivery
-            if now_s - leases.stalls.previous_tick_s > max(STALL_S, delivery._lease_s / 3):
-                # The response may have arrived during a stall, so the lease may already have ended.
-                self._start_verification(delivery)
-            else:
+            delivery, is_valid = leases.add(message, now_s)
+            if is_valid:
                 self._append(delivery)
+            else:
+                self._start_verification(delivery)
         leases.changed.set()
 
     def take(self) -> AsyncDelivery | None:
         """Return the next delivery whose lease has not expired, or None if there is none."""
         while self.queues:
             delivery = self._pop()
-            if asyncio.get_running_loop().time() < delivery._received_s + delivery._lease_s:
+            if not has_elapsed(delivery, 1):
                 return delivery
             self._leases.drop(delivery)
         return None
@@ -96,7 +91,7 @@ class Inbox:
         verification.add_done_callback(self._on_verified)
 
     async def _verify(self, delivery: AsyncDelivery) -> None:
-        match await delivery.extend(timedelta(seconds=delivery._lease_s)):
+        match await delivery.extend(delivery.lease):
             case Outcome.DONE:
                 self._append(delivery)
                 self._leases.changed.set()

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Any, Final, Protocol
 
 from z4sql.client.consumer.outbox import Outbox, Outcome
-from z4sql.client.consumer.stalls import StallDetector
+from z4sql.client.consumer.stalls import STALL_S, StallDetector
 from z4sql.client.errors import MAX_DELAY_S, PublicText, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
 from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
@@ -310,13 +310,13 @@ class AsyncDelivery:
         # A late response to an extension that timed out looks like the response to this one.
         sent_s = self._extension_sent_s = min(self._extension_sent_s, lease_clock_s())
         # An extension can also shorten the lease, even if its response is lost.
-        self.lost._deadline_s = min(self.lost._deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
+        self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
         outcome = await self._leases.outbox.submit(
             pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
         )
         if outcome is Outcome.DONE:
             self._received_s, self._lease_s = requested_s, lease_s
-            self.lost._deadline_s, self._extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
+            self.lost.deadline_s, self._extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
         elif outcome is Outcome.STALE:
             self.lost.set()
         return outcome
@@ -349,6 +349,11 @@ class AsyncDelivery:
         outcome = await self._leases.outbox.submit(message) if self._leases.remove(self) else Outcome.STALE
         self.is_dead = isinstance(message, pb.Nack) and message.dead and outcome is Outcome.DONE
         return outcome
+
+
+def has_elapsed(delivery: AsyncDelivery, fraction: float) -> bool:
+    """Return True if `fraction` of the lease has passed since its delivery or its last extension."""
+    return asyncio.get_running_loop().time() >= delivery._received_s + delivery._lease_s * fraction
 
 
 def _check_step_name(name: str) -> None:
@@ -394,6 +399,16 @@ class LeaseTable:
         """
         self.changed = asyncio.Event()
         """Set when the consumer's iterator may have a delivery to return or a reason to stop."""
+
+    def add(self, message: pb.Delivery, now_s: float) -> tuple[AsyncDelivery, bool]:
+        """Track a new delivery.
+
+        Returns:
+            The delivery, and False if it may have arrived during a stall in which its lease has ended.
+        """
+        delivery = AsyncDelivery(self, Task._from_message(message.task), message.lease_token, now_s)
+        self.open[delivery.token] = delivery
+        return delivery, now_s - self.stalls.previous_tick_s <= max(STALL_S, delivery._lease_s / 3)
 
     def is_open(self, delivery: AsyncDelivery) -> bool:
         """Return True if `delivery` is in the table."""
@@ -523,7 +538,7 @@ class LeaseRenewer:
             self._late_s = self._loop.time()
         self._timer.cancel()
         self._timer = self._loop.call_later(
-            min(self._delivery.lost._remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
+            min(self._delivery.lost.remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
         )
         self._extending = asyncio.create_task(self._extend_until_confirmed())
 
@@ -536,7 +551,7 @@ class LeaseRenewer:
                 self.end()
             elif outcome is Outcome.UNKNOWN:
                 await asyncio.sleep(_RETRY_S)
-            elif self._delivery.lost._deadline_s > lease_clock_s():
+            elif self._delivery.lost.deadline_s > lease_clock_s():
                 self._timer.cancel()
                 self._timer, self._extending = self._schedule_extension(), None
                 return

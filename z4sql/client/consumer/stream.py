@@ -141,14 +141,14 @@ class ConsumeStream:
             if error.code() is grpc.StatusCode.ABORTED:
                 # A clone of this process, for example in a copied virtual machine, uses the same session ID.
                 self.start.session = os.urandom(_SESSION_BYTES)
-                session_loss._deadline_s = -math.inf
+                session_loss.deadline_s = -math.inf
         finally:
             self._current = None
         if is_broken and self._has_response:
             # The call may have broken at the start of a stall of this process.
             stall_s = asyncio.get_running_loop().time() - self._leases.stalls.previous_tick_s - 2 * POLL_S
             deadline_s = lease_clock_s() - max(0.0, stall_s) + _RECONNECT_S
-            session_loss._deadline_s = min(session_loss._deadline_s, deadline_s)
+            session_loss.deadline_s = min(session_loss.deadline_s, deadline_s)
 
     def _log_outage(self) -> None:
         """Log a warning periodically while the consumer cannot reach the cluster."""
@@ -202,14 +202,14 @@ class ConsumeStream:
             if session_loss.is_set():
                 # The leader may have released these tasks. Only an extension can confirm their leases.
                 for delivery in self._leases.open.values():
-                    delivery.lost._deadline_s = -math.inf
-            session_loss._deadline_s = self._opened_s + _CONTACT_S
+                    delivery.lost.deadline_s = -math.inf
+            session_loss.deadline_s = self._opened_s + _CONTACT_S
             self.started.set()
         for settlement in response.settled:
             self._outbox.on_settlement(settlement)
         if response.deliveries:
             if not self._leases.open:
-                session_loss._deadline_s = max(session_loss._deadline_s, lease_clock_s() + _FIRST_CONTACT_S)
+                session_loss.deadline_s = max(session_loss.deadline_s, lease_clock_s() + _FIRST_CONTACT_S)
             self.inbox.receive(response.deliveries)
         if response.revoked:
             self.inbox.revoke(response.revoked)
@@ -251,7 +251,7 @@ class ConsumeStream:
         sent_s = lease_clock_s()
         with contextlib.suppress(Z4Error):  # The client was closed, which also ends the stream.
             if await self._connection.ping(current[1]) and current is self._current and not current[1].done():
-                self._leases.session_loss._deadline_s = sent_s + _CONTACT_S
+                self._leases.session_loss.deadline_s = sent_s + _CONTACT_S
 
     def _is_unresponsive(self, now_s: float) -> bool:
         if not self._has_response:

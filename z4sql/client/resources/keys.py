@@ -404,7 +404,7 @@ class KeyLease:
             Z4Error: The cluster did not grant the lease.
         """
         await self._renew()
-        if self.lost._remaining_s() < self._ttl.total_seconds() / 2:
+        if self.lost.remaining_s() < self._ttl.total_seconds() / 2:
             # The first call was slow, for example because it waited for an election.
             await self._renew()
         self.lost.clear()
@@ -447,7 +447,7 @@ class KeyLease:
             # A deadline that has passed stays reported until the holder clears the event.
             self.lost.set()
         self._identity, self._sent_s = identity, sent_s
-        self.lost._deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
+        self.lost.deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
 
 
 class Mirror(Mapping[str, bytes]):

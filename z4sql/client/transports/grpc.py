@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -15,7 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from z4sql.client.access import Metadata, Tls
+from z4sql.client.access import Metadata, Tls, read_tls_files, stat_tls_files
 from z4sql.client.errors import Closed, Code
 from z4sql.client.runtime.forks import claim_grpc
 from z4sql.client.runtime.loops import read_in_thread
@@ -190,16 +191,16 @@ class GrpcTransport:
     def load_credentials(self) -> None:
         """Read the TLS files. This call blocks, and must precede the first request."""
         if self._tls is not None:
-            self._tls_fingerprint, self._pems = self._tls._fingerprint(), self._tls._read_files()
+            self._tls_fingerprint, self._pems = stat_tls_files(self._tls), read_tls_files(self._tls)
 
     async def reload_credentials(self, timeout_s: float) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
         if self._tls is None:
             return
         with suppress(OSError, ValueError):
-            fingerprint = await read_in_thread(timeout_s, self._tls._fingerprint)
+            fingerprint = await read_in_thread(timeout_s, partial(stat_tls_files, self._tls))
             if fingerprint != self._tls_fingerprint:
-                self._pems = await read_in_thread(timeout_s, self._tls._read_files)
+                self._pems = await read_in_thread(timeout_s, partial(read_tls_files, self._tls))
                 self._tls_fingerprint = fingerprint
                 # An existing channel would reconnect with the credentials that it was created with.
                 await self._close_channels()
@@ -243,7 +244,7 @@ def dial_blocking(address: str, tls: Tls | None = None) -> grpc.Channel:
     """Return a blocking (non-asyncio) channel to `address`."""
     if tls is None:
         return grpc.insecure_channel(address, options=OPTIONS)
-    return grpc.secure_channel(address, tls._credentials(), options=OPTIONS)
+    return grpc.secure_channel(address, grpc.ssl_channel_credentials(*read_tls_files(tls)), options=OPTIONS)
 
 
 def decode_failure(error: Any) -> AttemptFailed:

@@ -23,7 +23,7 @@ from http import HTTPStatus
 from http.client import BadStatusLine, HTTPException, HTTPResponse
 from typing import Any, Final, TypeVar, cast
 
-from z4sql.client.access import Metadata, Tls
+from z4sql.client.access import Metadata, Tls, build_ssl_context, stat_tls_files
 from z4sql.client.errors import Code
 from z4sql.client.transports.base import AttemptFailed
 
@@ -324,9 +324,9 @@ class HttpTransport:
 
     def _load_context(self, tls: Tls) -> ssl.SSLContext:
         try:
-            fingerprint = tls._fingerprint()
+            fingerprint = stat_tls_files(tls)
             if self._context is None or self._context[0] != fingerprint:
-                self._context = fingerprint, tls._ssl_context()
+                self._context = fingerprint, build_ssl_context(tls)
         except (OSError, ValueError) as error:
             # While the files are being replaced, keep the old context.
             if self._context is None:

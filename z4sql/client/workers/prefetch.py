@@ -5,14 +5,15 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 
-from z4sql.client.consumer.leases import AsyncDelivery, LeaseRenewer
+from z4sql.client.consumer.leases import AsyncDelivery, LeaseRenewer, LeaseTable
 from z4sql.client.lease_loss import lease_clock_s
 
 
 class PrefetchBuffer:
     """A queue of deliveries that have not started, whose leases are renewed while they wait."""
 
-    def __init__(self) -> None:
+    def __init__(self, leases: LeaseTable) -> None:
+        self._leases = leases
         self._waiting: OrderedDict[AsyncDelivery, tuple[LeaseRenewer, float]] = OrderedDict()
         """Each delivery's renewer, and the time at which its task expires, measured by `lease_clock_s`."""
 
@@ -34,14 +35,14 @@ class PrefetchBuffer:
             renewer.stop()
             if not delivery.lost.is_set() and lease_clock_s() < expires_s:
                 return delivery
-            delivery._leases.release(delivery)
+            self._leases.release(delivery)
         return None
 
     def release(self, delivery: AsyncDelivery) -> None:
         """Return a waiting task to the cluster, without using an attempt."""
         renewer, _ = self._waiting.pop(delivery)
         renewer.stop()
-        delivery._leases.release(delivery)
+        self._leases.release(delivery)
 
     def release_all(self) -> None:
         """Return all waiting tasks to the cluster."""

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final
 
 from z4sql.client.consumer.consumer import AsyncConsumer
-from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery, LeaseRenewer, TimedOut
+from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery, LeaseRenewer, TimedOut, has_elapsed
 from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Z4Error
@@ -72,11 +72,12 @@ class HandlerRunner:
         cleanup_s: float,
     ) -> None:
         self._consumer = consumer
+        self._leases = consumer._leases
         self._cleanup_s = cleanup_s
         self._running: set[asyncio.Task[None]] = set()
         self._in_slots: dict[AsyncDelivery, ProcessCall | None] = {}
         """The deliveries whose handlers are starting or running, unless abandoned, and their processes."""
-        self._prefetched = PrefetchBuffer()
+        self._prefetched = PrefetchBuffer(self._leases)
         self._stopping = threading.Event()
         self.received_count = 0
         self._function = function = registration.function
@@ -130,7 +131,7 @@ class HandlerRunner:
             if self._has_free_slot():
                 self._start(delivery)
             elif self._stopping.is_set():
-                delivery._leases.release(delivery)
+                self._leases.release(delivery)
             else:
                 self._prefetched.add(delivery)
 
@@ -210,7 +211,7 @@ class HandlerRunner:
             await delivery.release()
             return
         progress, started_s = ProgressReporter(delivery), time.monotonic()
-        steps = StepWriter(delivery, self._stopping)
+        steps = StepWriter(delivery, self._leases.outbox, self._stopping)
         executor = Executor(
             self._function, delivery.task, self._context.copy(), progress, steps, delivery=delivery
         )
@@ -251,9 +252,8 @@ class HandlerRunner:
 
     async def _wait_for_loop(self, delivery: AsyncDelivery) -> None:
         """Hold the task of an async handler while the loop is blocked, so that its timeout does not start."""
-        clock = asyncio.get_running_loop().time
         while self._threads is None and self._health.probe.blocked_s and not delivery.revocation:
-            if clock() - delivery._received_s > delivery._lease_s / 3:
+            if has_elapsed(delivery, 1 / 3):
                 await delivery.extend()
             await asyncio.sleep(CHECK_INTERVAL_S)
 
@@ -269,7 +269,7 @@ class HandlerRunner:
         self._abandoned[run] = waiting
         if isinstance(run.state.cancel_reason, TimedOut) and (lines := _format_log(run)):
             # The run may never end, and a nack would let the next task of its group start.
-            delivery._leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
+            self._leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
         lost_count = self.abandoned_count - self._health.max_abandoned
         if lost_count <= 0:
             self._consumer.resize(1)

@@ -23,7 +23,7 @@ from datetime import timedelta
 from typing import Any, Final, NamedTuple, NoReturn, Protocol
 
 from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery
-from z4sql.client.consumer.outbox import Outcome
+from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
 from z4sql.client.model import Task, to_timedelta
 from z4sql.client.serialization.serializer import Serializer, build_result_serializer
@@ -93,7 +93,8 @@ def resolve_with(verdict: HandlerVerdict | None) -> Future[HandlerVerdict | None
 class StepWriter:
     """The `StepSink` that stores steps in the cluster. Create it on the consumer's event loop."""
 
-    def __init__(self, delivery: AsyncDelivery, stopping: threading.Event) -> None:
+    def __init__(self, delivery: AsyncDelivery, outbox: Outbox, stopping: threading.Event) -> None:
+        self._outbox = outbox
         self._delivery = delivery
         self._stopping = stopping
         self._loop = asyncio.get_running_loop()
@@ -115,7 +116,7 @@ class StepWriter:
     async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
         """Store `step`. Without one, an extension confirms the lease."""
         delivery, outcome = self._delivery, Outcome.UNKNOWN
-        while not (delivery.is_settled or delivery._leases.outbox.is_closed):
+        while not (delivery.is_settled or self._outbox.is_closed):
             try:
                 outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
             except Z4Error as error:

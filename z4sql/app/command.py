@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import os
 import sys
@@ -11,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from z4sql.app.application import App
 from z4sql.client import Worker, Z4Error
@@ -27,6 +28,10 @@ from z4sql.client.workers.options import (
     show_worker_log,
 )
 from z4sql.client.workers.programs import Program
+from z4sql.versions import RELEASE
+
+_GC_THRESHOLD: Final = 20_000
+"""The allocations between garbage collections. With Python's default, they scan running tasks many times."""
 
 _log = logging.getLogger("z4.worker")
 
@@ -49,6 +54,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--no-apply-policies", action="store_true", help="leave retry policies and schedules unchanged")
     add("--no-processes", action="store_true", help="run tasks with process=True in the worker's own process")
     add_worker_arguments(parser)
+    add("--version", action="version", version=f"%(prog)s {RELEASE}", help="print the version")
     return parser
 
 
@@ -82,12 +88,15 @@ def _run_reloaded(options: argparse.Namespace) -> None:
 
 def _run(options: argparse.Namespace) -> None:
     program = Program(partial(_load_worker, options, os.getcwd()))
+    # The application can set another threshold when it is imported.
+    gc.set_threshold(_GC_THRESHOLD)
     app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
     try:
         worker = _build_worker(app, options, program)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
+    gc.freeze()  # Collections need not scan the imported modules.
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True
     )

@@ -32,7 +32,7 @@ from z4sql.client import (
 from z4sql.client.errors import invalid
 from z4sql.client.model import to_timedelta
 from z4sql.client.runtime.loops import call_in_thread, find_running_loop
-from z4sql.client.runtime.origins import add_origin
+from z4sql.client.runtime.origins import add_origin, warn_if_own_key
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import TaskState
 
@@ -400,6 +400,7 @@ class MemoryStore:
             if task.on_existing == "refuse":
                 raise UniqueKeyHeld(f"unique_key: task {holder.id} holds {task.unique_key!r}", holder.id)
             if task.on_existing != "replace":
+                warn_if_own_key(task.namespace, holder.id)
                 return holder
             if holder.state == "scheduled":
                 holder._reset(task)

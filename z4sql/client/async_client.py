@@ -40,7 +40,7 @@ from z4sql.client.resources.keys import AsyncKeys
 from z4sql.client.resources.namespaces import AsyncNamespaces
 from z4sql.client.resources.quotas import AsyncQuotas
 from z4sql.client.resources.schedules import AsyncSchedules
-from z4sql.client.runtime.origins import add_origin, build_worker_name
+from z4sql.client.runtime.origins import add_origin, build_worker_name, running_parent, warn_if_own_key
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import BulkChange, OnExisting, TaskState
 from z4sql.proto.rpcs import Rpc
@@ -223,7 +223,10 @@ class AsyncClient:
             after_batch=after_batch,
             scope=scope,
         )
-        return await self._add_to_batch(add_origin(task._to_request()))
+        task_id = await self._add_to_batch(add_origin(task._to_request()))
+        if unique_key:
+            warn_if_own_key(namespace, task_id)
+        return task_id
 
     async def create_many(self, tasks: Iterable[NewTask]) -> Created:
         """Create a batch of tasks. Batches of a few hundred tasks are the most efficient.
@@ -243,7 +246,12 @@ class AsyncClient:
                 sent.
             Z4Error: The first call failed as a whole.
         """
-        return await self._sender.send_all([add_origin(task._to_request()) for task in tasks])
+        requests = [add_origin(task._to_request()) for task in tasks]
+        created = await self._sender.send_all(requests)
+        for request, task_id in zip(requests, created, strict=True) if running_parent.get() else ():
+            if request.unique_key:
+                warn_if_own_key(request.namespace, task_id)
+        return created
 
     async def get(
         self, namespace: str, task_id: str = "", *, unique_key: str = "", linearizable: bool = False

@@ -7,6 +7,7 @@ handler was running and the trace that was active. The name of a worker identifi
 from __future__ import annotations
 
 import json
+import logging
 import os
 import socket
 import sys
@@ -112,6 +113,16 @@ def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
     if origin := find_origin({**request.origin, **request.metadata} if request.origin else request.metadata):
         (request.origin if request.request_id else request.metadata).update(origin)
     return request
+
+
+def warn_if_own_key(namespace: str, task_id: object) -> None:
+    """Log a warning if a create with a unique key has returned `task_id`, and that task is the caller."""
+    if (parent := running_parent.get()) is not None and (parent.namespace, parent.id) == (namespace, task_id):
+        logging.getLogger("z4.worker").warning(
+            "enqueue_skipped namespace=%s task=%s: the running task itself holds the unique key, so no task "
+            "was created; to enqueue a successor, use a key for each period",
+            *(namespace, task_id),
+        )
 
 
 def declare_release(release: str) -> None:

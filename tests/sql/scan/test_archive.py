@@ -28,11 +28,13 @@ from tests.test_arguments import celery_payload
 from z4sql.access.users import EVERYTHING, Grant
 from z4sql.archive.parquet import SCHEMA
 from z4sql.archive.paths import format_folder_name
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest, TimeRange
+from z4sql.sql.scan import archive_scan
 from z4sql.sql.scan.store_scan import TaskSource
 from z4sql.sql.values.temporal import EPOCH, MICROSECOND
 from z4sql.tasks.formats.model import NewTask
@@ -201,6 +203,22 @@ async def test_archive_returns_the_same_rows_as_live_tasks(service: QueryService
         assert await run_query(service, query.format("archived_tasks", condition)) == expected, condition
         found += len(expected)
     assert found > 50
+
+
+async def test_archive_has_every_computed_column_of_live_tasks(service: QueryService) -> None:
+    columns = ", ".join(column.name for column in TASKS.computed)
+    sql = f"SELECT {columns} FROM {{}} WHERE namespace = 'shop.a' AND {ALWAYS} ORDER BY id"
+    expected = await run_query(service, sql.format("tasks"))
+    assert await run_query(service, sql.format("archived_tasks")) == expected != []
+
+
+@pytest.mark.parametrize("kind", ["parquet"])
+async def test_column_that_the_archive_cannot_supply_is_an_error(
+    service: QueryService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(archive_scan._TYPES, "wait_ms", pa.int64())
+    with pytest.raises(Exception, match=r"must store or derive.*wait_ms"):
+        await run_query(service, f"SELECT id FROM archived_tasks WHERE namespace = 'shop.a' AND {ALWAYS}")
 
 
 async def test_archive_finds_the_same_arguments_as_live_tasks(service: QueryService) -> None:

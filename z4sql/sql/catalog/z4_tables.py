@@ -98,14 +98,12 @@ _DEFINITIONS: Final = {
         namespaces={row.name: f"{row.column_type} COMMENT {row.description}" for row in SETTINGS},
     )
 }
-_COMPUTED: Final = _DEFINITIONS["computed"].columns
-"""The computed columns of a task. ``SELECT *`` omits them, because most of them parse the payload."""
-_ONLY_IN: Final = {"duration_ms": "tasks", "result_json": "tasks", "value_json": "task_steps"}
-"""The table of each computed column that the other tables lack."""
 
 
 def _list_computed(table: str) -> tuple[ColumnDefinition, ...]:
-    return tuple(column for column in _COMPUTED if _ONLY_IN.get(column.name, table) == table)
+    """Return the computed columns of ``table``. ``SELECT *`` omits them, because most parse the payload."""
+    sections = (_DEFINITIONS.get(name) for name in ("computed", f"computed_in_{table}"))
+    return tuple(column for section in sections if section for column in section.columns)
 
 
 TASKS = replace(

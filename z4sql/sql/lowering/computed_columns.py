@@ -41,5 +41,6 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             return sql("{}::json", call("my_payload_json", read("result")))
         case "value_json":
             return sql("{}::json", call("my_payload_json", sql("encode({}::varchar)", read("value"))))
-        case _:
+        case "argument_values" | "payload_json":
             return sql("{}::json", call(f"my_{name}", read("payload")))
+    raise NotImplementedError(f"the computed column {name} has no expression")

@@ -25,6 +25,7 @@ import pyarrow.compute as pc
 import structlog
 from numpy.typing import NDArray
 
+from raftcore import require
 from z4sql.proto.fields import TASK_FIELDS, FieldType
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
 from z4sql.sql.errors import SqlError, mysql_error
@@ -52,6 +53,8 @@ _STORED_COLUMNS: Final = {
     "lateness_ms": ("deliver_at", "last_attempt_at"),
 }
 """The Parquet columns from which each SQL column is derived, for SQL columns that are not stored directly."""
+_LEASE_COLUMNS: Final = ("lease_owner", "lease_until", "lease_token")
+"""The columns that the archive omits, because they are NULL for every finished task."""
 
 _log = structlog.get_logger()
 
@@ -60,6 +63,11 @@ class ArchiveSource:
     """A `TableSource` that reads archived tasks for one query."""
 
     def __init__(self, archive: ArchiveReader, limits: QueryLimits) -> None:
+        from z4sql.archive.parquet import SCHEMA
+
+        # A column that a file lacks is read as NULL, which is right only for a file of an older release.
+        missing = _TYPES.keys() - {*SCHEMA.names, *_STORED_COLUMNS, *_LEASE_COLUMNS}
+        require(not missing, f"the archive must store or derive the columns {sorted(missing)}")
         self._archive = archive
         self._limits = limits
 

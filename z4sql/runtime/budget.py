@@ -11,7 +11,10 @@ from typing import Final, Self
 
 MIN_BUDGET_BYTES: Final = 320_000_000
 MAX_DEFAULT_BUDGET_BYTES: Final = 1_600_000_000
-"""The default budget on a large machine. Its caches are large enough for about ten million tasks."""
+"""The default budget on a large machine.
+
+Its column cache holds the columns of troubleshooting queries for about five million tasks.
+"""
 MIN_QUERY_BYTES: Final = 64_000_000
 MAX_DEFAULT_QUERY_BYTES: Final = 512_000_000
 _PROGRAM_BYTES: Final = 290_000_000

@@ -457,9 +457,8 @@ class Settings:
     sql_recent_window: timedelta = _setting(
         _parse_recent_window,
         f"{DEFAULT_RECENT_HOURS}h",
-        "how far the views `recent_tasks` and `recent_failures` reach into the past, in whole hours",
-        details="The views select tasks by `deliver_at`, and include all future tasks. "
-        "See [Views](sql.md#views-and-row-limits).",
+        "how long a finished task stays in the views `recent_tasks` and `recent_failures`, in whole hours",
+        details="The views also include every unfinished task. See [Views](sql.md#views-and-row-limits).",
     )
     sql_preview_rows: int = _setting(
         _parse_preview_rows,

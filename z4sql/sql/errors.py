@@ -142,12 +142,18 @@ class Interrupted(SqlError):
     text = "Query execution was interrupted"
 
 
+NARROWING_ADVICE: Final = (
+    "Select fewer namespaces, add or shorten a range such as deliver_at >= NOW() - INTERVAL 1 DAY"
+)
+"""The remedy for a query that reads too many tasks. It also applies to views, which need no range."""
+
+
 class TimedOut(SqlError):
     code, state = 3024, "HY000"
     text = (
-        "Query execution was interrupted, maximum statement execution time exceeded. Select fewer namespaces "
-        "or a shorter range of deliver_at, or raise the timeout (the lower of the session's "
-        "max_execution_time and the peer's Z4_SQL_STATEMENT_TIMEOUT)"
+        f"Query execution was interrupted, maximum statement execution time exceeded. {NARROWING_ADVICE}, or "
+        "raise the timeout (the lower of the session's max_execution_time and the peer's "
+        "Z4_SQL_STATEMENT_TIMEOUT)"
     )
 
 

@@ -32,7 +32,7 @@ class ProcessOptions:
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_s: The time without queries after which replication from the peer is paused, or 0 for never.
         preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
-        recent_hours: The reach of ``recent_tasks`` and ``recent_failures`` into the past.
+        recent_hours: How long a finished task stays in ``recent_tasks`` and ``recent_failures``.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
         tls_required: Whether to reject logins without TLS.
         tls_required_remotely: Whether to reject logins without TLS, except from loopback.

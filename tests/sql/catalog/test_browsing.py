@@ -132,7 +132,9 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         " JSON_EXTRACT(metadata, '$.user_id') = 'newuser@example.com' AND state IN ('dead', 'expired')"
         " ORDER BY finished_at DESC LIMIT 20",
     ):
-        with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .*recent_") as caught:
+        with pytest.raises(
+            mysql.connector.Error, match=r"1104.*view recent_.*Suggested query: .* 7 DAY"
+        ) as caught:
             await server.rows(sql)
         assert len(caught.value.msg.encode()) <= 511
         await server.rows(caught.value.msg.partition("Suggested query: ")[2])
@@ -155,8 +157,8 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         "SELECT id FROM tasks WHERE Created_At < NOW() - INTERVAL 3 DAY",
     ],
 )
-async def test_suggested_query_runs_and_covers_tasks_of_any_age(server: Server, sql: str) -> None:
-    with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .*1900") as caught:
+async def test_suggested_query_runs(server: Server, sql: str) -> None:
+    with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .* 7 DAY") as caught:
         await server.rows(sql)
     await server.rows(caught.value.msg.partition("Suggested query: ")[2])
 

@@ -242,6 +242,52 @@ async def test_path_returns_the_same_rows_as_a_store_scan(world: World, path: st
                 assert tested not in used, sql
 
 
+RECENT_QUERIES = (
+    *(
+        form
+        for forms in QUERIES.values()
+        for form in forms
+        if (MIXED in form or FAILURES in form) and "* F" not in form
+    ),
+    f"SELECT id, last_error, result {MIXED} AND attempts >= 0",
+    f"SELECT deliver_at {MIXED}",
+    f"SELECT task_id, traceback {FAILURES}",
+    f"SELECT namespace {MIXED} ORDER BY namespace LIMIT 9999",
+    f"SELECT id {MIXED} LIMIT 9999",
+    f"SELECT id, payload {MIXED} AND metadata->>'$.k' = 'v'",
+    f"SELECT COUNT(*) {MIXED} AND metadata->>'$.k' = 'v'",
+    f"SELECT kind FROM task_events JOIN (SELECT namespace, id task_id {MIXED}) t USING (namespace, task_id)",
+)
+
+
+async def test_every_path_omits_the_same_tasks_from_a_recent_view(world: World) -> None:
+    plain, times = world.without(*set(AccessPath) - {AccessPath.STORE_SCAN}), "deliver_at > '1900-01-01'"
+    everything = MIXED.format(times=times)
+    sql = f"SELECT id, FLOOR(UNIX_TIMESTAMP(finished_at)) {everything} AND finished_at IS NOT NULL ORDER BY 2"
+    finished = await run_query(plain, sql)
+    used_by_any_run: set[AccessPath] = set()
+    for form in RECENT_QUERIES:
+        sql = form.format(times=times, id=finished[0][0], other=finished[-1][0])
+        on_view = sql.replace("FROM tasks", "FROM recent_tasks").replace("task_failures", "recent_failures")
+        is_recent = "(finished_at IS NULL OR finished_at >= NOW() - INTERVAL 1 DAY)"
+        if "task_failures" in sql:
+            is_recent = f"task_id IN (SELECT CONCAT(id) {everything} AND {is_recent})"
+        # The later runs use the cached statement with another time, and the cached columns.
+        for at in (len(finished) // 3, len(finished) // 2, -1):
+            context = StatementContext(int(str(finished[at][1])) * SECOND_US + 24 * HOUR_US)
+            expected, _ = await run(plain, sql.replace(times, f"{times} AND {is_recent}"), context)
+            rows, used = await run(world.without(), on_view, context)
+            assert rows == expected, (on_view, at, used)
+            used_by_any_run |= used
+    # Keys and counters do not show when a task finished.
+    unused = {AccessPath.KEY_AGGREGATE, AccessPath.STATE_COUNTERS}
+    assert used_by_any_run.isdisjoint(unused)
+    assert used_by_any_run >= {
+        *(AccessPath.COLUMN_CACHE, AccessPath.COUNTED_ROWS, AccessPath.ID_LOOKUP, AccessPath.PROJECTION),
+        *(AccessPath.TOP_N, AccessPath.TOP_N_BY_TIME, AccessPath.ROW_FETCH),
+    }
+
+
 async def test_explain_names_the_chosen_paths_and_analyze_adds_the_used_paths(world: World) -> None:
     sql = "SELECT COUNT(*) FROM tasks t WHERE namespace = 'shop' AND deliver_at > '1900-01-01'"
     for analyze in (False, True):

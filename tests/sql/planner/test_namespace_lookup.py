@@ -18,12 +18,14 @@ import pytest
 from tests.sql.front_driver import engine, rows_of
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
+from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
+from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.rpc.health import Readiness
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import ENUMERATIONS
-from z4sql.sql.context import ResourceLimits
+from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
@@ -121,11 +123,18 @@ async def test_repeated_query_sees_new_namespaces_and_its_own_grant(server: Serv
     assert await server.rows(sql) == [(9,)]
 
 
-async def test_suggested_query_finds_every_task(server: Server) -> None:
-    with pytest.raises(Unbounded) as caught:
-        await server.rows("SELECT COUNT(*) FROM tasks WHERE MONTH(deliver_at) > 0")
-    for zone in ("-12:00", "+13:00"):
-        assert await server.rows(f"SET time_zone = '{zone}'", caught.value.corrected) == [(15,)]
+async def test_suggested_query_reads_a_week_of_one_namespace_that_the_user_may_read(server: Server) -> None:
+    for user, condition, name in (
+        ("root", "TRUE", "Shop.eu"),
+        ("ann", "TRUE", "mail"),
+        ("root", "(namespace = 'shop_x' OR attempts = 0)", "shop_x"),
+    ):
+        sql = f"SELECT namespace, COUNT(*) FROM tasks WHERE {condition}"
+        with pytest.raises(Unbounded) as caught:
+            await server.rows(f"{sql} GROUP BY 1", user=user)
+        bounds = f"namespace = '{name}' AND deliver_at >= NOW() - INTERVAL 7 DAY"
+        assert caught.value.corrected == f"{sql} AND {bounds} GROUP BY 1"
+        assert await server.rows(caught.value.corrected, user=user) == [(name, 2)]
 
 
 @pytest.mark.parametrize("table", ["tasks", "(SELECT * FROM tasks) spark"])
@@ -243,29 +252,22 @@ async def test_query_that_is_not_a_small_preview_is_rejected(server: Server, sql
         await server.rows(sql)
 
 
-async def test_recent_view_warns_if_a_condition_exceeds_its_range(server: Server) -> None:
-    (old,), (new,), _ = await server.rows(f"SELECT id FROM tasks WHERE namespace = 'mail' AND {ANY_TIME}")
-    for condition, codes in (
-        (ANY_TIME, [1265]),
-        (f"id = '{old}'", [1265]),
-        (f"id IN ('{new}', 'x')", []),
-        ("deliver_at >= NOW() - INTERVAL 1 DAY", []),
-    ):
-        result = await server.run(f"SELECT id FROM recent_tasks WHERE {condition}")
-        await rows_of(result)
-        assert [warning.code for warning in result.warnings.conditions] == codes, condition
-
-
-async def test_recent_view_follows_its_setting_and_the_clock_when_cached(server: Server) -> None:
-    catalog, now_us = Z4Catalog(recent_hours=2), NOW_US + 7_200_000_000
-    service = QueryService(DirectCopy(server.machine), engine(), catalog)
-    server.front = Front(service, catalog, ConnectionRegistry(), lambda: now_us)
-    for expected in (2, 1):
-        assert await server.rows("SELECT COUNT(*) FROM recent_tasks WHERE namespace = 'mail'") == [
-            (expected,)
-        ]
+async def test_recent_view_follows_its_setting_and_the_clock_when_cached(tmp_path: Path) -> None:
+    machine = opened(tmp_path / "finished")
+    history = History(3, machine)
+    history.grow(60)
+    catalog, context = Z4Catalog(recent_hours=2), StatementContext(NOW_US)
+    service = QueryService(DirectCopy(machine), engine(), catalog)
+    sql = f"SELECT id, FLOOR(UNIX_TIMESTAMP(finished_at)) FROM tasks WHERE namespace = 'a' AND {ANY_TIME}"
+    ((task_id, finished_s),) = await run_query(service, f"{sql} ORDER BY 2 DESC LIMIT 1", context)
+    now_us = (int(str(finished_s)) + 7_200) * 1_000_000
+    server = Server(machine, Front(service, catalog, ConnectionRegistry(), lambda: now_us))
+    for expected in ([(task_id,)], []):
+        sql = f"SELECT id FROM recent_tasks WHERE namespace = 'a' AND id = '{task_id}'"
+        assert await server.rows(sql) == expected
         now_us += 1_000_000
     service.close()
+    machine.close()
 
 
 async def test_keyword_finds_arguments_and_metadata_in_any_case_at_any_future_time(server: Server) -> None:

@@ -7,8 +7,8 @@ import pytest
 from tests.sql.planner_tables import planned
 from z4sql.sql.errors import Unbounded
 
-TIME = "deliver_at >= '1900-01-01'"
-NAME = "namespace LIKE '%'"
+TIME = "deliver_at >= NOW() - INTERVAL 7 DAY"
+NAME = "namespace = 'a'"
 
 
 def unbounded_error(sql: str) -> str:

@@ -21,7 +21,9 @@ from hypothesis import strategies as st
 from tests.sql.service import DirectCopy, create_service
 from tests.tasks.stores import add_tasks
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
+from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,
@@ -104,6 +106,22 @@ def test_first_query_is_served_from_prefetched_segments(tmp_path: Path, engine: 
     table, from_memory = read(machine, engine, member_column("region"), "state", "deliver_at")
     assert from_memory == ROWS
     assert table.column(0).to_pylist() == [f"r{n % 3}" for n in range(ROWS)]
+    machine.close()
+
+
+async def test_first_troubleshooting_queries_read_only_the_cache(tmp_path: Path, engine: Engine) -> None:
+    machine = filled(tmp_path, SegmentCache())
+    built(builder_over(machine, engine))
+    service, _ = create_service(machine)
+    for sql in (
+        "SELECT fingerprint, task_name, state, worker, MAX(error), MIN(first_at) FROM recent_failures"
+        " GROUP BY 1, 2, 3, 4",
+        "SELECT task_name, SUM(attempts), COUNT(error_fingerprint), MEDIAN(duration_ms) FROM recent_tasks"
+        " GROUP BY 1",
+    ):
+        steps = dict(await service.explain(parse(sql), sql, StatementContext(10**15), True))
+        assert steps["used"] == "column cache", sql
+    service.close()
     machine.close()
 
 

@@ -268,7 +268,7 @@ async def test_query_on_a_view_matches_the_query_on_its_definition(
             for source in (view.name, f"({bounded} LIMIT 99999)")
         ]
         assert sorted(map(repr, found)) == sorted(map(repr, expected)), (view.name, query)
-    assert await run_query(service, "SELECT COUNT(*) FROM recent_tasks WHERE queue = 'b'", context) == [(5,)]
+    assert await run_query(service, "SELECT COUNT(*) FROM recent_tasks WHERE queue = 'b'", context) == [(6,)]
     service.close()
     machine.close()
 

@@ -20,6 +20,12 @@ class HelpTopic(NamedTuple):
     example: str
 
 
+FIND_TASKS: Final = """\
+SELECT task_name, arguments, state, explanation FROM recent_tasks
+WHERE LOWER('{value}') MEMBER OF (keywords)
+ORDER BY state IN ('done', 'canceled'), last_attempt_at DESC, deliver_at LIMIT 10"""
+"""The statement that finds tasks by an argument or a metadata value. Failed and waiting tasks come first."""
+
 BOUNDS: Final = HelpTopic(
     "bounds",
     """\
@@ -27,10 +33,16 @@ A query on tasks, task_events, task_failures or task_steps must select namespace
 either a range of deliver_at or task IDs. Otherwise, it fails with error 1104.
 Views such as recent_tasks need no bounds. Neither does a table that is joined to a view
 or to a bounded table on the namespace and the task ID.
+The bounds that error 1104 suggests omit other namespaces and older tasks, so edit them as
+needed. To read everything, use the bounds of the second example. Such a query fails once
+it exceeds the peer's Z4_SQL_STATEMENT_TIMEOUT or Z4_SQL_MAX_SCANNED_ROWS.
 """,
     """\
 SELECT id, arguments, state FROM tasks
-WHERE namespace LIKE '%' AND deliver_at > NOW() - INTERVAL 7 DAY LIMIT 20;
+WHERE namespace LIKE 'shop.%' AND deliver_at >= NOW() - INTERVAL 7 DAY LIMIT 20;
+
+SELECT namespace, state, COUNT(*), MIN(deliver_at) FROM tasks
+WHERE namespace LIKE '%' AND deliver_at >= '1900-01-01' GROUP BY namespace, state;
 
 SELECT d.arguments, f.error FROM dead d
 JOIN task_failures f ON f.namespace = d.namespace AND f.task_id = d.id LIMIT 20;
@@ -43,9 +55,8 @@ These queries explain the tasks of one customer, group failures by their cause, 
 the conditions that need attention. The column explanation is expensive, so SELECT * and
 DESCRIBE omit it. Select it by name, and only for the tasks that you are investigating.
 """,
-    """\
-SELECT task_name, arguments, state, explanation FROM recent_tasks
-WHERE LOWER('ada@example.com') MEMBER OF (keywords);
+    FIND_TASKS.format(value="ada@example.com")
+    + """;
 
 SELECT fingerprint, ANY_VALUE(error) AS error, COUNT(*) AS tasks FROM recent_failures
 GROUP BY fingerprint ORDER BY tasks DESC LIMIT 10;

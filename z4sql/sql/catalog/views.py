@@ -24,10 +24,10 @@ _LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_j
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class View(TableDefinition):
-    """A view that selects the rows of ``base`` either by their delivery time or by their state.
+    """A view that selects the rows of ``base`` either by their recency or by their state.
 
     Attributes:
-        window_hours: The maximum time since ``deliver_at``, or 0 for a view by state.
+        window_hours: The maximum time since a finished task's ``finished_at``, or 0 for a view by state.
         states: The task states that a view by state includes.
         time: The timestamp column by which a view by state chooses its first `NEAREST_ROWS` tasks.
         failed: Whether to include only tasks that have had at least one attempt.
@@ -54,8 +54,11 @@ class View(TableDefinition):
         """The view's defining query, in the format in which MySQL displays view definitions."""
         table = f"`{DATABASE}`.`{self.base.name}`"
         columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
-        if self.window_hours:
-            terms = ["`namespace` like '%'", f"`deliver_at` >= (now() - interval {self.window_hours} hour)"]
+        if self.base is TASK_FAILURES:
+            terms = ["`task_id` in (select `id` from `z4`.`recent_tasks`)"]
+        elif self.window_hours:
+            since = f"(now() - interval {self.window_hours} hour)"
+            terms = [f"`finished_at` is null or {table}.`finished_at` >= {since}"]
         else:
             names = ",".join(map(repr, self.names))
             terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
@@ -84,13 +87,14 @@ STATE_VIEWS: Final = {
     )
 }
 RECENT_VIEWS: Final = {TASKS.name: "recent_tasks", TASK_FAILURES.name: "recent_failures"}
-"""The names of the views by delivery time, keyed by the name of their base table."""
+"""The names of the views of recent tasks, keyed by the name of their base table."""
 
 
 def build_views(recent_hours: int) -> list[View]:
-    """Return all views. Those by delivery time start ``recent_hours`` ago, and have no end."""
+    """Return all views. The recent ones omit the tasks that finished more than ``recent_hours`` ago."""
+    condition = f"that are unfinished, or finished in the last {recent_hours} hours"
     recent = (
-        _define(RECENT_VIEWS[base.name], f"{rows} that are due {recent_hours} hours ago or later", base)
+        _define(RECENT_VIEWS[base.name], f"{rows} {condition}", base)
         for base, rows in ((TASKS, "Tasks"), (TASK_FAILURES, "Failures of the tasks"))
     )
     return [*(replace(view, window_hours=recent_hours) for view in recent), *STATE_VIEWS.values()]

@@ -116,7 +116,7 @@ def choose_access(
                 AccessPath.TOP_N: scan.first is not None,
                 AccessPath.SEARCH_INDEX: bool(scan.search),
                 AccessPath.COUNTED_ROWS: ROWS in scan.columns,
-                AccessPath.STATE_COUNTERS: is_by_state,
+                AccessPath.STATE_COUNTERS: is_by_state and scan.min_finished_us is None,
             }
         scans[name] = scan.using(*{path for path, is_chosen in paths.items() if is_chosen} - disabled)
         if picked is not None:

@@ -88,10 +88,6 @@ _TRUNCATED_MESSAGE: Final = (
     "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
     "fewer namespaces"
 )
-_EXCEEDED_MESSAGE: Final = (
-    "The view '{view.name}' omits tasks that were due more than {view.window_hours} hours ago. To find "
-    "them, query the table '{view.base.name}'"
-)
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -490,9 +486,6 @@ class QueryService:
             )
         else:
             run = self._engine_run(request, planned, query, view, held)
-        for table in planned.references.values():
-            if table.exceeded_view is not None:
-                run.warnings.add_once(TRUNCATED, _EXCEEDED_MESSAGE.format(view=table.exceeded_view))
         return run
 
     def _engine_run(
@@ -520,7 +513,7 @@ class QueryService:
                     truncated.append(use.table.name)
                 continue
             ranged = planned.references[name]
-            scan = replace(scan, ranges=ranged.ranges, ids=ranged.ids)
+            scan = replace(scan, ranges=ranged.ranges, ids=ranged.ids, min_finished_us=ranged.min_finished_us)
             reads: TableSource
             if AccessPath.ARCHIVE_SCAN in scan.paths:
                 assert self._archive is not None

@@ -57,7 +57,12 @@ class Projection:
         if needles is None or bool(needles) != bool(self.needles):
             return None
         request = replace(
-            self.request, ranges=table.ranges, ids=table.ids, needles=table.needles, search=table.search
+            self.request,
+            ranges=table.ranges,
+            ids=table.ids,
+            needles=table.needles,
+            search=table.search,
+            min_finished_us=table.min_finished_us,
         )
         return replace(self, request=request, needles=needles)
 
@@ -65,7 +70,8 @@ class Projection:
     def is_small(self) -> bool:
         """Whether the query's first result batches are quick to produce, even if many more rows follow."""
         has_few_ids = len(self.request.ids or ()) <= _SMALL_RESULT_ROWS
-        return not self.needles and len(self.request.ranges) <= _SMALL_RESULT_RANGES and has_few_ids
+        is_filtered = bool(self.needles) or self.request.min_finished_us is not None
+        return not is_filtered and len(self.request.ranges) <= _SMALL_RESULT_RANGES and has_few_ids
 
     def batches(self, source: TaskSource) -> Iterator[pa.RecordBatch]:
         """Scan ``source`` and yield the result batches, applying the filters, offset and limit."""

@@ -8,13 +8,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import cached_property, reduce
-from itertools import chain
 from json.encoder import encode_basestring as _quote
-from operator import and_
+from operator import and_, attrgetter
 from typing import Final, NamedTuple, TypeAlias
 
 from sqlglot import exp
@@ -46,10 +44,8 @@ from z4sql.sql.planner.predicates import (
     NEVER,
     TRUE,
     Bounds,
-    Intervals,
     Predicates,
     Region,
-    interval,
     resolve_pending,
 )
 from z4sql.sql.planner.requests import (
@@ -64,12 +60,10 @@ from z4sql.sql.planner.requests import (
     member_column,
 )
 from z4sql.sql.planner.search_terms import MAX_SEARCH_CLAUSES, find_search_clauses
-from z4sql.sql.planner.unbounded import UnboundedReference, unbounded
+from z4sql.sql.planner.unbounded import SUGGESTED_RANGE, UnboundedReference, suggest_namespace, unbounded
 from z4sql.sql.values.json_paths import path_legs
 from z4sql.sql.values.temporal import from_utc_us, naive_text
 from z4sql.sql.values.types import Collation, Kind, SqlType, TableDefinition
-from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.formats.keys import parse_id
 
 _BATCH_ROWS: Final = 16_384
 _MAX_BRANCH_CHARS: Final = 80
@@ -117,8 +111,8 @@ class TablePlan:
     """Whether one task from each range is enough to compute the query's result."""
     state_view: View | None = None
     """A view by state that has all tasks that the query needs, if the state index should find them."""
-    exceeded_view: View | None = None
-    """The view that the query reads, if its conditions name a time or a task outside the view's range."""
+    min_finished_us: int | None = None
+    """For a recent view, the time before which finished tasks are omitted. The scan applies this filter."""
 
     @property
     def has_both_ends(self) -> bool:
@@ -140,6 +134,7 @@ class TablePlan:
             first=self.first,
             finished_us=self.finished_us,
             search=self.search,
+            min_finished_us=self.min_finished_us,
         )
 
 
@@ -373,17 +368,22 @@ class Planner:
         values = {at: [literal.this for literal in literals] for at, literals in self._literals.items()}
         known = {at: analysis for at, (old, analysis) in self._analyses.items() if old == values[at]}
         _, found, whole = self._analyze(filter_, known)
-        exceeded_view = None
+        min_finished_us = None
         if table.view is not None:
-            times = self._find_view_times(table.view)
-            exceeded_view = table.view if _names_time_outside(whole, *times[0]) else None
-            region = Region({}, times)
+            # Reading the time also prevents the caching of a view by state, whose order depends on it.
+            now_us = self._context.now_us // 1_000_000 * 1_000_000
+            if table.view.window_hours:
+                min_finished_us = now_us - table.view.window_hours * 3_600_000_000
+            region = Region({}, ALL_TIME)
             if not whole.has_namespace:
-                region = Region(dict.fromkeys(self._folder.find_namespaces(exp.true()) or (), times), NEVER)
+                region = Region(
+                    dict.fromkeys(self._folder.find_namespaces(exp.true()) or (), ALL_TIME), NEVER
+                )
             whole &= Bounds(region, exact=not table.view.states)
         joined = [self._planned[one] for one in self._key_sources.get(table, ()) if one in self._planned]
-        for inherited, _ in joined:
+        for inherited, source in joined:
             whole &= Bounds(inherited.region, inherited.ids)
+            min_finished_us = min_finished_us or source.min_finished_us
         bounds = resolve_pending(whole, self._folder)
         if not (table.view or joined) and not (bounds.has_namespace and bounds.has_deliver_at):
             return None
@@ -415,17 +415,11 @@ class Planner:
             implied=tuple([at for at, item in enumerate(found) if item.exact and item.ids != frozenset()]),
             finished_us=self._bound_finished_at(filter_),
             search=tuple(dict.fromkeys(search))[:MAX_SEARCH_CLAUSES],
-            exceeded_view=exceeded_view,
+            min_finished_us=min_finished_us,
             state_view=views[0] if views and bounds.ids is None else None,
         )
         self._planned[table] = bounds, plan
         return plan
-
-    def _find_view_times(self, view: View) -> Intervals:
-        """Return the range of `deliver_at` that ``view`` covers."""
-        # Reading the time also prevents the caching of a view by state, whose order depends on it.
-        now_us, reach_us = self._context.now_us // 1_000_000 * 1_000_000, view.window_hours * 3_600_000_000
-        return interval(now_us - reach_us, MAX_TIMESTAMP_US) if reach_us else ALL_TIME
 
     def _bound_finished_at(self, filter_: _Filter) -> tuple[int, int]:
         """Return the range of ``finished_at`` values that the conditions allow.
@@ -500,9 +494,11 @@ class Planner:
                     open_arms.append(arm)
             if 0 < len(open_arms) < len(arms):
                 branches = [_format_branch(arm) for arm in open_arms]
-        missing = [NAMESPACE] if not bounds.has_namespace else []
+        missing = {}
+        if not bounds.has_namespace:
+            missing[NAMESPACE] = suggest_namespace(self._folder.find_namespaces(exp.true()) or (), self._text)
         if not bounds.has_deliver_at:
-            missing.append(DELIVER_AT)
+            missing[DELIVER_AT] = SUGGESTED_RANGE
         return UnboundedReference(filter_.table, missing, branches)
 
     def _optimize_single_table(self, plans: dict[str, TablePlan]) -> Plan:
@@ -515,7 +511,7 @@ class Planner:
         if single is None:
             return Plan(plans)
         ((name, table),) = plans.items()
-        if table.exact and single.facts:
+        if table.exact and single.facts and table.min_finished_us is None:
             return Plan(plans, Shortcut(name, single.facts))
         if not single.streams or table.state_view is not None:
             return Plan(plans)
@@ -525,13 +521,15 @@ class Planner:
             plans[name] = replace(table, batch_rows=single.first_rows, descending=descending)
             return Plan(plans, sorted=True, sorted_by_id=by_id)
         if single.namespace_order is not None and table.ids is None:
-            ranges = tuple(sorted(table.ranges))
+            ranges = table.ranges if single.namespace_order else _put_recent_ranges_first(table)
+            ranges = tuple(sorted(ranges, key=attrgetter(NAMESPACE)))
             plans[name] = replace(
                 table, ranges=ranges, batch_rows=single.first_rows, descending=single.namespace_order
             )
             return Plan(plans, sorted=True)
         if not single.is_ordered:
-            plans[name] = replace(table, batch_rows=single.first_rows)
+            ranges = _put_recent_ranges_first(table) if table.exact and single.has_limit else table.ranges
+            plans[name] = replace(table, ranges=ranges, batch_rows=single.first_rows)
         elif table.exact:
             plans[name] = replace(table, first=single.first)
         return Plan(plans)
@@ -561,14 +559,16 @@ def _prefers_state_index(table: TableReference, search: Sequence[SearchClause]) 
     return table.view is not None and (table.view.is_indexed or not reads_all)
 
 
-def _names_time_outside(bounds: Bounds, from_us: int, to_us: int) -> bool:
-    """Return whether an explicit end of a range, or the time in a task ID, is outside the given range."""
-    ranges = chain(bounds.region.others, *bounds.region.named.values())
-    times_us = {*chain(*ranges)}.difference(ANY_TIME)
-    for task_id in bounds.ids or ():
-        with suppress(InvalidTask, ValueError, OverflowError):
-            times_us.add(parse_id(task_id)[0])
-    return any(not from_us <= time_us <= to_us for time_us in times_us)
+def _put_recent_ranges_first(table: TablePlan) -> tuple[TimeRange, ...]:
+    """Return the ranges of a recent view, starting with the parts in which few tasks are omitted.
+
+    A query that needs only some rows can then stop before it reaches the weeks of older tasks.
+    """
+    if (split_us := table.min_finished_us) is None:
+        return table.ranges
+    parts = [replace(one, from_us=max(one.from_us, split_us)) for one in table.ranges]
+    parts += [replace(one, to_us=min(one.to_us, split_us)) for one in table.ranges]
+    return tuple(one for one in parts if one.from_us < one.to_us)
 
 
 def _is_searched(table: TableReference) -> bool:
@@ -664,6 +664,9 @@ def _table(table: TablePlan, context: StatementContext) -> list[tuple[str, str]]
     if table.finished_us != ANY_TIME:
         first, last = (_format_timestamp(time_us, context) for time_us in table.finished_us)
         steps.append((f"partitions {table.alias}", f"days with finished_at in [{first}, {last})"))
+    if table.min_finished_us is not None:
+        since = _format_timestamp(table.min_finished_us, context)
+        steps.append((f"filter {table.alias}", f"unfinished, or finished_at >= {since}"))
     method = "filter" if table.table is ARCHIVED_TASKS else "index"
     steps += [(f"{method} {table.alias}", _describe_search(clause)) for clause in table.search]
     return steps + [(f"filter {table.alias}", f"metadata contains {needle!r}") for needle in table.needles]
@@ -792,7 +795,7 @@ class _SingleTableQuery:
         order = self._arguments.get("order")
         self._keys = [] if order is None else order.expressions
         self._limit, self._offset = (_clause_value(self._arguments.get(name)) for name in ("limit", "offset"))
-        self.is_ordered = bool(self._keys)
+        self.is_ordered, self.has_limit = bool(self._keys), self._limit is not None
 
     @cached_property
     def streams(self) -> bool:

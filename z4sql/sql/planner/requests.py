@@ -135,6 +135,8 @@ class ScanRequest:
         search: Sets of terms to look up in the search index. The caller needs only the rows that contain at
             least one term from every set. The scan may return other rows as well.
         paths: The access paths that were chosen for the scan.
+        min_finished_us: If set, the scan must omit the tasks that finished before this time. The engine does
+            not check this condition again.
     """
 
     ranges: tuple[TimeRange, ...]
@@ -147,6 +149,7 @@ class ScanRequest:
     finished_us: tuple[int, int] = ANY_TIME
     search: tuple[SearchClause, ...] = ()
     paths: frozenset[AccessPath] = frozenset()
+    min_finished_us: int | None = None
 
     def using(self, *paths: AccessPath) -> ScanRequest:
         """Return a copy of this request with the access paths ``paths``."""

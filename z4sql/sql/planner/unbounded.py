@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import Final
@@ -14,13 +14,10 @@ from z4sql.sql.catalog.views import RECENT_VIEWS, View
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
 from z4sql.sql.parser.tokens import RESERVED_KEYWORDS
-from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
+from z4sql.sql.planner.predicates import DELIVER_AT
+from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
-_EXAMPLES: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
-"""The condition to suggest for each column that lacks a filter.
-
-Every task satisfies these conditions, so the suggested query returns the rows that the user asked for.
-"""
+SUGGESTED_RANGE: Final = "deliver_at >= NOW() - INTERVAL 7 DAY"
 _MAX_MESSAGE_BYTES: Final = 511
 """The length at which MySQL's client library truncates an error message."""
 _MAX_ALIAS_CHARS: Final = 32
@@ -36,12 +33,12 @@ class UnboundedReference:
     """A table reference for which the query lacks a required filter on the namespace or `deliver_at`.
 
     Attributes:
-        missing: The names of the columns that lack a filter.
+        missing: The condition to suggest for each column that lacks a filter.
         branches: The SQL text of the OR branches that lack a filter.
     """
 
     table: TableReference
-    missing: Sequence[str]
+    missing: Mapping[str, str]
     branches: Sequence[str] = ()
 
     @property
@@ -60,7 +57,7 @@ class UnboundedReference:
         alias = self.table.alias
         needs_quotes = not alias.isidentifier() or alias.upper() in RESERVED_KEYWORDS
         prefix = "" if is_single_table else f"{exp.to_identifier(alias, quoted=needs_quotes).sql('mysql')}."
-        return " AND ".join(prefix + _EXAMPLES[column] for column in self.missing)
+        return " AND ".join(prefix + condition for condition in self.missing.values())
 
     @property
     def hint(self) -> str:
@@ -69,6 +66,13 @@ class UnboundedReference:
             return f'"AND {self.addition()}" to its ON'
         has_where = self.table.block.select.args.get("where") is not None
         return f'"{"AND" if has_where else "WHERE"} {self.addition()}"'
+
+
+def suggest_namespace(names: Iterable[str], text: str) -> str:
+    """Return a condition that selects one of ``names``, preferably one that the statement ``text`` has."""
+    existing = (name for name in names if len(name) <= MAX_NAMESPACE_BYTES)
+    name = min(existing, key=lambda name: (f"'{name}'" not in text, name), default="NAME")
+    return f"namespace = {exp.Literal.string(name).sql('mysql')}"
 
 
 def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQuery) -> Unbounded:
@@ -87,32 +91,17 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
     listed = ", ".join(f'"{branch}"' for branch in first.branches)
     branches = listed and f" in every branch of OR; missing in: {listed}"
     example = f". For example, add {first.hint}"
-    corrected = suggested = None
+    corrected = None
     if len(references) > _MAX_REPORTED_REFERENCES:
         others = f"; and for {len(references) - 1} more"
     else:
         others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
-        corrected = suggested = _apply_edits(text, _edits(references))
+        corrected = _apply_edits(text, _edits(references))
     advice = ". See HELP 'bounds'"
     view = bound.catalog.table(table.database, RECENT_VIEWS.get(table.name, ""))
     if isinstance(view, View) and DELIVER_AT in first.missing:
-        advice = (
-            f". The view {view.name} (due {view.window_hours} hours ago or later) needs no filter{advice}"
-        )
-        # A query that mentions a time or an ID is probably looking for tasks that the view may not have.
-        where = bound.query.args.get("where") or exp.true()
-        is_specific = any(
-            one.name.lower().endswith(("_at", "_until")) or one.name.lower() in ("id", "task_id")
-            for one in where.find_all(exp.Column)
-        )
-        if NAMESPACE in first.missing and len(bound.blocks) == len(bound.tables) == 1 and not is_specific:
-            node = first.table.node
-            name = f"{view.database}.{view.name}" if node.text("db") else view.name
-            if not node.alias and any(column.table for column in bound.query.find_all(exp.Column)):
-                name += f" {node.name}"
-            start, end = node.meta[SOURCE_SPAN]
-            suggested = _apply_edits(text, [(start, end, name)])
-    query = f". Suggested query: {suggested}" if suggested else ""
+        advice = f". To browse, open the view {view.name}{advice}"
+    query = f". Suggested query: {corrected}" if corrected else ""
     messages = (
         problem + branches + example + others + advice + query,
         problem + branches + advice + query,

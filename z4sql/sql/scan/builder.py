@@ -25,16 +25,20 @@ import structlog
 
 from raftcore import Store
 from z4sql.sql.errors import Interrupted, ReplicaUnavailable
-from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange, member_column
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.record_columns import ExtractorSource
+from z4sql.sql.scan.record_columns import FAILURE_ROWS, ExtractorSource
 from z4sql.sql.scan.search_index import IndexSegment
 from z4sql.tasks.formats.keys import namespace_prefix
 from z4sql.tasks.reading.reader import TaskReader
 
-_STATE: Final = "state"
+_DEFAULT_COLUMNS: Final = (
+    *("state", "attempts", "last_attempt_at", "finished_at", "error_fingerprint"),
+    *(FAILURE_ROWS, member_column("task")),
+)
+"""The columns that are always prefetched. The console's pages Errors and Names read them."""
 _STOP_TIMEOUT_S: Final = 1.0
 _ERROR_PAUSE_S: Final = 10.0
 _POLL_INTERVAL_S: Final = 0.01
@@ -323,7 +327,7 @@ class SegmentBuilder:
         """
         started_s, rows, space = time.monotonic(), self._sizes.get(name, 0), namespace_prefix(name.encode())
         settled_s = started_s - self.settings.settled_s
-        columns = tuple(dict.fromkeys((_STATE, *filter(is_narrow, cache.accesses.columns(space)))))
+        columns = tuple(dict.fromkeys((*_DEFAULT_COLUMNS, *filter(is_narrow, cache.accesses.columns(space)))))
         unsettled = list(cache.changed_since(space, settled_s))
         last = self._passes.get(name)
         if last is not None and last.columns.issuperset(columns):

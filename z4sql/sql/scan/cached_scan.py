@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from raftcore import Item, Keys, Scan, Store, StoreSnapshot, require
@@ -86,6 +87,7 @@ _KEY_CHUNK_ROWS: Final = 2_048
 """The number of keys that a keys-only scan reads between two checks of the query limits."""
 _NO_LENGTHS: Final = np.empty(0, np.int64)
 _STATE: Final = "state"
+_FINISHED_AT: Final = "finished_at"
 _UNITS: Final = frozenset({MINUTE, QUARTER_HOUR})
 
 _KEY: Final = itemgetter(0)
@@ -208,6 +210,10 @@ class ScanState:
         """The GROUP BY key by which the scan counts rows, or None if it returns individual rows."""
         self.tally: Counter[tuple[object, ...]] = Counter()
         """The row counts per group that have been collected for the current range."""
+        if request.min_finished_us is not None:
+            self.cacheable.append(_FINISHED_AT)
+            if request.first is not None:
+                self.filters.append(_FINISHED_AT)
         self.keys_only = not self.is_selective and not self.cacheable
         self.needed = self.filters if self.is_selective else self.cacheable
         self.read = self.needed if self.keys_only or _STATE in self.needed else [*self.needed, _STATE]
@@ -233,6 +239,27 @@ class ScanState:
                 items = [items[row] for row in np.flatnonzero(found).tolist()]
         return items
 
+    def find_recent_rows(
+        self, columns: Mapping[str, pa.Array], first: int = 0, last: int | None = None
+    ) -> NDArray[np.int64] | None:
+        """Return the indexes of the rows in ``[first, last)`` that `ScanRequest.min_finished_us` retains.
+
+        The result is None if it retains all of them.
+        """
+        if self.request.min_finished_us is None:
+            return None
+        is_old = pc.less(columns[_FINISHED_AT][first:last].view(pa.int64()), self.request.min_finished_us)
+        if not is_old.true_count:
+            return None
+        return np.flatnonzero(~is_old.fill_null(False).to_numpy(zero_copy_only=False)) + first
+
+    def _list_sorted_rows(
+        self, columns: Mapping[str, pa.Array], first: int, last: int
+    ) -> tuple[NDArray[np.int64], pa.Array]:
+        """Return the indexes and the sort values of the rows that take part in ORDER BY ... LIMIT."""
+        column, rows = columns[self.filters[0]], self.find_recent_rows(columns, first, last)
+        return (np.arange(first, last), column[first:last]) if rows is None else (rows, column.take(rows))
+
     def is_covered_by(self, segment: Segment) -> bool:
         """Return True if `segment` has every column that this scan needs from the cache."""
         return all(name in segment.columns for name in self.needed)
@@ -249,20 +276,14 @@ class ScanState:
         known = [entry for entry in ranged if self.is_covered_by(entry[0])]
         if self.first is None:
             return {entry: self.selected(entry.columns, first, last) for entry, first, last in known}
-        (name,) = self.filters
-        parts = [
-            Part(
-                entry.columns[name].slice(first, last - first),
-                entry.min_max(name),
-                last - first == entry.rows,
-            )
-            for entry, first, last in known
-        ]
-        self.first.search(parts)
-        return {
-            entry: self.first.select(part) + first
-            for (entry, first, _), part in zip(known, parts, strict=True)
-        }
+        parts = {}
+        for entry, first, last in known:
+            rows, values = self._list_sorted_rows(entry.columns, first, last)
+            if len(rows):
+                parts[entry] = rows, Part(values, entry.min_max(self.filters[0]), len(rows) == entry.rows)
+        self.first.search([part for _, part in parts.values()])
+        selected = {entry: rows[self.first.select(part)] for entry, (rows, part) in parts.items()}
+        return {entry: selected.get(entry, np.empty(0, np.int64)) for entry, _, _ in known}
 
     def selected(self, columns: Mapping[str, pa.Array], first: int, last: int) -> NDArray[np.int64]:
         """Return the indexes of the rows in ``[first, last)`` that may be part of the result.
@@ -271,8 +292,8 @@ class ScanState:
         every metadata filter.
         """
         if self.first is not None:
-            (name,) = self.filters
-            return self.first.select_from_column(columns[name].slice(first, last - first)) + first
+            indexes, column = self._list_sorted_rows(columns, first, last)
+            return indexes[self.first.select_from_column(column)]
         rows: NDArray[np.int64] | None = None
         for needle in self.needles:
             column = columns[needle.column].slice(first, last - first)
@@ -663,7 +684,11 @@ class CachedSource(TaskSource):
             return
         self._limits.used_paths.add(AccessPath.COLUMN_CACHE)
         segment = piece.segment
-        if scan_state.grouping is not None and count == segment.rows:
+        if (
+            scan_state.grouping
+            and count == segment.rows
+            and scan_state.find_recent_rows(segment.columns) is None
+        ):
             tally = segment.tally(scan_state.grouping)
             if tally is not None:
                 scan_state.tally.update(tally)
@@ -814,6 +839,11 @@ class CachedSource(TaskSource):
         If the scan only counts rows and these can be grouped, add them to `scan_state.tally` and yield
         nothing.
         """
+        if (recent := scan_state.find_recent_rows(columns)) is not None:
+            if not len(recent):
+                return
+            suffixes = np.frombuffer(suffixes, f"V{SUFFIX_BYTES}")[recent].tobytes()
+            columns = {name: _take(columns[name], recent) for name in scan_state.cacheable}
         if scan_state.grouping is not None:
             tally = scan_state.grouping.of(decode_timestamps(suffixes), columns)
             if tally is not None:
@@ -922,13 +952,14 @@ def _name_column(namespace: str, count: int) -> pa.Array:
     return pa.DictionaryArray.from_arrays(zeros.slice(0, count), pa.array([namespace], pa.string()))
 
 
+def _take(column: pa.Array, rows: NDArray[np.int64]) -> pa.Array:
+    """Return the values of `column` at the indexes `rows`. Arrow cannot do this for a view type."""
+    whole = OWNING_TYPES.get(column.type)
+    return column.take(rows) if whole is None else column.cast(whole).take(rows).cast(column.type)
+
+
 def _reverse_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
     """Return `batch` with its rows in reverse order."""
-    order = pa.array(np.arange(batch.num_rows - 1, -1, -1))
-    arrays = []
-    for column in batch.columns:
-        whole = OWNING_TYPES.get(column.type)
-        arrays.append(
-            column.take(order) if whole is None else column.cast(whole).take(order).cast(column.type)
-        )
+    order = np.arange(batch.num_rows - 1, -1, -1)
+    arrays = [_take(column, order) for column in batch.columns]
     return pa.RecordBatch.from_arrays(arrays, schema=batch.schema)

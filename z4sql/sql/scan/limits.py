@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from z4sql.sql.context import ResourceLimits
-from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.sql.errors import NARROWING_ADVICE, Interrupted, LimitExceeded, SqlError, TimedOut
 from z4sql.sql.planner.requests import AccessPath
 
 
@@ -65,8 +65,8 @@ class QueryLimits:
             raise TimedOut
         if self._max_rows and self.scanned_rows > self._max_rows:
             error = LimitExceeded(
-                f"The SELECT examined more than {self._max_rows} rows. Select fewer namespaces or a shorter "
-                "range of deliver_at, or raise the peer's Z4_SQL_MAX_SCANNED_ROWS"
+                f"The SELECT examined more than {self._max_rows} rows. {NARROWING_ADVICE}, or raise the "
+                "peer's Z4_SQL_MAX_SCANNED_ROWS"
             )
             self.stop(error)
             raise error

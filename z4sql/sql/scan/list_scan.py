@@ -87,7 +87,14 @@ class FailureSource(_ListSource):
             (FAILURE_ROWS, *KEY_COLUMNS.intersection(request.columns)),
             self.schema(request.columns),
         )
-        batches = self._tasks.scan(ScanRequest(request.ranges, columns, batch_rows=request.batch_rows))
+        batches = self._tasks.scan(
+            ScanRequest(
+                request.ranges,
+                columns,
+                batch_rows=request.batch_rows,
+                min_finished_us=request.min_finished_us,
+            )
+        )
         return (_flatten(batch, schema) for batch in batches if batch[FAILURE_ROWS].null_count < len(batch))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import struct
 from bisect import bisect_right
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
@@ -45,7 +46,7 @@ from z4sql.tasks.formats.keys import (
     namespace_prefix,
     parse_id,
 )
-from z4sql.tasks.formats.record import State
+from z4sql.tasks.formats.record import FINISHED_AT, NONE, State
 from z4sql.tasks.ordering.gates import read_gates
 from z4sql.tasks.ordering.lanes import Lane, all_lanes, find_next_lane_owner, lanes_in
 from z4sql.tasks.ordering.limits import UNLIMITED
@@ -62,6 +63,7 @@ MAX_OPEN_RANGES: Final = 64
 _READ_CHUNK_ROWS: Final = 512
 _COUNT_CHUNK_ROWS: Final = 65_536
 _NEXT_TIME_COUNT: Final = 5
+_TIMESTAMP: Final = struct.Struct("<q")
 _NAME_OFFSET: Final = 2
 """The offset of the namespace name in a task key, after the type byte and the length byte."""
 
@@ -194,7 +196,7 @@ class TaskSource:
 
     def _open(self, time_range: TimeRange, request: ScanRequest) -> tuple[Scan | Keys, StoreSnapshot]:
         """Return an iterator over the tasks in `time_range`, and a store snapshot from the same moment."""
-        keys_only = KEY_COLUMNS.issuperset(request.columns) and not request.needles
+        keys_only = KEY_COLUMNS.issuperset(request.columns) and not _filters_records(request)
         bounds = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
         iterator = self._store.keys if keys_only else self._store.scan
         with self._block_writes():
@@ -286,13 +288,14 @@ class TaskSource:
             while item is not None and lo <= item[0] < hi:
                 time_us = decode_suffix(item[0][-SUFFIX_BYTES:])[0]
                 rank = time_us if wanted.descending else -time_us
-                if len(first) < wanted.count:
-                    heappush(first, rank)
-                elif rank < first[0]:
+                is_full = len(first) == wanted.count
+                if is_full and rank < first[0]:
                     break
+                if _drop_old_tasks(request, [item], clock):
+                    (heappushpop if is_full else heappush)(first, rank)
+                    found.append(item)
                 else:
-                    heappushpop(first, rank)
-                found.append(item)
+                    self._limits.check(1)
                 if len(found) == MAX_BATCH_ROWS:
                     yield from self.to_batches(request, found, clock, snapshot)
                     found = []
@@ -375,6 +378,8 @@ class TaskSource:
             snapshot: The snapshot from which to read the separately stored payloads. It must be from the
                 moment at which the records were read.
         """
+        if not (found := _drop_old_tasks(request, found, clock)):
+            return
         names = namespace or [key[_NAME_OFFSET:-SUFFIX_BYTES].decode() for key, _ in found]
         with_payloads = "payload" in request.columns
         if len(found) <= MAX_SMALL_BATCH_ROWS:
@@ -411,6 +416,22 @@ class TaskSource:
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema(request.columns))
 
 
+def _filters_records(request: ScanRequest) -> bool:
+    return bool(request.needles) or request.min_finished_us is not None
+
+
+def _drop_old_tasks(request: ScanRequest, found: Sequence[Item], clock: ClockSteps) -> Sequence[Item]:
+    """Return `found` without the tasks that finished before `ScanRequest.min_finished_us`."""
+    if (min_us := request.min_finished_us) is None:
+        return found
+    return [
+        item
+        for item in found
+        if (at_us := _TIMESTAMP.unpack_from(item[1], FINISHED_AT)[0]) == NONE
+        or clock.to_wall_clock(at_us) >= min_us
+    ]
+
+
 def _rows(names: str | Sequence[str], found: Sequence[Item], clock: ClockSteps) -> Rows:
     records = JoinedRecords.of([record for _, record in found])
     return Rows(names, join_key_suffixes([key for key, _ in found]), records, clock)
@@ -432,7 +453,7 @@ def find_matching_rows(needles: Sequence[bytes], records: Sequence[bytes]) -> It
 
 
 def _require_keys_suffice(request: ScanRequest) -> None:
-    require(not request.needles and request.ids is None, "a key-only scan cannot filter by metadata or ID")
+    require(not _filters_records(request) and request.ids is None, "a key-only scan cannot filter tasks")
 
 
 # Tables that are always read in full, either from the store or from rows that the peer sends.

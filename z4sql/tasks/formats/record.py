@@ -165,6 +165,7 @@ def _header_slice(first: str, last: str) -> slice:
 
 STATE_AT: Final = _header_slice("state", "state").start
 FLAGS_AT: Final = _header_slice("flags", "flags").start
+FINISHED_AT: Final = _header_slice("finished_at_us", "finished_at_us").start
 REQUEST_FIELDS_OFFSET: Final = _header_slice("metadata_length", "metadata_length").start
 """The offset at which the client-supplied part of a new record begins.
 

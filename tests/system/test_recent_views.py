@@ -1,0 +1,51 @@
+"""Tests that the README's statement and the recent views find tasks that were due a month ago."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
+from z4sql.client import NewTask
+from z4sql.sql.catalog.help_topics import FIND_TASKS
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+
+def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: TestCluster) -> None:  # noqa: F811
+    client, metadata = cluster.client, {"user": "Ada@example.com"}
+    client.create("renew", deliver_at=datetime.now(UTC) - timedelta(days=30), metadata=metadata)
+    # These newer tasks would fill the statement's limit.
+    client.create_many([NewTask("audit", metadata=metadata)] * 10)
+    with client.consume("audit", limit=10) as deliveries:
+        for delivery in deliveries:
+            delivery.ack()
+
+    def check(state: str, *errors: str) -> None:
+        rows = query(cluster, FIND_TASKS.format(value="ada@example.com"))
+        assert [(row["task_name"], row["state"]) for row in rows] == [
+            ("renew", state),
+            *[("audit", "done")] * 9,
+        ]
+        for columns in ("error", "error, traceback"):
+            failures = query(cluster, f"SELECT {columns} FROM recent_failures ORDER BY first_at")
+            assert tuple(row["error"] for row in failures) == errors
+
+    check("scheduled")
+    with client.consume("renew", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.sleep("trial", timedelta(days=14))
+    check("scheduled")
+    client.run_now("renew", delivery.task.id)
+    with client.consume("renew", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.dead("card declined")
+    check("dead", "card declined")
+    client.redrive("renew", delivery.task.id)
+    check("scheduled", "card declined")
+    with client.consume("renew", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.dead("account closed")
+    check("dead", "card declined", "account closed")

@@ -221,16 +221,20 @@ def test_task_view_shows_the_steps_and_the_sleep(page: Page, incident: Incident)
 @pytest.mark.parametrize("outcome", ["dead", "nack"])
 def test_recent_failure_of_an_old_task_is_shown(page: Page, incident: Incident, outcome: str) -> None:
     namespace, error = f"trial_{outcome}", f"offer rejected with {outcome}"
-    incident.client.create(namespace, deliver_at=datetime.now(UTC) - timedelta(days=14))
+    incident.client.create(namespace, deliver_at=datetime.now(UTC) - timedelta(days=30))
     with incident.client.consume(namespace, limit=1) as deliveries:
         for delivery in deliveries:
             getattr(delivery, outcome)(error)
     open_view(page, f"#/namespaces/{namespace}")
     expect(page.locator("main")).to_contain_text(error)
     open_view(page, f"#/errors?ns={namespace}")
-    page.get_by_role("link", name="Include these tasks").click()
     expect(rows(page)).to_contain_text(error)
-    expect(page.locator("main .notice")).to_have_count(0)
+    open_view(page, f"#/errors?ns={namespace}&from=-1d")
+    expect(page.locator(".empty")).to_contain_text("No errors")
+    open_view(page, f"#/names?ns={namespace}")
+    rows(page).get_by_role("link", name=namespace).first.click()
+    expect(title(page)).to_have_text("Tasks")
+    expect(rows(page)).to_contain_text(error)
     incident.client.namespaces.delete(namespace)
 
 

@@ -19,7 +19,7 @@ import {
 } from "./dom.js";
 import { SUMMARY_OPTIONS, SUMMARY_REFRESH_S, filterForm, planSummary } from "./filters.js";
 import { toError, toErrors, toTask, toTasks } from "./links.js";
-import { exactTerm, selectOldFailedTasks } from "./search.js";
+import { exactTerm } from "./search.js";
 import { TASK_COLUMNS, taskTable } from "./tasks.js";
 import { formatCount, formatPercent, formatRelative, formatTime, parseTimestamp, plural } from "./times.js";
 
@@ -37,7 +37,7 @@ const listDistinct = (expression) => `GROUP_CONCAT(DISTINCT ${expression} SEPARA
 const mergeLists = (...lists) =>
   [...new Set(lists.flatMap((list) => list?.split("\n") ?? []))].filter(Boolean).sort().join(", ");
 
-// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on `task_failures`.
+// The failures of the tasks that match a search, as the FROM and WHERE clauses of a query on their failures.
 // The server caches all columns except the traceback, the log and the arguments.
 class Failures {
   constructor(search) {
@@ -46,11 +46,11 @@ class Failures {
 
   // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
   clauses(fingerprints = []) {
-    const { bounds, boundParams, where, params } = this.search,
+    const { bounds, boundParams, where, params, failuresTable } = this.search,
       selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
     const hasTerms = where !== bounds;
     return [
-      `FROM task_failures WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
+      `FROM ${failuresTable} WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
       [...boundParams, ...fingerprints, ...(hasTerms ? params : [])],
     ];
   }
@@ -104,8 +104,8 @@ async function fetchTrends(failures, groups, maxBars) {
 // Redrive the dead tasks whose last failure belongs to the group. Tasks that died of another cause are left alone.
 const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, kind) => {
   const redrive = async () => {
-    const last = { where: `${search.where} AND error_fingerprint = ?`, params: [...search.params, fingerprint] },
-      tasks = await findEligibleTasks([last], "dead", "redrive");
+    const where = `${search.where} AND error_fingerprint = ?`,
+      tasks = await findEligibleTasks([{ ...search, where, params: [...search.params, fingerprint] }], "dead", "redrive");
     if (!tasks.length) throw new Error("No dead task has this error as its last error.");
     return runBulkAction("redrive", tasks);
   };
@@ -117,24 +117,6 @@ const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, ki
 };
 
 const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
-
-// Return the earliest due time of the tasks that were due before the time range, but have failed since it began.
-async function fetchFirstOldDue({ names, from }) {
-  const [tasks, params] = selectOldFailedTasks("deliver_at", names, from),
-    sql = `SELECT MIN(deliver_at) AS first_due FROM (${tasks}) AS failed`;
-  return (await queryRows(sql, params, SUMMARY_OPTIONS))[0].first_due;
-}
-
-function oldTasksNote(due, filters) {
-  if (!due) return null;
-  const href = toErrors({ ...filters, from: new Date(parseTimestamp(due) - 1000).toISOString() });
-  return h(
-    "p",
-    { class: "notice below" },
-    "Some tasks that were due before this time range have failed since it began. ",
-    h("a", { href }, "Include these tasks"),
-  );
-}
 
 export async function errorListView({ query }, context) {
   const { filters, search, note, sharedFilters } = await planSummary(query),
@@ -178,8 +160,6 @@ export async function errorListView({ query }, context) {
     nodes: [
       viewHeader(h("h1", {}, "Errors"), sqlLink(groups.sql)),
       filterForm(filters, toErrors),
-      search &&
-        deferred("old tasks", { load: () => fetchFirstOldDue(search), render: (due) => oldTasksNote(due, filters) }),
       h(
         "section",
         { class: "panel" },
@@ -188,7 +168,7 @@ export async function errorListView({ query }, context) {
               table(columns, groups.map(cells)),
               h("div", { class: "pager" }, describeShown(groups, "Grouped by cause, most tasks first")),
             ]
-          : emptyState("No errors", "No matching task that is due in this time range has failed."),
+          : emptyState("No errors", "No matching task has failed."),
       ),
       note,
     ],
@@ -226,18 +206,19 @@ async function fetchWorkers(failures, fingerprint) {
   const found = await failures.select("DISTINCT namespace", [fingerprint], ""),
     names = found.map(({ namespace }) => namespace),
     [clauses, params] = failures.clauses([fingerprint]),
-    { bounds, boundParams } = failures.search;
+    { bounds, boundParams, isRecent } = failures.search,
+    onlyRecent = isRecent ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM recent_tasks WHERE namespace IN (${placeholders(names)}))` : "";
   if (!found.length) return found;
   return queryRows(
     `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
 SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, SUM(attempts) AS attempts, SUM(failed) AS failed
 FROM (SELECT worker, COUNT(*) AS attempts, SUM(kind <> 'acked' AND at >= first_at AND at <= last_at) AS failed
   FROM task_events LEFT JOIN affected USING (namespace, task_id)
-  WHERE ${bounds} AND namespace IN (${placeholders(names)})
+  WHERE ${bounds} AND namespace IN (${placeholders(names)})${onlyRecent}
     AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
   GROUP BY worker) AS workers
 GROUP BY host, app_release ORDER BY failed DESC`,
-    [...params, ...boundParams, ...names],
+    [...params, ...boundParams, ...names, ...(isRecent ? names : [])],
     SUMMARY_OPTIONS,
   );
 }
@@ -301,7 +282,7 @@ export async function errorView({ names: [fingerprint], query }, context) {
         "section",
         { class: "panel empty" },
         h("h1", {}, "Error not found"),
-        h("p", {}, "No matching task that is due in this time range has had this error."),
+        h("p", {}, "No matching task has had this error."),
       ),
     );
   const [trendOf, [latest], tasks] = await Promise.all([

@@ -12,7 +12,7 @@ export const SUMMARY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS },
   SUMMARY_REFRESH_S = 15;
 
 // Return the URL parameters as an object. Invalid time bounds are removed from `query`.
-/** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string}} */
+/** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string, recent?: string}} */
 export function readFilters(query) {
   for (const name of ["from", "to"]) if (parseTimeInput(query.get(name)) === null) query.delete(name);
   return { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) };
@@ -24,11 +24,11 @@ export const toUrlRange = (from, to) => ({
   to: to < LATEST ? new Date(to).toISOString() : undefined,
 });
 
-// Plan a view that aggregates tasks. It covers one day around now by default, and the namespaces of a single query.
+// Plan a view that aggregates tasks. It covers the recent tasks by default, and the namespaces of a single query.
 // `search` is undefined if no namespace matches.
 export async function planSummary(query) {
-  const filters = { from: "-1d", to: "+1d", ...readFilters(query) };
-  for (const name of ["from", "to"]) query.set(name, filters[name]);
+  query.set("recent", "1");
+  const filters = readFilters(query);
   const { from, to, names, parts } = await planSearch(query, { all: true }),
     [search] = parts;
   const note =
@@ -116,6 +116,9 @@ export function filterForm(filters, toView) {
     h(
       "div",
       { class: "field grow" },
+      filters.recent &&
+        !(filters.from || filters.to) &&
+        h("span", { class: "token", title: "Enter a due time to select other tasks" }, "unfinished or recent"),
       filters.q.map(token),
       h("input", {
         name: "q",

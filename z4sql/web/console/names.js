@@ -41,7 +41,7 @@ export async function namesView({ query }) {
         `SELECT task_name, namespace,
   ${columns.map(([alias, [, , expression]]) => `${expression} AS ${alias}`).join(",\n  ")},
   COUNT(*) OVER () AS row_count
-FROM tasks WHERE ${search.where}
+FROM ${search.table} WHERE ${search.where}
 GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT ${MAX_ROWS}`,
         search.params,
         SUMMARY_OPTIONS,
@@ -88,7 +88,7 @@ GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT
                 `${describeShown(rows, `Sorted by ${COLUMNS[sort][0].toLowerCase()}`)}. The failure rate is the share of started tasks that failed at least once. A run time is that of a task's last attempt.`,
               ),
             ]
-          : emptyState("No tasks", "No matching task is due in this time range."),
+          : emptyState("No tasks", "No task matches these filters."),
       ),
       note,
     ],

@@ -179,10 +179,11 @@ const isLargeCluster = (all) =>
 const NOT_PAUSED =
   " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused AND (paused_until IS NULL OR paused_until > NOW(6)))";
 
-// A condition on `tasks`. `bounds` is its part on the namespace and the due time, which applies to related tables too.
+// A condition on `table`. `bounds` is its part on the namespace and the due time, which applies to related tables too.
 export class Search {
-  constructor(names, from, to, texts, filter) {
-    Object.assign(this, { names, from, to, table: "tasks" });
+  constructor(names, from, to, texts, filter, isRecent) {
+    const [table, failuresTable] = isRecent ? ["recent_tasks", "recent_failures"] : ["tasks", "task_failures"];
+    Object.assign(this, { names, from, to, table, failuresTable, isRecent });
     this.bounds = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?`;
     this.boundParams = [...names, toSqlTimestamp(from), toSqlTimestamp(to)];
     const results = texts.map((text) => searchCondition(this, text));
@@ -192,13 +193,16 @@ export class Search {
 }
 
 // Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
-// only the tasks closest to now, unless `all` is set. A search for text covers all time by default.
+// only the tasks closest to now, unless `all` is set. A search for text covers all time by default. Without a time
+// range, the parameter `recent` selects the tasks of the SQL view `recent_tasks`.
 export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),
     filter = query.get("state") === "overdue" && !query.get("ns") ? NOT_PAUSED : "";
-  const from = parseTimeInput(query.get("from"), now) ?? (texts.length ? EARLIEST : now - 4 * 36e5);
-  const to = parseTimeInput(query.get("to"), now) ?? (texts.length ? LATEST : now + 36e5);
+  const isRecent = query.has("recent") && !query.get("from") && !query.get("to"),
+    isOpen = texts.length > 0 || query.has("recent");
+  const from = parseTimeInput(query.get("from"), now) ?? (isOpen ? EARLIEST : now - 4 * 36e5);
+  const to = parseTimeInput(query.get("to"), now) ?? (isOpen ? LATEST : now + 36e5);
   const requested = query.get("ns") ? decodeList(query.get("ns")) : ["*"],
     known = requested.some((name) => name.endsWith("*")) ? await fetchNamespaces() : [],
     all = known.map(({ name }) => name);
@@ -211,9 +215,9 @@ export async function planSearch(query, { all: isExhaustive = false } = {}) {
   ];
   const parts = [];
   for (let index = 0; index < named.length; index += MAX_NAMESPACES_PER_QUERY)
-    parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, filter));
+    parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, filter, isRecent));
   const view = STATE_VIEWS[query.get("state")];
-  if (view && !isExhaustive && !query.get("ns") && !texts.length && isLargeCluster(known)) {
+  if (view && !isExhaustive && !query.get("ns") && !isOpen && isLargeCluster(known)) {
     const where = `deliver_at >= ? AND deliver_at < ?${filter}`,
       table = `(SELECT * FROM ${view} LIMIT 2000) AS nearest`;
     return {
@@ -241,10 +245,10 @@ export function selectOldFailedTasks(columns, names, from) {
 // `filter` is an additional condition, and `values` are its parameters.
 export async function fetchTasks(parts, columns, limit, filter, values = []) {
   const results = [];
-  for (const { where, params } of parts)
+  for (const { table, where, params } of parts)
     for (let after = []; after && results.length < limit;) {
       const [page, more] = await queryPage(
-        `SELECT ${columns} FROM tasks WHERE ${where}${filter}${after.length ? " AND (deliver_at, id) > (?, ?)" : ""} ORDER BY deliver_at, id LIMIT ${PAGE_SIZE}`,
+        `SELECT ${columns} FROM ${table} WHERE ${where}${filter}${after.length ? " AND (deliver_at, id) > (?, ?)" : ""} ORDER BY deliver_at, id LIMIT ${PAGE_SIZE}`,
         [...params, ...values, ...after],
         { max_rows: PAGE_SIZE, timeout_ms: LONG_TIMEOUT_MS },
       );

@@ -10,15 +10,15 @@ const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERV
 const exampleQueries = (name) => [
   [
     "Find a user's tasks",
-    `SELECT id, state, deliver_at, attempts, last_error\nFROM tasks\nWHERE namespace = '${name}' AND ${TIME_RANGE}\n  AND metadata->>'$.user_id' = 'user@example.com'`,
+    `SELECT task_name, arguments, state, explanation FROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords)\nORDER BY state IN ('done', 'canceled'), last_attempt_at DESC, deliver_at LIMIT 10`,
   ],
   [
     "List overdue tasks",
-    `SELECT id, deliver_at, TIMESTAMPDIFF(SECOND, deliver_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW(6) AND state = 'scheduled'\nORDER BY deliver_at LIMIT 50`,
+    `SELECT id, next_attempt_at, TIMESTAMPDIFF(SECOND, next_attempt_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at <= NOW(6)\n  AND state = 'scheduled' AND next_attempt_at <= NOW(6)\nORDER BY next_attempt_at LIMIT 50`,
   ],
   [
     "Count failures by error",
-    `SELECT last_error, COUNT(*) AS tasks, MAX(last_attempt_at) AS last\nFROM tasks\nWHERE namespace = '${name}' AND ${TIME_RANGE}\n  AND last_error <> ''\nGROUP BY last_error ORDER BY tasks DESC`,
+    `SELECT MIN(error) AS error, COUNT(*) AS tasks, MAX(last_at) AS last\nFROM recent_failures\nWHERE namespace = '${name}'\nGROUP BY fingerprint ORDER BY tasks DESC`,
   ],
   [
     "Show lateness by hour",

@@ -33,6 +33,7 @@ import {
   isId,
   stateFilter,
   planSearch,
+  Search,
   fetchTasks,
 } from "./search.js";
 import {
@@ -122,11 +123,11 @@ let longTimeoutHash = "";
 // Count the matching tasks by time slot and state. The chart spans only the matching tasks if the time range is open,
 // or if they would fill only a few of its bars. `uncharted` is the number of later tasks that it omits.
 // If the caller has all matching tasks, passing their due times as `times` saves a query.
-export async function fetchCounts({ where, params, from, to }, times = []) {
+export async function fetchCounts({ table: source = "tasks", where, params, from, to }, times = []) {
   const options = longTimeoutHash === location.hash ? { timeout_ms: LONG_TIMEOUT_MS, max_age_ms: 60_000 } : {};
   if (from === EARLIEST || to === LATEST) {
     const [{ earliest, latest }] = await queryRows(
-      `SELECT MIN(deliver_at) AS earliest, MAX(deliver_at) AS latest FROM tasks WHERE ${where}`,
+      `SELECT MIN(deliver_at) AS earliest, MAX(deliver_at) AS latest FROM ${source} WHERE ${where}`,
       params,
       options,
     );
@@ -138,7 +139,7 @@ export async function fetchCounts({ where, params, from, to }, times = []) {
   const count = async (start, end) => {
     const step_s = chooseStep_s(start, end, MAX_BARS);
     const counts = await queryRows(
-      `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM tasks WHERE ${where} GROUP BY slot, state, tried`,
+      `SELECT UNIX_TIMESTAMP(deliver_at) DIV ${step_s} AS slot, state, attempts > 0 AS tried, COUNT(*) AS n FROM ${source} WHERE ${where} GROUP BY slot, state, tried`,
       params,
       options,
     );
@@ -288,7 +289,7 @@ function selectableTaskTable(results, total, selection, { runAction, all }) {
 let anchor = null;
 const countNewerTasks = async ([at, id], ahead, search, state) => {
   const [{ n }] = await queryRows(
-    `SELECT COUNT(*) AS n FROM tasks WHERE ${search.where}${stateFilter(state)} AND (deliver_at, id) > (?, ?)${ahead ? " AND deliver_at < ?" : ""}`,
+    `SELECT COUNT(*) AS n FROM ${search.table} WHERE ${search.where}${stateFilter(state)} AND (deliver_at, id) > (?, ?)${ahead ? " AND deliver_at < ?" : ""}`,
     [...search.params, at, id, ...(ahead ? [toSqlTimestamp(Date.now())] : [])],
   );
   return n;
@@ -338,7 +339,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
   const filters = readFilters(query),
     { before: _, ...baseFilters } = filters,
     { from, to, names, parts } = await planSearch(query),
-    isExhaustive = parts[0]?.table === "tasks";
+    isExhaustive = parts[0] instanceof Search;
   // A search across namespaces stops once it has a full page. The chart is shown only if a single query can count it.
   /** @type {{results: {id: string, deliver_at: string}[], sql: string, ahead?: boolean, stopped?: boolean}} */
   const list = { results: [], sql: "" };

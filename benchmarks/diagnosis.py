@@ -10,6 +10,9 @@ settings, and their files are in the page cache. Each query is measured in these
 - idle restart: The first query after z4 was restarted while its SQL replica was idle. To reach that state
   sooner, the process before the restart runs with a short ``Z4_SQL_IDLE_AFTER``.
 - next three: The median of the three runs that follow that query.
+
+The done tasks finished in the last day. With ``--finished-days 30``, they are spread over a month, and the
+queries must skip most of them.
 """
 
 from __future__ import annotations
@@ -35,11 +38,13 @@ import psycopg
 
 from benchmarks.apps.servers import start_postgresql
 from benchmarks.reads import wait_until_idle, wait_until_indexed, z4_server
+from benchmarks.releases import CURRENT, add_release_argument
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.cluster.shards import TASKS
 from z4sql.proto.fields import Extra
+from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.events import EventKind
 from z4sql.tasks.formats.failures import add_failure
@@ -59,24 +64,38 @@ RUN_TIMES: Final = (
     "SELECT {}, COUNT(*), PERCENTILE_CONT(0.95) WITHIN GROUP (ORDER BY duration_ms)"
     f" FROM tasks {LAST_DAY} GROUP BY 1"
 )
+RECENT: Final = "WHERE (state = 'scheduled' OR deliver_at > NOW() - INTERVAL '1' DAY)"
+
+
+class Query(NamedTuple):
+    """A statement for each server, and the indexes of the result columns that must be equal."""
+
+    z4: str
+    postgresql: str
+    compared: tuple[int, ...] = (0, 1)
+
+
 QUERIES: Final = {
-    "README's statement": (
-        "SELECT task_name, state, arguments, explanation FROM recent_tasks"
-        " WHERE LOWER('Customer77@Example.com') MEMBER OF (keywords)",
-        SEARCH + """payload @> '{"email": "customer77@example.com"}'""",
+    "README's statement": Query(
+        FIND_TASKS.format(value="Customer77@Example.com"),
+        f"SELECT namespace, payload, state FROM tasks {RECENT}"
+        """ AND payload @> '{"email": "customer77@example.com"}' ORDER BY state = 'done',"""
+        " CASE WHEN state <> 'scheduled' THEN deliver_at END DESC NULLS LAST, deliver_at LIMIT 10",
+        compared=(0, 2),
     ),
-    "Find a customer": (
+    "Click on the view": Query(
+        "SELECT * FROM recent_tasks LIMIT 200", f"SELECT * FROM tasks {RECENT} LIMIT 200", compared=()
+    ),
+    "Find a customer": Query(
         SEARCH + "'customer77@example.com' MEMBER OF (argument_values)",
         SEARCH + """payload @> '{"email": "customer77@example.com"}'""",
     ),
-    "Group failures": (FAILURES, FAILURES),
-    "Run times by name": (RUN_TIMES.format("task_name"), RUN_TIMES.format("namespace")),
+    "Group failures": Query(FAILURES, FAILURES),
+    "Run times by name": Query(RUN_TIMES.format("task_name"), RUN_TIMES.format("namespace")),
 }
-"""The statement for z4 and for PostgreSQL. The first two columns of their results must be equal.
-
-PostgreSQL has no counterpart of the README's statement, so it finds the same tasks without explaining them.
-"""
+"""For the README's statement, PostgreSQL finds the same tasks without explaining them."""
 TABLES: Final = """
+    DROP TABLE IF EXISTS tasks, task_failures;
     CREATE UNLOGGED TABLE tasks (
         namespace text, deliver_at timestamptz, state text, metadata jsonb, payload jsonb, duration_ms int);
     CREATE UNLOGGED TABLE task_failures (
@@ -123,15 +142,18 @@ class Task(NamedTuple):
         return record.encode()
 
 
-def generate_tasks(count: int, customers: int, choose: random.Random) -> Iterator[Task]:
+def generate_tasks(count: int, customers: int, finished_days: int, choose: random.Random) -> Iterator[Task]:
     now_us = time.time_ns() // 1_000
     for number, state in enumerate(
         choose.choices((State.DONE, State.SCHEDULED, State.DEAD), (50, 45, 5), k=count)
     ):
         email, key = f"customer{choose.randrange(customers)}@example.com", choose.randbytes(16).hex()
-        first_h, last_h = {State.DONE: (-22, 0), State.SCHEDULED: (3, 8_760), State.DEAD: (-3, -1)}[state]
+        hours = {State.DONE: (4 - 24 * finished_days, 0), State.SCHEDULED: (3, 8_760), State.DEAD: (-3, -1)}
+        due_h = choose.uniform(*hours[state])
+        # No task may leave the last day while the benchmark runs.
+        due_h -= 4 * (due_h < -20)
         yield Task(
-            now_us + int(choose.uniform(first_h, last_h) * HOUR_US),
+            now_us + int(due_h * HOUR_US),
             state,
             f'{{"traceparent": "00-{key[::-1]}-{key[::2]}-01"}}',
             f'{{"email":"{email}","order_id":"{key}","amount_cents":{number % 9_973},"locale":"en"}}',
@@ -142,12 +164,14 @@ def generate_tasks(count: int, customers: int, choose: random.Random) -> Iterato
         )
 
 
-def load(store: Store, cursor: psycopg.Cursor[Any], count: int) -> None:
+def load(store: Store, cursor: psycopg.Cursor[Any], count: int, finished_days: int) -> None:
     """Write the same tasks to both servers. The sizes of the namespaces follow Zipf's law."""
     cursor.execute(TABLES)
     choose, weights = random.Random(1), [1 / rank for rank, _ in enumerate(NAMESPACES, 1)]
     for name, weight in zip(NAMESPACES, weights, strict=True):
-        tasks = sorted(generate_tasks(round(count * weight / sum(weights)), count // 25, choose))
+        tasks = sorted(
+            generate_tasks(round(count * weight / sum(weights)), count // 25, finished_days, choose)
+        )
         batch, space, failures = Batch(), namespace_prefix(name.encode()), []
         with cursor.copy("COPY tasks FROM STDIN") as copy:
             for number, task in enumerate(tasks):
@@ -211,17 +235,17 @@ def compare(
 
     If `has_writes` is True, the results may differ, and each run waits for a second of writes.
     """
-    medians_s, results = [], []
+    query, medians_s, results = QUERIES[title], [], []
     with z4_server(cluster).connect() as connection:
         connection.query("SELECT COUNT(*) FROM namespaces")
         cursors: tuple[Any, ...] = connection.cursor(), postgresql
-        for cursor, sql in zip(cursors, QUERIES[title], strict=True):
+        for cursor, sql in zip(cursors, (query.z4, query.postgresql), strict=True):
             times_s = []
             for _ in range(runs):
                 time.sleep(1 if has_writes else 0)
                 started_s = time.perf_counter()
                 cursor.execute(sql)
-                results.append(sorted(row[:2] for row in cursor.fetchall()))
+                results.append(sorted([row[at] for at in query.compared] for row in cursor.fetchall()))
                 times_s.append(time.perf_counter() - started_s)
             medians_s.append(statistics.median(times_s))
     assert all(rows and (has_writes or rows == results[0]) for rows in results), (
@@ -232,7 +256,9 @@ def compare(
     )
 
 
-def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_url: str, count: int) -> None:
+def measure(
+    cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_url: str, options: argparse.Namespace
+) -> None:
     (peer,) = cluster.peers
     cluster.form()
     with Client(peer.service_address) as client:
@@ -240,7 +266,7 @@ def measure(cluster: LocalCluster, postgresql: psycopg.Cursor[Any], postgresql_u
             client.namespaces.set(name, max_attempts=1)
     cluster.stop()
     with closing(Store.open(next(peer.directory.glob(f"db/state-{TASKS}-*")), wal=False)) as store:
-        load(store, postgresql, count)
+        load(store, postgresql, options.tasks, options.finished_days)
     for title in QUERIES:
         cluster.stop()
         shutil.rmtree(peer.directory / "db" / "sql")
@@ -269,14 +295,20 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--tasks", type=int, default=2_000_000, help="number of tasks (default: %(default)s)")
-    count = parser.parse_args().tasks
-    with (
-        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
-        LocalCluster(Path(directory), free_ports(1)) as cluster,
-        start_postgresql(1) as servers,
-        psycopg.connect(servers.url, autocommit=True) as connection,
-    ):
-        measure(cluster, connection.cursor(), servers.url, count)
+    parser.add_argument(
+        "--finished-days", type=int, default=1, help="days over which tasks have finished (default: 1)"
+    )
+    add_release_argument(parser)
+    options = parser.parse_args()
+    with start_postgresql(1) as servers, psycopg.connect(servers.url, autocommit=True) as connection:
+        for release in (CURRENT, *options.releases):
+            print(release.name, flush=True)
+            with (
+                tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+                LocalCluster(Path(directory), free_ports(1)) as cluster,
+            ):
+                cluster.peers[0].environment |= release.environment
+                measure(cluster, connection.cursor(), servers.url, options)
 
 
 if __name__ == "__main__":

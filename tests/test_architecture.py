@@ -96,7 +96,7 @@ LAYERS = {
     "cli.tasks": "versions times urls proto client app archive server cli.base",
     "cli.cluster": "raftcore.kv times proto access client rpc backup server cli.base",
     "cli.z4t": "client cli.base cli.tasks cli.cluster",
-    "cli.dev": "proto client app server testing cli.base cli.z4t",
+    "cli.dev": "proto client app sql.catalog server testing cli.base cli.z4t",
     "cli.z4": "versions access tasks runtime client server testing cli.base cli.tasks cli.cluster cli.dev",
     "cli": "grpc_defaults",
 }

@@ -23,6 +23,7 @@ from z4sql.cli.dev import demo_traffic
 from z4sql.cli.dev.demo_flights import count_flights, data_file, flights
 from z4sql.cli.dev.local_cluster import LocalCluster, default_ports, free_ports, reserve_ports
 from z4sql.client import AsyncClient, Client, NewTask, OutcomeUnknown, Unavailable, Z4Error
+from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import ClusterFailed
 
 _PEERS = 3
@@ -40,8 +41,6 @@ _UNBOUNDED_QUERIES = (
     "SELECT * FROM tasks WHERE namespace = 'JFK';",
     "SELECT * FROM tasks WHERE deliver_at > NOW();",
 )
-_EXPLAIN_FAILURE = r"""SELECT arguments, explanation FROM recent_tasks
-WHERE '{email}' MEMBER OF (argument_values) AND state = 'dead' LIMIT 1\G"""
 _MAX_RESULT_LINES = 10
 """The length to which a result is shortened, so that the demo fits on two screens."""
 HISTORICAL_NAMESPACES = ("EWR", "JFK", "LGA", "welcome_emails")
@@ -204,7 +203,7 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
         for query in _UNBOUNDED_QUERIES:
             _show_statement(cursor, query, expected="ERROR 1104")
         print("\n4. A passenger got no boarding pass. One statement explains why the typed task failed.")
-        _show_statement(cursor, _EXPLAIN_FAILURE.format(email=email), expected="ValueError")
+        _show_statement(cursor, FIND_TASKS.format(value=email) + r"\G", expected="ValueError")
 
 
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:

@@ -209,3 +209,25 @@ def test_token_file_is_private_and_exists_only_if_its_token_was_added(
     assert [add(target) for target in (file, path, link, tmp_path / "missing" / "token")] == [1] * 4
     assert (file.read_text().strip(), path.read_text(), link.exists()) == (token, users, False)
     assert token not in "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "peer_token = SECRET",
+        'peer_token = "SECRET',
+        'peer_token = ["SECRET", 1]',
+        'peer_tokens = "SECRET"',
+        '[users.x]\npasswords = ["SECRET"]',
+        '[users.x]\npasswords = ["SECRET:SECRET"]',
+        '[users.x]\npassword = "SECRET"',
+        '[users.x]\ntokens = "SECRET"',
+        '[users.x]\ntokens = ["SECRET"]',
+    ],
+)
+def test_error_does_not_quote_a_secret(tmp_path: Path, text: str) -> None:
+    path = tmp_path / "access.toml"
+    path.write_text(text.replace("SECRET", TOKEN))
+    with pytest.raises(AccessFileError) as raised:
+        read_directory(path)
+    assert TOKEN not in str(raised.value)

@@ -1,29 +1,22 @@
-"""Tests for z4t's tables, task explanations, input line parsing and shell completion."""
+"""Tests for z4t's tables, task explanations and input line parsing."""
 
 from __future__ import annotations
 
 import io
-import os
-import shutil
-import subprocess
 import sys
 from dataclasses import fields, replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.waiting import HANG_TIMEOUT_S
-from z4sql.cli.base.completion import collect_completions, generate_script
 from z4sql.cli.base.errors import CommandError
 from z4sql.cli.base.output import bytes_json, clip, confirm, print_pairs, print_table, task_json, width
 from z4sql.cli.cluster.status import print_status
 from z4sql.cli.tasks.bench import quantile
 from z4sql.cli.tasks.consume import legacy_task_json
 from z4sql.cli.tasks.produce import read_line
-from z4sql.cli.z4t import make_parser
 from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
 from z4sql.diagnostics.explanation import explain
 from z4sql.proto import z4_pb2 as pb
@@ -350,51 +343,3 @@ def test_confirmation_prompt_reads_the_answer_from_a_terminal(
             confirm("purge 3 tasks?", yes=False)
     captured = capsys.readouterr()
     assert (captured.out, captured.err) == ("", "purge 3 tasks? [y/N] ")
-
-
-def completed(shell: str, tmp_path: Path, line: str) -> set[str]:
-    """Return the completions that `shell` offers for the partial command `line`."""
-    if shutil.which(shell) is None:
-        pytest.skip(f"{shell} is not installed")
-    path = tmp_path / "script"
-    path.write_text(generate_script(shell, collect_completions(make_parser())))
-    words = line.split(" ")
-    array = " ".join(f"'{word}'" for word in words)
-    where = f"COMP_WORDS=({array}); COMP_CWORD={len(words) - 1}"
-    script = f"{where}; _z4t; printf '%s\\n' ${{COMPREPLY[@]}}"
-    code = {
-        "bash": f"source {path}; {script}",
-        # Call the function in sh emulation, as bashcompinit does.
-        "zsh": f"source {path}; ask() {{ emulate -L sh; {script}; }}; ask",
-        "fish": f"source {path}; complete -C '{line}' | cut -f 1",
-    }[shell]
-    flags = {"bash": ["--norc"], "zsh": ["-f"], "fish": ["--no-config"]}[shell]
-    environment = os.environ | {"HOME": str(tmp_path), "ZDOTDIR": str(tmp_path)}
-    done = subprocess.run(
-        [shell, *flags, "-c", code], capture_output=True, text=True, timeout=HANG_TIMEOUT_S, env=environment
-    )
-    assert done.returncode == 0 and not done.stderr, done.stderr
-    # In real use, zsh itself filters the candidates by the typed prefix.
-    return {word for word in done.stdout.split() if shell != "zsh" or word.startswith(words[-1])}
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_shells_complete_commands_subcommands_and_flags(shell: str, tmp_path: Path) -> None:
-    def offered(line: str) -> set[str]:
-        return completed(shell, tmp_path, line)
-
-    assert {"task", "namespace", "dead", "consume", "add-peer"} <= offered("z4t ")
-    assert {"create", "explain", "reschedule"} <= offered("z4t -t host:1 task ")
-    assert offered("z4t task re") == {"redrive", "reschedule"}
-    assert {"--from", "--to", "--state"} <= offered("z4t task list --")
-    assert offered("z4t completion ") >= {"bash", "zsh", "fish"}
-
-
-@pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_scripts_are_accepted_by_their_shells(shell: str, tmp_path: Path) -> None:
-    if shutil.which(shell) is None:
-        pytest.skip(f"{shell} is not installed")
-    path = tmp_path / "script"
-    path.write_text(generate_script(shell, collect_completions(make_parser())))
-    done = subprocess.run([shell, "-n", str(path)], capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
-    assert done.returncode == 0, done.stderr

@@ -278,6 +278,11 @@ def test_default_overlap_does_not_skip_when_catch_up_is_all(plan: pb.Schedule, o
         (pb.Schedule(cron="0 0 31 mar,jun,sep,dec *"), "cron", "use L"),
         (pb.Schedule(cron="0 0 15,30 2 *"), "cron", "use L"),
         (pb.Schedule(cron="0 9 1-7 * MON"), "cron", "MON#1"),
+        (pb.Schedule(every_ms=86_400_000, time_zone="Europe/Berlin"), "every_ms", "02:00 on 2027-03-29"),
+        (
+            pb.Schedule(every_ms=14 * 86_400_000, time_zone="America/New_York", first_day="2032-10-11"),
+            *("every_ms", "23:00 on 2032-11-07"),
+        ),
         (pb.Schedule(every_ms=60_000, jitter_ms=60_001), "jitter_ms", "1 min"),
         (pb.Schedule(cron="0,5 9 * * *", jitter_ms=600_000), "jitter_ms", "5 min"),
         (pb.Schedule(every_ms=60_000, catch_up="all", overlap="skip"), "overlap", "queue"),
@@ -293,6 +298,21 @@ def test_misleading_schedule_is_rejected_unless_it_is_already_stored(
     assert caught.value.field == field and suggestion in caught.value.problem
     plan.payload = b"of a new release"
     check_intent(validate_plan(plan, stored, now_us), stored, now_us)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        pb.Schedule(every_ms=86_400_000),
+        pb.Schedule(every_ms=86_400_000, time_zone="Asia/Tokyo"),
+        pb.Schedule(every_ms=3_600_000, time_zone="Europe/Berlin"),
+        pb.Schedule(every_ms=86_400_000, time_zone="Europe/Berlin", last_day="2027-03-01"),
+        pb.Schedule(every_ms=366 * 86_400_000, time_zone="Europe/Berlin", first_day="9900-01-01"),
+    ],
+)
+def test_interval_is_accepted_if_it_is_not_in_days_or_keeps_its_local_time(plan: pb.Schedule) -> None:
+    now_us = us("2026-12-24T00:00")
+    check_intent(validate_plan(plan, None, now_us), None, now_us)
 
 
 @pytest.mark.parametrize(

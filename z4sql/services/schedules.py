@@ -13,6 +13,7 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 from weakref import WeakValueDictionary
+from zoneinfo import ZoneInfo
 
 from cronsim.cronsim import Field
 from grpc import StatusCode
@@ -42,7 +43,7 @@ from z4sql.tasks.commands.schedules import (
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
 from z4sql.tasks.tables.quotas import check_quota_result
 from z4sql.tasks.tables.schedules import Schedule
-from z4sql.times import format_duration
+from z4sql.times import format_duration, to_datetime
 
 _MAX_CATCH_UP_COMMANDS: Final = 3
 """Maximum number of log commands used to create a schedule's overdue tasks before the schedule is changed."""
@@ -67,6 +68,9 @@ Each entry holds the field's parser, its name, its number of possible values, an
 """
 _LEAP_YEAR: Final = 2000
 _SAMPLED_OCCURRENCES: Final = 25
+_DAY_MS: Final = 86_400_000
+_SAMPLED_US: Final = 2 * 366 * _DAY_MS * 1_000
+"""The period in which the runs of a schedule are checked for a change of their local time."""
 
 
 class Schedules:
@@ -279,6 +283,8 @@ def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | No
     if plan.cron != previous.cron and len(fields := plan.cron.upper().split()) == len(_CRON_FIELDS):
         _check_steps(fields)
         _check_days(*fields[2:])
+    if plan.every_ms and plan.every_ms % _DAY_MS == 0 and not has_same_times(plan, previous):
+        _check_time_of_day(plan, now_us)
     if plan.jitter_ms and (plan.jitter_ms != previous.jitter_ms or not has_same_times(plan, previous)):
         _check_jitter(plan, now_us)
     if (plan.catch_up, plan.overlap) == ("all", "skip") != (previous.catch_up, previous.overlap):
@@ -335,6 +341,21 @@ def _check_days(day: str, month: str, weekday: str) -> None:
             f"runs on day {day} and also on every weekday {weekday}, not only when both match; use * as the "
             "day and MON#1 for the first Monday of a month, or create two schedules",
         )
+
+
+def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
+    """Reject an interval of whole days whose local time would shift when the zone's offset changes."""
+    calendar, zone = Calendar(plan), ZoneInfo(plan.time_zone or "UTC")
+    first_us = at_us = calendar.after(now_us)
+    while first_us is not None and at_us is not None and at_us - first_us < _SAMPLED_US:
+        first, later = (to_datetime(us).astimezone(zone) for us in (first_us, at_us))
+        if later.time() != first.time():
+            raise InvalidTask(
+                "every_ms",
+                f"measures elapsed time, so the run at {first:%H:%M} in {zone} would move to {later:%H:%M} "
+                f"on {later.date()}; use cron for a local time, or omit time_zone",
+            )
+        at_us = calendar.after(at_us)
 
 
 def _check_jitter(plan: command_pb2.Schedule, now_us: int) -> None:

@@ -818,7 +818,9 @@ def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestClu
         ["task", "list", "x", "-s", "odd"],
         ["namespace", "purge", "x", "--yes", "-s", ""],
         ["namespace", "purge", "x", "--yes", "--to", ""],
-        ["dead", "redrive"],
+        ["task", "wait", "x"],
+        ["task", "cancel", "4003NPD1EW7TK0000000000000"],
+        ["task", "cancel", "x", "y/4003NPD1EW7TK0000000000000"],
         ["consume"],
         ["consume", "x", "--dead-on", "3"],
         ["consume", "x", "--snooze-on", "3"],
@@ -875,7 +877,8 @@ def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestC
         (["namespace", "pause", "x", "--for", "0s"], "--for: the pause must end in the future"),
         (["task", "create", "x", "--expire", "-1h"], "--expire: must be in the future"),
         (["task", "list", "x", "--limit", "9" * 20], "expected an integer from 1 to 1000000000000000"),
-        (["dead", "redrive", "x"], "or NAMESPACE --all"),
+        (["dead", "redrive", "x", "--from", "-1d"], "require NAMESPACE --all"),
+        (["dead", "redrive", "x", "id", "--dry-run"], "require NAMESPACE --all"),
         (["voters", "3", "--replace-after", "0s"], "--replace-after: must be at least 1s"),
         (["bench", "--payload-bytes", "-5"], "--payload-bytes: invalid number '-5'"),
     ],
@@ -1022,3 +1025,32 @@ def test_top_shows_alerts_until_it_is_interrupted(run: Run, client: Client, clus
     finally:
         watching.kill()
         os.close(terminal)
+
+
+@pytest.mark.parametrize(
+    ("command", "state"),
+    [
+        ("cancel", ["canceled"]),
+        ("delete", []),
+        ("run-now", ["scheduled"]),
+        ("reschedule --at +1h", ["scheduled"]),
+    ],
+)
+def test_change_accepts_tasks_of_several_namespaces_or_none(
+    run: Run, client: Client, command: str, state: list[str]
+) -> None:
+    words = command.split()
+    names = [f"{words[0]}.{suffix}" for suffix in ("a", "b/c")]
+    references = [f"{name}/{client.create(name, delay=timedelta(days=9))}" for name in names]
+    before = list(client.list(names[0]))
+    for nothing in ([], [names[0]], ["-ns", names[0]]):
+        assert run("task", *words, *nothing)[:2] == (0, "")
+    assert list(client.list(names[0])) == before
+    code, out, _ = run("task", *words, *references)
+    assert (code, out.count("\n")) == (0, 2)
+    assert [states(client, name) for name in names] == [state, state]
+
+
+def test_redrive_without_tasks_suggests_all(run: Run) -> None:
+    code, _, err = run("dead", "redrive", "x")
+    assert code == 0 and "--all" in err

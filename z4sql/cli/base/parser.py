@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, get_args
@@ -15,7 +16,9 @@ from z4sql.versions import RELEASE
 
 STATES: Final = get_args(TaskState)
 VERSION_TEXT: Final = f"%(prog)s {RELEASE}"
+MISSING_TASK: Final = "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE"
 _MAX_COUNT: Final = 10**15
+_TASK_ID: Final = re.compile(r"[0-9][0-9A-Za-z]{25}")
 Commands = Any
 """The type that `add_subparsers` returns, which is private to argparse."""
 
@@ -268,31 +271,29 @@ def read_namespace(options: argparse.Namespace, specified: str | None = None) ->
     return str(name)
 
 
-def read_task_references(options: argparse.Namespace, specified: Sequence[str]) -> tuple[str, list[str]]:
-    """Return the namespace and task IDs of ``NAMESPACE ID...``, ``NAMESPACE/ID...`` or ``-ns NAME ID...``.
+def read_task_references(options: argparse.Namespace, specified: Sequence[str]) -> list[tuple[str, str]]:
+    """Parse ``NAMESPACE ID...``, ``NAMESPACE/ID...`` or ``-ns NAME ID...`` into (namespace, ID) pairs.
+
+    The result is empty if there are no IDs, which is what `xargs` passes for empty input.
 
     Raises:
-        CommandError: The namespace or an ID is missing, or the tasks are in different namespaces.
+        CommandError: A task has no namespace, or is not in the namespace that was specified separately.
     """
     namespace = options.namespace or options.queue
     words = list(specified)
-    if not namespace and words and "/" not in words[0]:
+    # A single ID must not be taken for a namespace without tasks.
+    if not namespace and words and "/" not in words[0] and (words[1:] or not _TASK_ID.fullmatch(words[0])):
         namespace = words.pop(0)
-    ids = []
+    references, name = [], namespace
     for word in words:
-        name, slash, task_id = word.rpartition("/")
-        if slash and namespace and name != namespace:
-            raise CommandError(
-                f"{word!r} is not in namespace {namespace!r}: all tasks must be in one namespace", USAGE
-            )
-        if slash:
-            namespace = name
-        ids.append(task_id)
-    if not namespace or not ids or not all(ids):
-        raise CommandError(
-            "missing task: specify NAMESPACE ID, NAMESPACE/ID, or ID with -ns NAMESPACE", USAGE
-        )
-    return namespace, ids
+        prefix, _, task_id = word.rpartition("/")
+        name = prefix or name
+        if namespace and name != namespace:
+            raise CommandError(f"{word!r} is not in namespace {namespace!r}", USAGE)
+        if not name or not task_id:
+            raise CommandError(MISSING_TASK, USAGE)
+        references.append((name, task_id))
+    return references
 
 
 def add_field_flag(

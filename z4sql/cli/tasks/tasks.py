@@ -33,6 +33,7 @@ from z4sql.cli.base.output import (
     task_row,
 )
 from z4sql.cli.base.parser import (
+    MISSING_TASK,
     Commands,
     add_command,
     add_field_flag,
@@ -288,15 +289,17 @@ def _add_reference(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def _select_tasks(options: argparse.Namespace) -> tuple[str, list[str]]:
-    """Return the namespace and the IDs of the tasks that the command line selects by ID or by unique key."""
-    if not options.unique_key:
-        return read_task_references(options, options.references)
+def _select_tasks(options: argparse.Namespace, *, allow_none: bool = False) -> list[tuple[str, str]]:
+    """Return the namespace and the ID of each task that the command line selects by ID or by unique key."""
+    if options.unique_key is None:
+        if not (references := read_task_references(options, options.references)) and not allow_none:
+            raise CommandError(MISSING_TASK, USAGE)
+        return references
     if len(options.references) > 1:
         raise CommandError("--unique-key cannot be combined with task IDs", USAGE)
     namespace = read_namespace(options, next(iter(options.references), None))
     client = connect(options, needs_leader=True)
-    return namespace, [client.get(namespace, unique_key=options.unique_key).id]
+    return [(namespace, client.get(namespace, unique_key=options.unique_key).id)]
 
 
 def _add_references(parser: argparse.ArgumentParser) -> None:
@@ -363,9 +366,9 @@ def read_payload_argument(options: argparse.Namespace) -> bytes:
 
 
 def _get(options: argparse.Namespace) -> None:
-    namespace, ids = _select_tasks(options)
+    references = _select_tasks(options)
     client = connect(options, needs_leader=True)
-    for at, task_id in enumerate(ids):
+    for at, (namespace, task_id) in enumerate(references):
         task = client.get(namespace, task_id, linearizable=True)
         if options.output == "json":
             print_json(task_json(task, with_events=True))
@@ -390,9 +393,9 @@ def _print_failures(task: Task) -> None:
 
 
 def _wait(options: argparse.Namespace) -> None:
-    namespace, ids = _select_tasks(options)
+    references = _select_tasks(options)
     client = connect(options)
-    for task_id in ids:
+    for namespace, task_id in references:
         result = client.wait(namespace, task_id, timeout=options.timeout_s)
         if options.output == "json":
             print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
@@ -402,9 +405,9 @@ def _wait(options: argparse.Namespace) -> None:
 
 
 def _explain(options: argparse.Namespace) -> int:
-    (namespace, ids), code = _select_tasks(options), OK
+    references, code = _select_tasks(options), OK
     client = connect(options)
-    for at, task_id in enumerate(ids):
+    for at, (namespace, task_id) in enumerate(references):
         path = f"/v1/explain?{urlencode({'namespace': namespace, 'task_id': task_id})}"
         explained = get_connection(options).get_json(path, options.timeout_s or TIMEOUT_S)
         lines, task = [*explained["lines"], *filter(None, [explained["remedy"]])], None
@@ -500,10 +503,13 @@ def _change(options: argparse.Namespace, change: Callable[[Client, str, str], Ta
 
     If a task is invalid, missing or in the wrong state, the remaining tasks are still changed.
     """
-    namespace, ids = _select_tasks(options)
+    if not (references := _select_tasks(options, allow_none=True)):
+        hint = "; pass NAMESPACE --all to select all tasks" if "all" in options else ""
+        print(f"no task IDs were specified, so nothing was changed{hint}", file=sys.stderr)
+        return OK
     client = connect(options, needs_leader=True)
     exit_code = OK
-    for task_id in ids:
+    for namespace, task_id in references:
         try:
             task = change(client, namespace, task_id)
         except (InvalidArgument, NotFound, PreconditionFailed) as problem:
@@ -547,9 +553,8 @@ def _cancel_batch(options: argparse.Namespace) -> None:
 
 def _redrive(options: argparse.Namespace) -> int:
     if not options.all and options.task_name is options.error_fingerprint is None:
-        words = len(options.references) + bool(options.namespace) + bool(options.unique_key)
-        if words < 2 and "/" not in "".join(options.references):
-            raise CommandError("missing task: specify NAMESPACE ID, or NAMESPACE --all", USAGE)
+        if options.dry_run or options.states or options.deliver_from or options.deliver_to:
+            raise CommandError("--dry-run, --state, --from and --to require NAMESPACE --all", USAGE)
         return _change(
             options, lambda client, *one: client.redrive(*one, discard_steps=options.discard_steps)
         )

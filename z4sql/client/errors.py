@@ -17,7 +17,7 @@
     ├── TaskFailed          the awaited task finished in a state other than done: see `state`
     ├── ClusterMismatch     the endpoints belong to different clusters
     ├── Closed              the client is closed: calls that were in flight may have been applied
-    └── OutcomeUnknown      the write may have been applied: retry with the same request_id
+    └── OutcomeUnknown      the write may have been applied, so a retry may apply it twice
 
     HandlerVerdict          raised by a worker's handler to decide what happens to its task
     ├── Retry               fail this attempt, and retry after an optional delay
@@ -172,7 +172,11 @@ class Closed(Z4Error):
 
 
 class OutcomeUnknown(Z4Error):
-    """A write may or may not have been applied. Check its effect, or retry with the same request ID."""
+    """A write may or may not have been applied.
+
+    The client's own request ID covers only its own retries. Repeating a create can therefore duplicate the
+    task, unless you passed a `request_id` or a `unique_key`.
+    """
 
     changed = 0
     """The number of tasks that a bulk call is known to have changed before it was interrupted."""

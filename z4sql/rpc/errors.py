@@ -45,6 +45,7 @@ QUOTA_EXCEEDED = "QUOTA_EXCEEDED"
 NO_LEADER = "NO_LEADER"
 REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
+_RETRY_ADVICE = "Check the result before you retry, unless you passed a request_id or a unique_key"
 _RETRY_PAUSE_MS = 50
 _MAX_MESSAGE_BYTES = 1 << 10
 """Size above which an error message is truncated, in bytes.
@@ -233,7 +234,7 @@ def outcome_unknown() -> CallError:
     """Return the DEADLINE_EXCEEDED error for a write whose outcome is unknown."""
     return CallError(
         StatusCode.DEADLINE_EXCEEDED,
-        "the outcome of the write is unknown. It is safe to retry with the same request_id",
+        f"the outcome of the write is unknown. {_RETRY_ADVICE}",
         reason=OUTCOME_UNKNOWN,
     )
 
@@ -242,8 +243,7 @@ def shutting_down() -> CallError:
     """Return the error for a call that is interrupted by shutdown. Its outcome is unknown."""
     return CallError(
         StatusCode.UNAVAILABLE,
-        "this peer is shutting down, and the outcome of the call is unknown. Retry on another peer with "
-        "the same request_id",
+        f"this peer is shutting down, and the outcome of the call is unknown. {_RETRY_ADVICE}",
         reason=OUTCOME_UNKNOWN,
         retry_ms=_RETRY_PAUSE_MS,
     )
@@ -294,8 +294,7 @@ def from_raft(error: RaftError) -> CallError:
         case OutcomeUnknown():
             return CallError(
                 StatusCode.DEADLINE_EXCEEDED,
-                "the leader changed, and the outcome of the write is unknown. It is safe to retry with the "
-                "same request_id",
+                f"the leader changed, and the outcome of the write is unknown. {_RETRY_ADVICE}",
                 reason=OUTCOME_UNKNOWN,
             )
         case ReadFailed():

@@ -46,8 +46,8 @@ _PERMANENT_CODES = frozenset(
     }
 )
 _OUTCOME_UNKNOWN = (
-    "the call was interrupted, so the write may have been applied; "
-    "check the result, or retry with the same request_id"
+    "the call was interrupted, so the write may have been applied. "
+    "Check the result before you retry, unless you passed a request_id or a unique_key"
 )
 _FIRST_ATTEMPT_TIMEOUT_S = 3.0
 _INITIAL_BACKOFF_S = 0.02

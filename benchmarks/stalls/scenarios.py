@@ -140,7 +140,7 @@ async def bulk_changes(caller: Caller) -> None:
         ]
     )
     for change in ("cancel", "redrive", "purge"):
-        requests = [pb.ChangeTasksRequest(namespace=name, change=change) for name in names]
+        requests = [pb.ChangeTasksRequest(namespace=name, change=change, all_tasks=True) for name in names]
         await caller.call_all("Collection/ChangeTasks", requests)
 
 
@@ -206,7 +206,9 @@ async def expiring_leases(caller: Caller) -> None:
     await caller.wait_until_none("leased", "old")
     stream.cancel()
     for change in ("redrive", "cancel"):
-        await caller.call("Collection/ChangeTasks", pb.ChangeTasksRequest(namespace="old", change=change))
+        await caller.call(
+            "Collection/ChangeTasks", pb.ChangeTasksRequest(namespace="old", change=change, all_tasks=True)
+        )
     await caller.call(
         "Admin/UpdateNamespace", pb.UpdateNamespaceRequest(namespace="old", retention_seconds=1)
     )

@@ -149,9 +149,9 @@ def test_invalid_endpoint_is_rejected_before_connecting(endpoint: str) -> None:
             "states: must not be empty",
         ),
         (
-            lambda client: client.change_tasks("n", "purge", task_ids=()),
+            lambda client: client.change_tasks("n", "purge", task_ids=["n/1", "other/2"]),
             InvalidArgument,
-            "task_ids: must not be empty",
+            "task_ids: 'other/2' must be NAMESPACE/ID with a namespace in 'n'",
         ),
         (lambda client: client.change_tasks("n", "purge", task_ids=iter(())), TypeError, "task_ids: must be"),
         (lambda client: client.change_tasks("n", "purge", task_ids=None), TypeError, "task_ids: must be"),
@@ -348,4 +348,4 @@ def test_tasks_are_split_into_commands_by_count_and_size() -> None:
     assert [len(group) for group in split_requests([small] * 2_001)] == [1_000, 1_000, 1]
     large = pb.CreateTaskRequest(namespace="a", payload=bytes(3 << 20))
     assert [len(group) for group in split_requests([small, large, large])] == [2, 1]
-    assert [len(group) for group in split_requests([])] == [0]
+    assert [len(group) for group in split_requests([])] == []

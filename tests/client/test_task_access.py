@@ -226,7 +226,7 @@ def test_bulk_change_continues_or_reports_how_far_it_got(cluster: TestCluster, n
         )
         token, counts = ids[1_999], []
         request = pb.ChangeTasksRequest(
-            namespace=name, change="run_now", allow_partial=True, page_token=token
+            namespace=name, change="run_now", all_tasks=True, allow_partial=True, page_token=token
         )
         while request.page_token:
             response = change(request.SerializeToString(), timeout=HANG_TIMEOUT_S)
@@ -292,3 +292,20 @@ def test_responses_fit_the_default_limit_of_a_grpc_client(cluster: TestCluster, 
             assert rows.is_truncated and json.loads(rows.rows)
         finally:
             idle.set()
+
+
+def test_change_tasks_accepts_ids_of_several_namespaces(cluster: TestCluster, name: str) -> None:
+    client = cluster.client
+    names = [f"{name}.a", f"{name}.b/c"]
+    references = [f"{namespace}/{client.create(namespace, delay=3_600)}" for namespace in names * 3]
+    unknown = [f"{names[0]}/{references[0][-26:-10]}{number:010}" for number in range(10**9, 10**9 + 10_000)]
+    assert client.create_many(iter(())) == []
+    assert client.change_tasks(names[0], "purge", task_ids=[]) == 0
+    assert client.change_tasks(f"{name}.*", "purge", task_ids=[]) == 0
+    for outside in ("other/" + "0" * 26, "0" * 26):
+        with pytest.raises(InvalidArgument):
+            client.change_tasks(f"{name}.*", "cancel", task_ids=[*references, outside])
+    assert client.change_tasks(f"{name}.*", "cancel", task_ids=unknown + references[:4]) == 4
+    assert client.change_tasks("*", "cancel", task_ids=references, dry_run=True) == 2
+    assert client.change_tasks("*", "purge", task_ids=references, states=["canceled"]) == 4
+    assert [len(list(client.list(namespace))) for namespace in names] == [1, 1]

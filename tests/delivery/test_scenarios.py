@@ -21,7 +21,6 @@ pytestmark = pytest.mark.system
 
 _names = count()
 EDGES = [
-    datetime(1970, 1, 1, tzinfo=UTC),
     datetime(1970, 1, 1, 0, 0, 0, 1, tzinfo=UTC),
     datetime(2013, 11, 3, 1, 30, 0, 500_000, tzinfo=UTC),
     datetime(2262, 4, 11, 23, 47, 16, 854_775, tzinfo=UTC),

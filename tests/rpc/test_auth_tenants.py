@@ -288,7 +288,7 @@ def test_follower_forwards_each_user_over_a_separate_connection(peers: list[Peer
     The leader divides its time among connections, so this keeps users from delaying each other. The test
     relies on no other test forwarding a call of the same user.
     """
-    request = {"namespace": "a_connections", "change": "cancel", "dry_run": True}
+    request = {"namespace": "a_connections", "change": "cancel", "all_tasks": True, "dry_run": True}
     responses = [succeed(peer, "Collection/ChangeTasks", "root", request) for peer in peers]
     leader, follower = peers if "forwarded_to" in responses[1] else reversed(peers)
 

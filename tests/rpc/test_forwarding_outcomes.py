@@ -252,7 +252,7 @@ def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) ->
                 metrics=SimpleNamespace(record_removed=lambda *one: removed.append(one)),
             )
         )
-        request = pb.ChangeTasksRequest(namespace="n", change="purge")
+        request = pb.ChangeTasksRequest(namespace="n", change="purge", all_tasks=True)
         with pytest.raises(CallError) as ended:
             await changing.change_tasks(request, LocalCall((), 1.0))
         assert sum(count for _, _, count in removed) == steps * 1000

@@ -363,7 +363,9 @@ def test_concurrent_bulk_changes_put_one_small_step_into_the_log(tmp_path: Path)
         await world.create(list(map(NewTask, names)) * size)
         for change in ("cancel", "redrive", "purge"):
             calls = [
-                service.change_tasks(pb.ChangeTasksRequest(namespace=name, change=change), call)
+                service.change_tasks(
+                    pb.ChangeTasksRequest(namespace=name, change=change, all_tasks=True), call
+                )
                 for name in names
             ]
             assert [response.changed for response in await asyncio.gather(*calls)] == [size] * 3

@@ -63,6 +63,7 @@ def build_request(namespace: str, task_id: str, kind: str, **fields: object) -> 
 
 
 def change_many(channel: grpc.Channel, namespace: str, kind: str, **fields: object) -> int:
+    fields["all_tasks"] = fields.keys().isdisjoint(("task_ids", "from", "to"))
     request = pb.ChangeTasksRequest(namespace=namespace, change=kind, **fields)  # type: ignore[arg-type]
     return pb.ChangeTasksResponse.FromString(call(channel, "Collection/ChangeTasks", request)).changed
 

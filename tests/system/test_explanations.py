@@ -208,7 +208,11 @@ def test_waits_in_a_buffer_and_for_a_limit_key_name_the_running_task(peer: TestC
 
 
 def test_extreme_times_and_ids_are_explained(peer: TestCluster) -> None:
-    client, first, last = peer.client, datetime(1970, 1, 1, tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+    client, first, last = (
+        peer.client,
+        datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC),
+        datetime.max.replace(tzinfo=UTC),
+    )
     celery = {"task": "", "task_id": "\0", "root_id": "", "group_id": "", "retries": "²", "parent_id": "x"}
     payload = b'{"expires": "9999-12-31T23:59:59-12:00", "timelimit": [999999999, 1]}'
     variants = [{"group": "g"}] * 2 + [

@@ -190,7 +190,9 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
         assert _refused(secured, f"{collection}ChangeTask", cancel.SerializeToString(), MAILER, peer)
         for change in ("redrive", "purge"):
             for dry_run in (True, False):
-                request = pb.ChangeTasksRequest(namespace=namespace, change=change, dry_run=dry_run)
+                request = pb.ChangeTasksRequest(
+                    namespace=namespace, change=change, all_tasks=True, dry_run=dry_run
+                )
                 secured.call(peer, f"{collection}ChangeTasks", request.SerializeToString(), ADMIN)
         setting = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)
         secured.json(peer, "/z4.Admin/UpdateNamespace", MessageToDict(setting), ADMIN)

@@ -118,10 +118,13 @@ def test_change_with_empty_selection_is_rejected(port: int) -> None:
     assert send_http(port, CREATE, {"namespace": "selected"}).status == 200
     purge = {"namespace": "selected", "change": "purge"}
     empty: dict[str, object]
-    for empty in ({"task_ids": []}, {"taskIds": None}, {"states": []}, {"to": None}):
+    for empty in ({"task_ids": []}, {"task_ids": None}, {"states": []}, {"to": None}):
         response = send_http(port, "/z4.Collection/ChangeTasks", purge | empty)
         assert (response.status, [response.content["field"]]) == (400, list(empty))
-    assert send_http(port, "/z4.Collection/ChangeTasks", purge).content["changed"] == "1"
+    assert send_http(port, "/z4.Collection/ChangeTasks", purge).status == 400
+    assert (
+        send_http(port, "/z4.Collection/ChangeTasks", purge | {"all_tasks": True}).content["changed"] == "1"
+    )
 
 
 def test_json_error_includes_code_reason_field_and_grpc_details(port: int) -> None:

@@ -42,7 +42,7 @@ from z4sql.client.resources.quotas import AsyncQuotas
 from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.client.runtime.origins import add_origin, build_worker_name, running_parent, warn_if_own_key
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import BulkChange, OnExisting, TaskState
+from z4sql.proto.fields import MAX_CHANGED_IDS, BulkChange, OnExisting, TaskState
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
@@ -201,7 +201,8 @@ class AsyncClient:
             Conflict: `request_id` was already used for a different task.
             UniqueKeyHeld: Another task holds `unique_key`, and `on_existing` is ``refuse``.
             QuotaExceeded: The task would exceed a quota.
-            OutcomeUnknown: The task may have been created. Retry with the same `request_id`.
+            OutcomeUnknown: The task may have been created. A retry can create a duplicate, unless you passed
+                a `request_id` or a `unique_key`.
         """
         task = NewTask(
             *(
@@ -238,7 +239,8 @@ class AsyncClient:
             tasks: The tasks to create. They may belong to different namespaces.
 
         Returns:
-            The ID or the error of each task, in the order of `tasks`.
+            The ID or the error of each task, in the order of `tasks`. After `OutcomeUnknown`, repeat only
+            tasks that have a `request_id` or a `unique_key`, because the others could be duplicated.
 
         Raises:
             InvalidArgument: A field of a task cannot be encoded. No task was sent.
@@ -383,7 +385,7 @@ class AsyncClient:
         request = build_message(
             pb.ListTasksRequest,
             namespace=namespace,
-            states=_encode_selection("states", states),
+            states=_encode_states(states),
             with_payload=with_payload,
             page_size=page_size,
             linearizable=linearizable,
@@ -596,11 +598,13 @@ class AsyncClient:
         """Change many tasks. The change is applied in steps, and the call is not retried automatically.
 
         Args:
-            namespace: The namespace of the tasks.
+            namespace: The namespace of the tasks. With `task_ids`, it can be a pattern such as ``shop.*``.
             change: ``purge``, ``cancel``, ``run_now`` or ``redrive``.
             deliver_from: The inclusive start of the range of due times (default: unbounded).
             deliver_to: The exclusive end of that range (default: unbounded).
-            task_ids: At most 10,000 tasks to change, instead of a range (default: all tasks in the range).
+            task_ids: The tasks to change, instead of a range, each as ``ID`` or ``NAMESPACE/ID`` (default:
+                all tasks in the range). Tasks that do not exist or do not allow the change are skipped. An
+                empty list changes nothing.
             states: The states to select (default: all states that allow the change).
             task_name: The name that the tasks must have, as in SQL (default: any).
             error_fingerprint: The fingerprint that their most recent failure must have (default: any).
@@ -613,7 +617,7 @@ class AsyncClient:
             The number of tasks that were changed, or that would be changed in a dry run.
 
         Raises:
-            InvalidArgument: An argument is invalid, or a selection is empty.
+            InvalidArgument: An argument is invalid, `states` is empty, or a task is not in `namespace`.
             PreconditionFailed: A Celery task has no result yet, and `force` is False.
             OutcomeUnknown: The call was interrupted or timed out. Its `changed` attribute is the number of
                 confirmed changes. Repeat the call to change the remaining tasks.
@@ -622,8 +626,7 @@ class AsyncClient:
             pb.ChangeTasksRequest,
             namespace=namespace,
             change=change,
-            task_ids=_encode_selection("task_ids", task_ids),
-            states=_encode_selection("states", states),
+            states=_encode_states(states),
             discard_steps=discard_steps,
             force=force,
             dry_run=dry_run,
@@ -632,15 +635,27 @@ class AsyncClient:
         )
         _set_range(request, deliver_from, deliver_to)
         bulk = BulkCall(self._timeout_s, None if timeout is None else to_timeout_s(timeout))
-        while True:
-            with bulk.next_part() as part_timeout_s:
-                response = await self._connection.call(
-                    Rpc.CHANGE_TASKS, request, pb.ChangeTasksResponse, part_timeout_s, is_long_running=True
-                )
-            bulk.count += response.changed
-            if not response.next_page_token:
-                return bulk.count
-            request.page_token = response.next_page_token
+        if _is_all("task_ids", task_ids):
+            selections = [pb.ChangeTasksRequest(all_tasks=deliver_from is None and deliver_to is None)]
+        else:
+            selections = _select_by_ids(namespace, task_ids)
+        for selection in selections:
+            request.ClearField("task_ids")
+            request.MergeFrom(selection)
+            while True:
+                with bulk.next_part() as part_timeout_s:
+                    response = await self._connection.call(
+                        Rpc.CHANGE_TASKS,
+                        request,
+                        pb.ChangeTasksResponse,
+                        part_timeout_s,
+                        is_long_running=True,
+                    )
+                bulk.count += response.changed
+                request.page_token = response.next_page_token
+                if not request.page_token:
+                    break
+        return bulk.count
 
     async def cancel_batch(
         self,
@@ -752,15 +767,47 @@ def _build_change(
     )
 
 
-def _encode_selection(field: str, value: Sequence[str]) -> Sequence[str]:
-    """Convert a list of states or task IDs for use in a request. `ALL` becomes an empty list."""
+def _is_all(field: str, value: Sequence[str]) -> bool:
+    """Return True for `ALL` and False for a list of states or task IDs. Raise `TypeError` otherwise."""
     if isinstance(value, str) and value == ALL:
-        return ()
+        return True
     if not isinstance(value, Sequence) or isinstance(value, str | bytes):
         raise TypeError(f"{field}: must be a sequence, got {type(value).__name__}")
-    if not value:
-        raise invalid(field, "must not be empty; omit the argument to select all tasks")
-    return value
+    return False
+
+
+def _encode_states(states: Sequence[str]) -> Sequence[str]:
+    """Convert a list of states for use in a request. `ALL` becomes an empty list."""
+    if _is_all("states", states):
+        return ()
+    if not states:
+        raise invalid("states", "must not be empty; omit the argument to select all tasks")
+    return states
+
+
+def _select_by_ids(pattern: str, references: Sequence[str]) -> list[pb.ChangeTasksRequest]:
+    """Group ``ID`` and ``NAMESPACE/ID`` strings by namespace.
+
+    Returns:
+        One request for each namespace, or several if it has more IDs than a request can hold.
+
+    Raises:
+        InvalidArgument: A task is outside `pattern`, which may also be a single namespace.
+    """
+    ids_by_namespace: dict[str, list[str]] = {}
+    for reference in build_message(pb.ChangeTasksRequest, task_ids=references).task_ids:
+        namespace, _, task_id = reference.rpartition("/")
+        is_inside = (
+            namespace.startswith(pattern[:-1]) if pattern.endswith("*") else namespace in ("", pattern)
+        )
+        if not is_inside:
+            raise invalid("task_ids", f"{reference!r} must be NAMESPACE/ID with a namespace in {pattern!r}")
+        ids_by_namespace.setdefault(namespace or pattern, []).append(task_id)
+    return [
+        pb.ChangeTasksRequest(namespace=namespace, task_ids=ids[start : start + MAX_CHANGED_IDS])
+        for namespace, ids in ids_by_namespace.items()
+        for start in range(0, len(ids), MAX_CHANGED_IDS)
+    ]
 
 
 def _encode_filter(**values: str | None) -> dict[str, Any]:

@@ -48,6 +48,8 @@ _MAX_STEP_RECORDS: Final = 300
 _MAX_STEP_RECORD_BYTES: Final = 28 << 10
 """The maximum stored size of steps and annotations. All optional fields of a task must fit in 64 KiB."""
 _STEP_OVERHEAD_BYTES: Final = 23
+MAX_CHANGED_IDS: Final = 10_000
+"""The maximum number of task IDs in one ChangeTasks request."""
 MAX_REASON_BYTES: Final = 500
 REASON_HEADER: Final = "z4-reason"
 """The request header with the reason for a change, as percent-encoded UTF-8."""

@@ -818,7 +818,7 @@ class ChangeTaskResponse(_message.Message):
     def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., forwarded_to: _Optional[str] = ...) -> None: ...
 
 class ChangeTasksRequest(_message.Message):
-    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "allow_partial", "page_token", "error_fingerprint", "task_name", "discard_steps", "force")
+    __slots__ = ("namespace", "to", "states", "change", "dry_run", "task_ids", "all_tasks", "allow_partial", "page_token", "error_fingerprint", "task_name", "discard_steps", "force")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -826,6 +826,7 @@ class ChangeTasksRequest(_message.Message):
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     TASK_IDS_FIELD_NUMBER: _ClassVar[int]
+    ALL_TASKS_FIELD_NUMBER: _ClassVar[int]
     ALLOW_PARTIAL_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FINGERPRINT_FIELD_NUMBER: _ClassVar[int]
@@ -838,13 +839,14 @@ class ChangeTasksRequest(_message.Message):
     change: str
     dry_run: bool
     task_ids: _containers.RepeatedScalarFieldContainer[str]
+    all_tasks: bool
     allow_partial: bool
     page_token: str
     error_fingerprint: str
     task_name: str
     discard_steps: bool
     force: bool
-    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ..., **kwargs) -> None: ...
+    def __init__(self, namespace: _Optional[str] = ..., to: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., states: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., dry_run: _Optional[bool] = ..., task_ids: _Optional[_Iterable[str]] = ..., all_tasks: _Optional[bool] = ..., allow_partial: _Optional[bool] = ..., page_token: _Optional[str] = ..., error_fingerprint: _Optional[str] = ..., task_name: _Optional[str] = ..., discard_steps: _Optional[bool] = ..., force: _Optional[bool] = ..., **kwargs) -> None: ...
 
 class ChangeTasksResponse(_message.Message):
     __slots__ = ("changed", "forwarded_to", "next_page_token")

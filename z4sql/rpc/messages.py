@@ -29,7 +29,7 @@ from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
 from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
 from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
-from z4sql.tasks.formats.model import INVALID_NANOS_US, BatchResult, Task
+from z4sql.tasks.formats.model import EMPTY_TIME_US, INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.formats.record import (
     FLAG_EXTRAS,
     HEADER_BYTES,
@@ -74,14 +74,18 @@ def set_timestamp(stamp: Timestamp, timestamp_us: int) -> None:
     stamp.nanos = microseconds * 1000
 
 
-def timestamp_us(at: Timestamp) -> int:
+def timestamp_us(at: Timestamp, *, allow_empty: bool = False) -> int:
     """Convert a protobuf timestamp to microseconds since the epoch, rounding up.
 
     If the nanoseconds are out of range, return `INVALID_NANOS_US`, which timestamp validation later rejects.
+    It also rejects `EMPTY_TIME_US`, the result for an empty timestamp unless `allow_empty` is True. Some
+    libraries encode a value of the wrong type as an empty message, and a task would then be due in 1970.
     """
     nanos = at.nanos
     if nanos < 0 or nanos > 999_999_999:
         return INVALID_NANOS_US
+    if not (at.seconds or nanos or allow_empty):
+        return EMPTY_TIME_US
     return at.seconds * 1_000_000 + -(-nanos // 1000)
 
 

@@ -230,7 +230,7 @@ class TaskChanges:
         from_us, to_us = time_range(request)
         try:
             lo, hi = task_key_range(request.namespace, from_us, to_us)
-            await _check_task_ids(request)
+            await _check_selection(request)
         except InvalidTask as problem:
             field = "task_ids" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
@@ -557,18 +557,28 @@ class TaskChanges:
                 assert_never(problem)
 
 
-async def _check_task_ids(request: pb.ChangeTasksRequest) -> None:
-    """Validate the ``task_ids`` of a request.
+async def _check_selection(request: pb.ChangeTasksRequest) -> None:
+    """Check that a request selects its tasks in exactly one way.
+
+    Protobuf cannot distinguish an empty list from an absent one. If no selection meant all tasks, a program
+    that found no IDs would change the whole namespace.
 
     Raises:
-        CallError: If the request also has a time range.
+        CallError: If the request has none, or several, of ``task_ids``, a time range and ``all_tasks``.
         InvalidTask: If an ID is malformed.
     """
-    if not request.task_ids:
-        return
-    if request.HasField("from") or request.HasField("to"):
+    has_range = request.HasField("from") or request.HasField("to")
+    if request.all_tasks and (request.task_ids or has_range):
+        raise invalid("all_tasks", "cannot be combined with task_ids, from or to")
+    if request.task_ids and has_range:
         raise invalid(
             "task_ids", "cannot be combined with from or to. Specify either task IDs or a time range"
+        )
+    if not (request.all_tasks or request.task_ids or has_range):
+        raise invalid(
+            "task_ids",
+            "is empty and there is no time range, so no task was changed. To select all tasks, set "
+            "all_tasks. Upgrade a client of z4 0.6.0, which cannot set it",
         )
     for position, task_id in enumerate(request.task_ids, 1):
         if position % BULK_STEP_ITEMS == 0:

@@ -242,5 +242,5 @@ def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
     """
     specified = {name: getattr(request, name) for name in _SETTINGS if request.HasField(name)}
     if request.HasField("paused_until"):
-        specified["paused_until_us"] = timestamp_us(request.paused_until)
+        specified["paused_until_us"] = timestamp_us(request.paused_until, allow_empty=True)
     return SettingsChange(**specified)

@@ -311,13 +311,15 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
     """Return the half-open range of delivery times that a request selects, in microseconds.
 
     Raises:
-        CallError: INVALID_ARGUMENT if a bound is out of range or ``to`` is before ``from``.
+        CallError: INVALID_ARGUMENT if a bound is out of range, if ``to`` is before ``from``, or if a bound
+            of a change is empty.
     """
     from_us, to_us = MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1
+    is_read = isinstance(request, pb.ListTasksRequest)
     if request.HasField("from"):
-        from_us = timestamp_us(getattr(request, "from"))
+        from_us = timestamp_us(getattr(request, "from"), allow_empty=is_read)
     if request.HasField("to"):
-        to_us = timestamp_us(request.to)
+        to_us = timestamp_us(request.to, allow_empty=is_read)
     for field, timestamp in (("from", from_us), ("to", to_us)):
         if not MIN_DELIVER_AT_US <= timestamp <= MAX_DELIVER_AT_US + 1:
             raise invalid(field, out_of_range(field, timestamp).problem)

@@ -49,7 +49,7 @@ _TIME: Final = re.compile(
     r"(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
 )
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
-_FILTERS: Final = frozenset({"from", "to", "states", "task_ids"})
+_FILTERS: Final = frozenset({"from", "to", "states"})
 _TIMESTAMP: Final = "google.protobuf.Timestamp"
 
 
@@ -191,7 +191,9 @@ def _fill(message: Message, source: object, prefix: str) -> None:
         field = ref.field
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
         if field.name in _FILTERS and (value is None or value == []):
-            raise invalid(prefix + name, "must not be empty; omit the field to select all tasks")
+            raise invalid(
+                prefix + name, "must not be empty; omit the field if it should not restrict the selection"
+            )
         if value is None:
             continue
         choice = field.containing_oneof.name if field.containing_oneof is not None else field.name

@@ -629,7 +629,7 @@ def test_11_markup_is_escaped_in_every_view(env: ConsoleCluster, console: Consol
 def test_12_cross_origin_page_cannot_make_changes(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     env.client.create("payments", delay=HOUR)
     page = console.open()
-    purge = '{"namespace": "payments", "change": "purge"}'
+    purge = '{"namespace": "payments", "change": "purge", "all_tasks": true}'
     address = f"http://{env.addresses[0]}/z4.Collection/ChangeTasks"
     page.context.route(
         "http://foreign.example/*",

@@ -46,7 +46,7 @@ _INTERRUPTED = "the thread that sent this task's batch was interrupted, so the t
 
 
 def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequence[pb.CreateTaskRequest]]:
-    """Yield `requests` in groups that each fit into one call. An empty input yields one empty group."""
+    """Yield `requests` in groups that each fit into one call."""
     start = size = 0
     for index, request in enumerate(requests):
         task_bytes = request.ByteSize()
@@ -54,7 +54,8 @@ def split_requests(requests: Sequence[pb.CreateTaskRequest]) -> Iterator[Sequenc
             yield requests[start:index]
             start, size = index, 0
         size += task_bytes
-    yield requests[start:]
+    if requests:
+        yield requests[start:]
 
 
 def _find_size_error(request: pb.CreateTaskRequest, size: int) -> InvalidArgument | None:

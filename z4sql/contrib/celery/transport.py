@@ -193,7 +193,7 @@ class Channel(virtual.Channel):
             return len(self._inbox.queues.pop(queue, ()))
         # A worker could not report a deleted task, so its result and its chord would wait forever.
         request = pb.ChangeTasksRequest(
-            namespace=self.cluster.prefix + queue, change="cancel", states=["scheduled"]
+            namespace=self.cluster.prefix + queue, change="cancel", states=["scheduled"], all_tasks=True
         )
         with suppress(NotFound):
             return self.cluster.send(

@@ -46,6 +46,8 @@ MAX_DELIVER_AT_US: Final = 253_402_300_799_999_999
 """The latest delivery time, 9999-12-31 23:59:59.999999 UTC, in microseconds since the epoch."""
 INVALID_NANOS_US: Final = 1 << 62
 """A placeholder timestamp that stands for a protobuf Timestamp with an invalid ``nanos`` field."""
+EMPTY_TIME_US: Final = INVALID_NANOS_US + 1
+"""Represents a protobuf timestamp that is present but empty. It is out of range, so validation rejects it."""
 MAX_TTS_SECONDS: Final = 7_000 * 365 * 86_400
 """The maximum delay in seconds (7,000 years).
 
@@ -200,6 +202,12 @@ def out_of_range(field_name: str, timestamp_us: int) -> InvalidTask:
     """Return the validation error for a timestamp that is outside the supported range."""
     if timestamp_us == INVALID_NANOS_US:
         return InvalidTask(field_name, "nanos must be between 0 and 999999999")
+    if timestamp_us == EMPTY_TIME_US:
+        return InvalidTask(
+            field_name,
+            "is empty, which means 1970-01-01T00:00:00Z. Set its field seconds to the Unix time. "
+            "A JavaScript Date is not converted",
+        )
     return InvalidTask(field_name, "must be between the years 1970 and 9999")
 
 

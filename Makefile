@@ -129,8 +129,8 @@ coverage: $(SYSTEM_TOOLS)
 	-tests/deploy/fetch_tools .tools
 
 # The compiler of the TypeScript worker, for its test.
-$(TYPESCRIPT):
-	-npm install --silent --no-audit --no-fund --no-package-lock --prefix clients/typescript
+$(TYPESCRIPT): clients/typescript/package.json
+	-npm install --silent --no-audit --no-fund --no-package-lock --prefix clients/typescript && touch $@
 
 ## Run every scenario to completion: rare faults, floods and planted bugs. Each release needs this.
 test-scenarios: $(SYSTEM_TOOLS)

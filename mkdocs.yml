@@ -64,7 +64,7 @@ nav:
           - how-to/run-tasks-from-flask.md
           - how-to/run-airflow-on-z4.md
       - Create tasks:
-          - how-to/create-and-change-tasks.md
+          - how-to/manage-reminders.md
           - how-to/schedule-recurring-tasks.md
           - how-to/prevent-duplicate-tasks.md
           - how-to/debounce-a-task.md

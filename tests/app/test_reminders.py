@@ -1,0 +1,228 @@
+"""Runs the code of the guide on reminders, from Python, a shell and Node, and the fortnightly schedule."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, date, datetime, timedelta
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import pymysql
+import pytest
+
+from tests.client.typescript_package import TYPESCRIPT
+from tests.documents.pages import DOCS, ROOT, Page
+from tests.documents.test_guides import try_execute
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from z4sql.client import NotFound, PreconditionFailed
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+GUIDE = Page(DOCS / "how-to" / "manage-reminders.md")
+DAY = timedelta(days=1)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started, pytest.MonkeyPatch.context() as patch:
+        patch.setenv("Z4_ENDPOINT", started.address)
+        yield started
+
+
+@pytest.fixture
+def guide(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    yield from load(GUIDE, cluster, monkeypatch)
+
+
+@pytest.fixture
+def schedules(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    yield from load(Page(DOCS / "how-to" / "schedule-recurring-tasks.md"), cluster, monkeypatch)
+
+
+def load(page: Page, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Yield the module of a guide's examples, whose attribute ``lines`` collects what they print."""
+    module: Any = ModuleType("guide")
+    monkeypatch.setitem(sys.modules, "guide", module)
+    module.lines = []
+    module.print = module.lines.append
+    for block in page.find_examples("python"):
+        exec(compile(block.source, page.path, "exec", dont_inherit=True), vars(module))  # noqa: S102
+    yield module
+    module.app.client.close()
+    for namespace in list(cluster.client.namespaces.list()):
+        cluster.client.namespaces.delete(namespace.name, force=True)
+
+
+@asynccontextmanager
+async def run_worker(module: Any, **options: Any) -> AsyncIterator[None]:
+    worker = asyncio.create_task(module.app.run_worker_async(**options))
+    try:
+        yield
+    finally:
+        worker.cancel()
+        with suppress(asyncio.CancelledError):
+            await worker
+
+
+def query(cluster: TestCluster, *statements: str) -> list[tuple[Any, ...]]:
+    """Execute statements linearizably, and return the rows of the last one."""
+
+    def connect() -> pymysql.Connection | None:
+        with suppress(pymysql.OperationalError):
+            return pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4")
+        return None
+
+    with wait_for(connect, "the SQL port") as connection, connection.cursor() as cursor:
+        for statement in filter(str.strip, ("SET z4_consistency = 'linearizable'", *statements)):
+            wait_for(partial(try_execute, cursor, statement), "the SQL replica")
+        return list(cursor.fetchall())
+
+
+def list_waiting(cluster: TestCluster, namespace: str = "clinic.send_reminder") -> dict[str, datetime]:
+    tasks = list(cluster.client.list(namespace, states=["scheduled"]))
+    assert len({task.unique_key for task in tasks}) == len(tasks)
+    return {task.unique_key: task.deliver_at for task in tasks}
+
+
+def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
+    cluster: TestCluster, guide: Any
+) -> None:
+    search, customer = (block.code.split(";") for block in GUIDE.find_examples("sql"))
+    starts_at = cluster.clock.now() + 300 * DAY
+    guide.prepare_reminder(guide.Visit(2, "bob@example.com", starts_at)).enqueue()
+
+    def cancel_in_shell(references: list[str]) -> None:
+        command = ["xargs", sys.executable, "-m", "z4sql.cli.z4t", "task", "cancel"]
+        subprocess.run(command, input="\n".join(references), text=True, check=True, timeout=HANG_TIMEOUT_S)
+
+    for cancel in (guide.cancel_all, cancel_in_shell):
+        guide.prepare_reminder(guide.Visit(1, "ada@example.com", starts_at)).enqueue()
+        assert query(cluster, *search)[0][::2] == ("clinic.send_reminder", "scheduled")
+        guide.invite_to_checkup("ada@example.com", starts_at.year)
+        for count in (2, 0):
+            references = [reference for (reference,) in query(cluster, *customer)]
+            assert len(references) == count
+            cancel(references)
+        assert list(list_waiting(cluster)) == ["visit-2"]
+        assert not list_waiting(cluster, "clinic.invite_to_checkup")
+
+
+def test_interrupted_backfill_resumes_without_duplicates_or_undoing_a_move(
+    cluster: TestCluster, guide: Any
+) -> None:
+    starts_at = cluster.clock.now() + 30 * DAY
+    visits = [guide.Visit(number, "bob@example.com", starts_at) for number in range(100, 1_300)]
+
+    def read_until_crash() -> Iterator[Any]:
+        yield from visits[:1_100]
+        cluster.restart(crash=True)
+        raise ConnectionError
+
+    with pytest.raises(ConnectionError):
+        guide.backfill(read_until_crash())
+    assert guide.lines == ["Finished up to visit 1099"]
+    guide.prepare_reminder(guide.Visit(1_099, "bob@example.com", starts_at + DAY)).enqueue()
+    guide.backfill(visits[900:])
+    expected = {f"visit-{visit.id}": starts_at - DAY for visit in visits} | {"visit-1099": starts_at}
+    assert list_waiting(cluster) == expected
+
+
+async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
+    cluster: TestCluster, guide: Any
+) -> None:
+    now, client, namespace = cluster.clock.now(), cluster.client, guide.send_reminder.namespace
+    for number, days in ((1, 30), (2, 30), (1, 37), (2, 37)):
+        guide.prepare_reminder(guide.Visit(number, "ada@example.com", now + days * DAY)).enqueue()
+    for number in (2, 2, 3):
+        guide.cancel_reminder(guide.Visit(number, "ada@example.com", now))
+    for key, error in (("visit-2", PreconditionFailed), ("visit-3", NotFound)):
+        with pytest.raises(error):
+            client.cancel(namespace, unique_key=key)
+    assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
+    cluster.clock.advance(36 * DAY)
+    async with run_worker(guide):
+        await until(lambda: client.get(namespace, unique_key="visit-1").state == "done", "the reminder")
+        assert guide.lines == ["Reminding ada@example.com of visit 1"]
+        year = cluster.clock.now().year
+        await guide.invite_to_checkup.enqueue("ada", year).wait_async(HANG_TIMEOUT_S)
+        cluster.clock.advance_to(datetime(year + 1, 3, 2, tzinfo=UTC))
+        await until(
+            lambda: list(list_waiting(cluster, "clinic.invite_to_checkup")) == [f"checkup-ada-{year + 2}"],
+            "the next invitation",
+        )
+
+
+NODE_PROGRAM = """
+const inDays = (days) => new Date(NOW_MS + days * 86_400_000);
+const outcome = (promise) =>
+  promise.then(() => "OK", (error) => `${grpc.status[error.code]} ${error.details}`);
+for (const [id, days] of [[1, 30], [2, 30], [1, 37]])
+  await saveReminder({ id, email: "ada@example.com", startsAt: inDays(days) });
+await cancelReminder({ id: 2 });
+console.log(JSON.stringify([
+  await outcome(call("CreateTask", { namespace, deliver_at: inDays(30) })),
+  await outcome(call("CreateTask", { namespace, tts_seconds: 60, expire_at: inDays(30) })),
+  await outcome(call("ChangeTask", { namespace, unique_key: "visit-1", reschedule: inDays(31) })),
+  await outcome(call("ChangeTasks", { namespace, change: "cancel", from: inDays(90) })),
+  await outcome(call("ChangeTasks", { namespace, change: "cancel", task_ids: [] })),
+  await outcome(call("ChangeTasks", { namespace, change: "purge", task_ids: [], states: ["scheduled"] })),
+]));
+client.close();
+"""
+
+
+async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
+    cluster: TestCluster, guide: Any, tmp_path: Path
+) -> None:
+    if not shutil.which("node") or not (TYPESCRIPT / "node_modules" / "@grpc" / "proto-loader").exists():
+        pytest.skip("node, or gRPC in clients/typescript/node_modules, is not installed")
+    now = cluster.clock.now().replace(microsecond=0)
+    (block,) = GUIDE.find_examples("js")
+    program = block.code.replace("127.0.0.1:6355", cluster.address) + NODE_PROGRAM
+    (tmp_path / "main.mjs").write_text(f"const NOW_MS = {now.timestamp() * 1000};\n{program}")
+    (tmp_path / "node_modules").symlink_to(TYPESCRIPT / "node_modules")
+    shutil.copy(ROOT / "proto" / "z4.proto", tmp_path)
+    output = await asyncio.to_thread(
+        subprocess.check_output, ["node", "main.mjs"], cwd=tmp_path, timeout=HANG_TIMEOUT_S
+    )
+    fields = ("deliver_at", "expire_at", "deliver_at", "from", "task_ids", "task_ids")
+    assert [text.partition(":")[0] for text in json.loads(output)] == [
+        f"INVALID_ARGUMENT {name}" for name in fields
+    ]
+    assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
+    cluster.clock.advance(36 * DAY)
+    async with run_worker(guide):
+        await until(lambda: guide.lines, "the reminder")
+    assert guide.lines == ["Reminding ada@example.com of visit 1"]
+
+
+async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_week(
+    cluster: TestCluster, schedules: Any
+) -> None:
+    client, namespace, zone = cluster.client, schedules.run_payroll.namespace, ZoneInfo("America/New_York")
+    client.schedules.delete("shop.send_digest", name="acme")
+    assert date(2060, 12, 27).isocalendar().week == 53
+    mondays = [datetime(2060, 10, 25, 9, tzinfo=zone) + week * 7 * DAY for week in range(13)]
+    cluster.clock.advance_to(mondays[0] - DAY)
+    async with run_worker(schedules, only=["run_payroll"]):
+        await until(lambda: list(client.schedules.list(namespace)), "the schedule")
+        for monday in mondays:
+            cluster.clock.advance_to(monday + timedelta(hours=1))
+            await until(
+                lambda monday=monday: (
+                    monday in [task.deliver_at for task in client.list(namespace, states=["done"])]
+                ),
+                f"the run of {monday}",
+            )
+    assert (mondays[0].date() - date(2026, 1, 5)).days % 14 == 0
+    assert schedules.lines == [f"Running the payroll of {monday.date()}" for monday in mondays[::2]]

@@ -12,11 +12,10 @@ from raftcore import Batch, Entry, EntryKind, Index, Stalled, Term
 from raftcore.core.codec import encode_group
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.builder import CommandBuilder
-from z4sql.tasks.formats.keys import BIAS, TIME_BYTES
+from z4sql.tasks.formats.keys import APPLIED_KEY, BIAS, TIME_BYTES
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import HEADER_BYTES, Header
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reading.reader import APPLIED_KEY
 
 _STALLED_PAUSE_S = 0.1
 

@@ -37,7 +37,9 @@ def test_due_index_insertion_is_reported_with_preceding_cursor(tmp_path: Path, s
     checked = 0
     for entry in history.log.entries:
         machine.apply([entry])
-        found = {(one.offset_us is None, one.level): one for one in machine.effects.group_insertions(0)}
+        found = {
+            (one.offset_us is None, one.level): one for one in machine.tables.effects.group_insertions(0)
+        }
         now = due_keys(machine)
         for key in now - known:
             insertion = found[key.startswith(DUE), key[1 : -SUFFIX_BYTES - TIME_BYTES]]

@@ -111,7 +111,7 @@ def test_slot_is_freed_only_when_the_handler_has_stopped(
             assert await stream.settle(first, SettleKind.ACK) is SettleOutcome.STALE
         await asyncio.sleep(0.2)
         assert len(rival.deliveries) == 1
-        assert not world.machine.revoked.leases
+        assert not world.machine.tables.revoked.leases
 
     play(tmp_path, scenario)
 

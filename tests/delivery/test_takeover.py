@@ -170,7 +170,7 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
         for attempt in simulation.attempts:
             await settle(world, attempt.delivery.token, SettleKind.ACK)
         await asyncio.sleep(1)
-        assert not world.dispatcher.lease_count and not world.machine.grants.by_token
+        assert not world.dispatcher.lease_count and not world.machine.tables.grants.by_token
         assert not audit(world.machine.store)
 
     monkeypatch.setattr(takeover, "LEASES_PER_STEP", 2)
@@ -187,9 +187,9 @@ def test_lost_worker_frees_its_leases_and_slots_after_a_snapshot(tmp_path: Path)
         await world.change("n", canceled.task_id, ChangeKind.CANCEL)
         world.depose(from_snapshot=True)
         await asyncio.sleep(FAILOVER_RECONNECT_TIMEOUT_S - 1)
-        assert world.is_valid(running) and world.machine.revoked.leases
+        assert world.is_valid(running) and world.machine.tables.revoked.leases
         await asyncio.sleep(2)
-        assert not world.is_valid(running) and not world.machine.revoked.leases
+        assert not world.is_valid(running) and not world.machine.tables.revoked.leases
 
     run(play())
 
@@ -324,7 +324,7 @@ def test_revoked_leases_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             if number == 5:
                 world.depose(from_snapshot=True)
             await asyncio.sleep(1)
-        revoked = world.machine.revoked.leases
+        revoked = world.machine.tables.revoked.leases
         assert len(revoked) == world.dispatcher.lease_count == 1 + (20 if has_quota else 50)
         assert {bystander.token, *(delivery.token for delivery in deliveries)} <= revoked.keys()
         assert not audit(world.machine.store)

@@ -210,13 +210,13 @@ class World:
         return self.machine.applied_index
 
     def grants(self) -> GrantTable:
-        return self.machine.grants
+        return self.machine.tables.grants
 
     def revoked(self) -> RevokedLeases:
-        return self.machine.revoked
+        return self.machine.tables.revoked
 
     def effects(self) -> Effects:
-        return self.machine.effects
+        return self.machine.tables.effects
 
     def cluster_version(self) -> int:
         return self.machine.command_version or self._first_version

@@ -192,16 +192,13 @@ class History:
         # Responses can be lost, so consumers resend settlements.
         again = self._sample(State.DONE) if self.random.random() < 0.3 else []
         for task in self._sample(State.LEASED) + again:
-            has_starts = self.log.cluster_version >= 5
-            kind = self.random.choice(
-                [kind for kind in SettleKind if has_starts or kind is not SettleKind.START]
-            )
+            kind = self.random.choice([*SettleKind])
             if task.state is State.DONE and self.random.random() < 0.5:
                 kind = SettleKind.ACK
             token = task.lease_token + self.random.choice((0, 0, 0, 0, 1))
             at_us, error = self._soon_us(), self.random.choice(("", "fehler ö"))
             result = self.random.choice((b"", b"kept")) if kind is SettleKind.ACK else b""
-            started_us = self.random.choice((0, 0, 1, now_us)) if has_starts else 0
+            started_us = self.random.choice((0, 0, 1, now_us))
             items.append(
                 Settlement(task_key_of(task), token, kind, at_us, error, result, started_us=started_us)
             )
@@ -250,14 +247,7 @@ class History:
             deliver_at_us if kind is ChangeKind.RESCHEDULE else None,
             (metadata, payload) if kind is ChangeKind.UPDATE else None,
         )
-        _, earlier_request, _ = self.model.requests.get(request_id, (0, None, None))
-        is_retry_across_upgrade = earlier_request == requested and self.model.is_remembered(
-            request_id, now_us
-        )
-        if request_id and self.log.cluster_version >= 4:
-            scoped_id = f"change in {task.namespace}|{request_id}"
-            if self.model.is_remembered(scoped_id, now_us) or not is_retry_across_upgrade:
-                request_id = scoped_id
+        request_id = request_id and f"change in {task.namespace}|{request_id}"
         expected = self.model.once(request_id, requested, now_us, act)
         return Step(data, _decode_change, expected)
 

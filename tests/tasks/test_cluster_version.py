@@ -13,8 +13,9 @@ from raftcore.transport import frames
 from tests.tasks.task_log import TaskLog, opened
 from z4sql import versions
 from z4sql.tasks.errors import UnsupportedCommand
+from z4sql.tasks.formats.keys import FORMAT_KEY
 from z4sql.tasks.formats.model import NewTask
-from z4sql.tasks.reading.reader import FORMAT_KEY, TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, describe_required_release
 
 pytestmark = pytest.mark.fast

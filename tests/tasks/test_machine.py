@@ -18,8 +18,10 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.creation import Conflict
 from z4sql.tasks.errors import InvalidTask, UnsupportedCommand
 from z4sql.tasks.formats.keys import (
+    APPLIED_KEY,
     DUE,
     EXPIRY,
+    FORMAT_KEY,
     MOVED,
     PAYLOAD,
     REQUEST,
@@ -33,7 +35,7 @@ from z4sql.tasks.formats.keys import (
 from z4sql.tasks.formats.model import MemberAddresses, NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reading.reader import APPLIED_KEY, FORMAT_KEY, TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.requests import WINDOW_US
 from z4sql.versions import NEWEST
 

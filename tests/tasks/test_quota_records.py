@@ -16,9 +16,9 @@ from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.formats.model import NewTask, task_key_range
 from z4sql.tasks.ordering.lanes import all_lanes
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.tables import quota_records
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.schedules import schedules_in
+from z4sql.tasks.transitions import quotas
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 
 pytestmark = pytest.mark.system
@@ -69,7 +69,7 @@ def build_command(chance: random.Random, log: TaskLog) -> bytes:
 def test_records_are_counted_exactly_and_never_grow_above_the_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(quota_records, "MAX_MEASURED_ROWS", 3)
+    monkeypatch.setattr(quotas, "MAX_MEASURED_ROWS", 3)
     chance, log, machine = random.Random(seed), TaskLog(), opened(tmp_path / "state")
     reader, results, full = TaskReader(machine.store), [], 0
     for _ in range(250):

@@ -387,7 +387,7 @@ def _release_all_leases(machine: TaskMachine, builder: CommandBuilder, *, paused
         for leased in _release_batches(machine, name):
             _apply(machine, [lifecycle.settle(leased)])
     # A revoked lease would block its group and its concurrency slot until its deadline.
-    while revoked := list(islice(machine.revoked.leases.items(), _MAX_EXAMINED)):
+    while revoked := list(islice(machine.tables.revoked.leases.items(), _MAX_EXAMINED)):
         releases = [Settlement(lease.task_key, token, SettleKind.RELEASE) for token, lease in revoked]
         _apply(machine, [lifecycle.settle(releases)])
 

@@ -95,17 +95,17 @@ class PeerState:
     def grants(self) -> GrantTable:
         """Return the open task leases. This peer must have a replica of the task shard."""
         assert self.machine is not None
-        return self.machine.grants
+        return self.machine.tables.grants
 
     def revoked(self) -> RevokedLeases:
         """Return the task leases that have been revoked. This peer must have a replica of the task shard."""
         assert self.machine is not None
-        return self.machine.revoked
+        return self.machine.tables.revoked
 
     def effects(self) -> Effects:
         """Return the effects of the applied entries. This peer must have a replica of the task shard."""
         assert self.machine is not None
-        return self.machine.effects
+        return self.machine.tables.effects
 
     def snapshot_at_s(self) -> float:
         """Return when the last snapshot was created or installed, or 0 if there was none."""

@@ -38,6 +38,7 @@ from z4sql.tasks.formats.keys import (
     namespace_prefix,
 )
 from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, Record, State
+from z4sql.tasks.formats.results import QUOTA_MEASURING
 from z4sql.tasks.ordering.due import Due, cursor_before
 from z4sql.tasks.ordering.gates import is_left_closed
 from z4sql.tasks.ordering.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
@@ -272,7 +273,7 @@ class Retention:
         self._worked_s += self._loop.time() - started_s
         for name in names:
             for _ in range(_STEPS_PER_ROUND):
-                if await self._execute(context.builder.set_quota(name)) != b"\1":
+                if await self._execute(context.builder.set_quota(name)) != QUOTA_MEASURING:
                     break
 
     async def _sweep_namespace(self, name: str) -> int:

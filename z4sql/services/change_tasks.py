@@ -54,6 +54,7 @@ from z4sql.tasks.formats.model import (
     validate_namespace,
 )
 from z4sql.tasks.formats.record import FINISHED, FLAG_AWAITS_BATCH, FLAG_IN_BATCH, STATE_NAMES, State
+from z4sql.tasks.formats.results import NAMESPACE_DELETED, NAMESPACE_HAS_SCHEDULES
 from z4sql.tasks.ordering.batches import batch_lane
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import ANY
@@ -405,8 +406,8 @@ class TaskChanges:
                 while (checked_to := self._open_reader().check_holds(checked_to, hi, _IDS_PER_STEP)) != hi:
                     yield _Step(0, _FROM_START)
             # The command deletes schedules first. Otherwise a backlog could add tasks faster than the purge.
-            while (result := await delete_next()) != b"\1":
-                if result != b"\2":
+            while (result := await delete_next()) != NAMESPACE_DELETED:
+                if result != NAMESPACE_HAS_SCHEDULES:
                     async for step in self._change_range(request.namespace, purge, context, call):
                         yield _Step(step.changed, _FROM_START)
                 yield _Step(0, _FROM_START)

@@ -76,7 +76,7 @@ class Explainer:
         has_leader, explained = await self._catch_up(), []
         found = await self._live.rows("consumers", list(dict(tasks))) if has_leader else None
         async with self._thread:
-            leases = machine.grants.by_token.copy() if (machine := self._state.machine) else {}
+            leases = machine.tables.grants.by_token.copy() if (machine := self._state.machine) else {}
             source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
             for name, keys in groupby(tasks, lambda task: task[0]):
                 explained += await asyncio.to_thread(

@@ -28,10 +28,10 @@ from z4sql.services.context import ServiceContext
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import validate_name
+from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.ordering.lanes import group_lane, limit_key_lane
 from z4sql.tasks.tables.archives import position_us
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, SettingsChange
-from z4sql.tasks.tables.quotas import check_quota_result
 from z4sql.tasks.transitions.configuration import settings_outcome
 from z4sql.times import format_rate, parse_rate
 
@@ -142,7 +142,7 @@ class Namespaces:
                 burst=request.burst if request.HasField("burst") else None,
             )
 
-        check_quota_result(await self._forwarding.execute_change(build_command, context))
+        raise_rejection("set_limit", await self._forwarding.execute_change(build_command, context))
         return self._limit(request.namespace, request.limit_key)
 
     async def list_limits(self, request: pb.ListLimitsRequest, context: Context) -> pb.ListLimitsResponse:

@@ -25,6 +25,7 @@ from z4sql.rpc.methods import Context, Methods, can_access, require_open
 from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.formats.model import validate_namespace, validate_new_namespace
+from z4sql.tasks.formats.results import QUOTA_MEASURING
 from z4sql.tasks.tables.history import compare
 from z4sql.tasks.tables.namespaces import ANY, compile_patterns
 from z4sql.tasks.tables.quotas import NO_LIMIT, Quota
@@ -98,7 +99,7 @@ class Quotas:
         )
         # The limits are in force now, so a failure to measure must not be reported as "not executed".
         with suppress(CallError):
-            while result == b"\1" and time.monotonic() < deadline_s:
+            while result == QUOTA_MEASURING and time.monotonic() < deadline_s:
                 result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))
 
     async def _set_key_limits(

@@ -41,7 +41,7 @@ from z4sql.tasks.commands.schedules import (
     validate_plan,
 )
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.tables.quotas import check_quota_result
+from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.tables.schedules import Schedule
 from z4sql.times import format_duration, to_datetime
 
@@ -174,7 +174,7 @@ class Schedules:
         result = await self._forwarding.execute_change(
             lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
         )
-        check_quota_result(result)
+        raise_rejection("set_schedule", result)
 
     def _lock_for(self, namespace: str, name: str) -> asyncio.Lock:
         return self._locks.setdefault((namespace, name), asyncio.Lock())

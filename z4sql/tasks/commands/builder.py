@@ -339,8 +339,7 @@ class CommandBuilder:
         """Return a command that sets a quota and starts or continues to measure its usage.
 
         A new quota must add up the sizes of the tasks that already exist. Each command does this for a
-        limited number of tasks. Its result is 1 if the command must be repeated to count more tasks, and
-        otherwise 0.
+        limited number of tasks. Its result is `QUOTA_MEASURING` if it must be repeated to count more tasks.
 
         Args:
             namespace: A namespace or a pattern.

@@ -100,6 +100,17 @@ META = b"m"
 COLUMNS = b"\xff"
 SEARCH_INDEX = COLUMNS + b"\xff"
 
+APPLIED_KEY = META + b"applied"
+FORMAT_KEY = META + b"format"
+"""The key of the cluster version, which determines the storage format.
+
+The value is in decimal digits, and is 0 before the first command.
+"""
+MEMBER_PREFIX = META + b"member/"
+SHARD_PREFIX = META + b"shard/"
+POSITION = struct.Struct("<QQq")
+"""The binary layout of the value of `APPLIED_KEY`: the last applied index, its term and its timestamp."""
+
 BIAS = 1 << 63
 SUFFIX_BYTES = 16
 TIME_BYTES = 8
@@ -111,6 +122,8 @@ A bucket consists of the tasks of a namespace whose delivery times fall in the s
 _SUFFIX = struct.Struct(">QQ")
 _TIME = struct.Struct(">Q")
 
+SEQUENCE = struct.Struct(">Q")
+"""The encoding of the sequence number that ends a task key."""
 SEQUENCE_BITS = 20
 """The number of low bits in a sequence number that give a task's position within its log entry.
 

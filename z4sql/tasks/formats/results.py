@@ -5,19 +5,45 @@ from __future__ import annotations
 import json
 import struct
 from enum import IntEnum
+from typing import Final
 
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.errors import QuotaExceeded
+from z4sql.tasks.errors import QuotaExceeded, TaskHeld
 from z4sql.tasks.formats.keys import (
     SUFFIX_BYTES,
     TIME_BYTES,
     decode_suffix,
+    encode_suffix,
+    format_id,
+    parse_id,
     time_bytes,
 )
 from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
     FLAGS_AT,
 )
+
+NO_RESULT: Final = b""
+"""The result of a command that has nothing to report."""
+QUOTA_MEASURED: Final = b"\0"
+"""The result of a SetQuota command after which the quota's usage is complete."""
+QUOTA_MEASURING: Final = b"\1"
+"""The result of a SetQuota command that must be repeated to count more of the existing data."""
+NAMESPACE_HAS_DATA: Final = b"\0"
+"""The result of a DeleteNamespace command after which tasks, unique keys or limit keys remain."""
+NAMESPACE_DELETED: Final = b"\1"
+NAMESPACE_HAS_SCHEDULES: Final = b"\2"
+_HELD: Final = b"\xfeheld:"
+"""The start of the result of a deletion that a hold has prevented. The task's 16-byte ID follows."""
+_OVER_QUOTA: Final = {
+    "change_task": b"\xff",
+    "change_tasks": b"\xff" * 4,
+    **dict.fromkeys(("set_namespace", "set_limit", "set_schedule"), b"\3"),
+}
+"""The start of a result that reports an exceeded quota, by the kind of command. JSON follows.
+
+No other result of the same kind of command starts with these bytes.
+"""
 
 CREATED = struct.Struct("<BQq")
 """The binary layout of a CreateTasks command's result.
@@ -84,10 +110,10 @@ class ExceededLimits:
         self._indexes: dict[tuple[str, str, int], int] = {}
 
     def encode_item(self, violation: QuotaExceeded) -> bytes:
-        """Encode a quota error as the fixed-size details of the rejected task's result entry."""
+        """Encode a quota error as the result entry of the rejected task."""
         quota, limit_field, limit, used, added = violation.args
         index = self._indexes.setdefault((quota, limit_field, limit), len(self._indexes))
-        return OVER_QUOTA_ITEM.pack(index, added, used)
+        return bytes((ItemOutcome.OVER_QUOTA,)) + OVER_QUOTA_ITEM.pack(index, added, used)
 
     def encode_list(self) -> bytes:
         """Encode the list of exceeded quota limits, which is appended to the command's result.
@@ -130,3 +156,18 @@ def created_count(command: pb.CreateTasks, result: bytes) -> int:
     if result[0] == CreateOutcome.DONE:
         return len(command.records)
     return item_outcomes(command, result).count(ItemOutcome.CREATED)
+
+
+def encode_rejection(kind: str, rejection: QuotaExceeded | TaskHeld) -> bytes:
+    """Return the result of a command of the given ``kind`` that a quota or a hold has rejected."""
+    if isinstance(rejection, TaskHeld):
+        return _HELD + encode_suffix(*parse_id(rejection.args[0]))
+    return _OVER_QUOTA[kind] + json.dumps(rejection.args).encode()
+
+
+def raise_rejection(kind: str, result: bytes) -> None:
+    """Raise the `QuotaExceeded` or `TaskHeld` that the result of a command encodes, if there is one."""
+    if result.startswith(_HELD):
+        raise TaskHeld(format_id(*decode_suffix(result.removeprefix(_HELD))))
+    if result.startswith(_OVER_QUOTA[kind]):
+        raise QuotaExceeded(*json.loads(result.removeprefix(_OVER_QUOTA[kind])))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
@@ -16,14 +15,16 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import TaskHeld
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import (
+    APPLIED_KEY,
     AT_TIME,
     COUNTER,
     DUE,
     FINISH,
-    META,
+    MEMBER_PREFIX,
     MOVED,
     NAMESPACE,
     PAYLOAD,
+    POSITION,
     RETAINED_PAYLOAD,
     SUFFIX_BYTES,
     TASK,
@@ -78,17 +79,6 @@ from z4sql.tasks.tables.schedules import (
 )
 from z4sql.tasks.tables.unique_keys import decode_holder
 from z4sql.tasks.transitions.table import get_id_key
-
-APPLIED_KEY = META + b"applied"
-FORMAT_KEY = META + b"format"
-"""The key of the cluster version, which determines the storage format.
-
-The value is in decimal digits, and is 0 before the first command.
-"""
-MEMBER_PREFIX = META + b"member/"
-SHARD_PREFIX = META + b"shard/"
-POSITION = struct.Struct("<QQq")
-"""The binary layout of the value of `APPLIED_KEY`: the last applied index, its term and its timestamp."""
 
 MAX_EXAMINED = 10_000
 """The maximum number of tasks that are examined for one page."""

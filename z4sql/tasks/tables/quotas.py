@@ -12,12 +12,11 @@ spreads it over several log commands. Until the scan is complete, ``used_bytes``
 
 A *record* is data that can exist without a task: a namespace, a schedule, a unique key, or the state of a
 limit key or a batch. Records are counted only for quotas that limit them, and are measured in the same way
-(`z4sql.tasks.tables.quota_records`).
+(`z4sql.tasks.transitions.quotas`).
 """
 
 from __future__ import annotations
 
-import json
 import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -47,7 +46,6 @@ The fields are `_RECORDS_MARKER`, the limit, the usage and the length of the cur
 """
 _RECORDS_MARKER: Final = struct.pack("<q", -2)
 """An invalid value of ``max_tasks``, which distinguishes `_RECORDS` from `_VALUE`."""
-_EXCEEDED: Final = b"\3"
 _LENGTHS: Final = struct.Struct("<II")
 """The binary layout of the metadata length and payload length fields in a task record's header."""
 _MAX_CACHED_NAMESPACES: Final = 65_536
@@ -156,17 +154,6 @@ def find_violation(
             if added > 0 and limit != NO_LIMIT and used + added > limit:
                 return QuotaExceeded(quota.name.decode(), field, limit, used, added)
     return None
-
-
-def quota_result(violation: QuotaExceeded) -> bytes:
-    """Encode the result of a change of settings, limits or a schedule that a quota has rejected."""
-    return _EXCEEDED + json.dumps(violation.args).encode()
-
-
-def check_quota_result(result: bytes) -> None:
-    """Raise `QuotaExceeded` if ``result`` was encoded by `quota_result`."""
-    if result.startswith(_EXCEEDED):
-        raise QuotaExceeded(*json.loads(result[1:]))
 
 
 def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:

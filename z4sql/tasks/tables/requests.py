@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftcore import Batch, Store
+from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import BIAS, EXPIRY, REQUEST, UNIQUE, time_bytes
 from z4sql.tasks.tables.quotas import QuotaTable
 
@@ -96,6 +97,18 @@ class RequestTable:
         """
         self.put(batch, key, _VALUE.pack(clock_us, len(fingerprint)) + fingerprint + result)
         self.schedule_expiry(batch, key, clock_us)
+
+    def find_command(self, command: pb.Command, clock_us: int) -> KnownRequest | None:
+        """Return the earlier command with the same request ID and namespaces, or None."""
+        if not command.request_id:
+            return None
+        return self.find(command_key(command.request_id, command.request_scope), clock_us)
+
+    def remember_command(self, batch: Batch, command: pb.Command, clock_us: int, result: bytes) -> None:
+        """Store the result of a command, if it has a request ID."""
+        if command.request_id:
+            key = command_key(command.request_id, command.request_scope)
+            self.remember(batch, key, clock_us, command.fingerprint, result)
 
     def read(self, key: bytes) -> bytes | None:
         """Return the raw value of a key, even if it has expired, or None if there is none."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,7 +13,6 @@ from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import QuotaExceeded, TaskHeld, known_kind
-from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.events import (
     EventKind,
     append_replacement,
@@ -33,11 +31,13 @@ from z4sql.tasks.formats.record import (
     State,
     etag,
 )
+from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.formats.steps import find_resume_us, read_steps, remove_steps
 from z4sql.tasks.tables.history import format_time_us
-from z4sql.tasks.tables.quotas import find_violation
+from z4sql.tasks.transitions.quotas import check_space
 from z4sql.tasks.transitions.retirement import key_holder
-from z4sql.tasks.transitions.table import TaskTable, get_id_key
+from z4sql.tasks.transitions.state import Tables
+from z4sql.tasks.transitions.table import get_id_key
 from z4sql.times import to_datetime
 
 MAX_RANGE_LIMIT: Final = 1_000
@@ -52,15 +52,6 @@ The value affects the replicated state, so it must be the same on all replicas.
 
 
 _CHANGED_RANGE = struct.Struct("<II")
-OVER_QUOTA_RESULT: Final = b"\xff"
-"""The first byte of a command result that reports an exceeded quota. The details follow as JSON."""
-HELD_RESULT: Final = b"\xfeheld:"
-"""The start of the result of a deletion that a hold has prevented. The task's ID follows."""
-_RANGE_OVER_QUOTA: Final = OVER_QUOTA_RESULT * 4
-"""The bytes that start a result if a bulk change exceeded a quota.
-
-A successful result starts with a task count instead, and no count is encoded as these bytes.
-"""
 
 
 class ChangeKind(IntEnum):
@@ -209,6 +200,10 @@ class RangeChangeResult:
     next_key: bytes | None
 
 
+ID_REUSED: Final = bytes((ChangeProblem.CONFLICT,))
+"""The result of a change whose request ID was used for a different request."""
+
+
 def change_result(changed: ChangeResult) -> bytes:
     """Encode the result of a task change as an error code (0 on success) followed by the task key."""
     return bytes((changed.problem or 0,)) + (changed.task_key or b"")
@@ -221,21 +216,10 @@ def change_outcome(result: bytes) -> ChangeResult:
         QuotaExceeded: If an update or a redrive was rejected because it would exceed a quota.
         TaskHeld: If the task to delete is held.
     """
-    _raise_if_held(result)
-    if result.startswith(OVER_QUOTA_RESULT):
-        raise QuotaExceeded(*json.loads(result[1:]))
+    raise_rejection("change_task", result)
     if result[0]:
         return ChangeResult(result[1:] or None, ChangeProblem(result[0]))
     return ChangeResult(result[1:], None)
-
-
-def _held_result(id_key: bytes) -> bytes:
-    return HELD_RESULT + id_key[-SUFFIX_BYTES:]
-
-
-def _raise_if_held(result: bytes) -> None:
-    if result.startswith(HELD_RESULT):
-        raise TaskHeld(format_id(*decode_suffix(result[-SUFFIX_BYTES:])))
 
 
 def range_result(changed: RangeChangeResult) -> bytes:
@@ -249,20 +233,23 @@ def range_outcome(result: bytes) -> RangeChangeResult:
         QuotaExceeded: If a bulk redrive changed nothing because its first task would exceed a quota.
         TaskHeld: If a purge changed nothing because its first task is held.
     """
-    _raise_if_held(result)
-    if result.startswith(_RANGE_OVER_QUOTA):
-        raise QuotaExceeded(*json.loads(result.removeprefix(_RANGE_OVER_QUOTA)))
+    raise_rejection("change_tasks", result)
     changed, examined = _CHANGED_RANGE.unpack_from(result)
     return RangeChangeResult(changed, examined, result[_CHANGED_RANGE.size :] or None)
 
 
-def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment) -> bytes:
-    """Apply a change to one task, and return a result that `change_outcome` decodes."""
+def change_task(tables: Tables, command: pb.ChangeTask) -> bytes:
+    """Apply a change to one task, and return a result that `change_outcome` decodes.
+
+    Raises:
+        QuotaExceeded: If an update or a redrive does not fit into a quota.
+        TaskHeld: If the task to delete is held.
+    """
     id_key = command.id_key
     if command.unique_key:
-        id_key = table.unique_keys.find_latest(id_key[:-SUFFIX_BYTES], command.unique_key) or id_key
-    task_key = table.resolve_key(id_key)
-    data = table.find(task_key)
+        id_key = tables.unique_keys.find_latest(id_key[:-SUFFIX_BYTES], command.unique_key) or id_key
+    task_key = tables.tasks.resolve_key(id_key)
+    data = tables.tasks.find(task_key)
     record = None if data is None else Record(data)
     # The key that a task was moved to is not a valid ID for it.
     if data is None or record is None or get_id_key(task_key, record) != id_key:
@@ -272,31 +259,25 @@ def change_task(table: TaskTable, command: pb.ChangeTask, now: ClusterMoment) ->
     kind = known_kind(ChangeKind, command.kind)
     if record.state not in ALLOWED_STATES[kind]:
         return _rejection_result(ChangeProblem.WRONG_STATE)
-    if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
-        return _held_result(id_key)
     if (
         kind is ChangeKind.REDRIVE
-        and (holder := _find_conflicting_holder(table, task_key, record, now)) is not None
+        and (holder := _find_conflicting_holder(tables, task_key, record)) is not None
     ):
         return change_result(ChangeResult(holder, ChangeProblem.UNIQUE_KEY_HELD))
-    if _makes_counted_copy(table, task_key, record, kind) and (
-        violation := _check_copy(table, task_key, record)
-    ):
-        return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
+    _check_change(tables, task_key, record, kind, force=command.force)
     if kind is ChangeKind.UPDATE:
         added_bytes = _added_bytes(record, command)
-        if violation := find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, added_bytes):
-            return OVER_QUOTA_RESULT + json.dumps(violation.args).encode()
-        table.quotas.count(task_key, 0, added_bytes)
-    changed = _change(table, task_key, record, kind, now, requested=command)
+        check_space(tables, task_key[:-SUFFIX_BYTES], 0, added_bytes)
+        tables.quotas.count(task_key, 0, added_bytes)
+    changed = _change(tables, task_key, record, kind, requested=command)
     detail: dict[str, object] = {}
     if kind is ChangeKind.RESCHEDULE:
         old_us = decode_suffix(task_key[-SUFFIX_BYTES:])[0]
         detail["deliver_at"] = {"old": format_time_us(old_us), "new": format_time_us(command.deliver_at_us)}
     elif kind is ChangeKind.UPDATE:
         detail["fields"] = _list_updated_fields(command)
-    name = "purged" if kind is ChangeKind.REMOVE and table.history.author.call else _HISTORY_KINDS[kind]
-    table.history.record_tasks(name, [task_key], [id_key], [record.was_state], detail=detail)
+    name = "purged" if kind is ChangeKind.REMOVE and tables.history.author.call else _HISTORY_KINDS[kind]
+    tables.history.record_tasks(name, [task_key], [id_key], [record.was_state], detail=detail)
     return change_result(ChangeResult(changed, None))
 
 
@@ -304,14 +285,19 @@ def _list_updated_fields(update: pb.ChangeTask) -> list[str]:
     return [name for name in ("metadata", "payload") if update.HasField(name)]
 
 
-def _makes_counted_copy(table: TaskTable, task_key: bytes, record: Record, kind: ChangeKind) -> bool:
-    """Return True if the change will copy the task for archiving, and that copy counts toward quotas."""
-    return kind is ChangeKind.REDRIVE and table.archives.needs_copy(task_key, record)
+def _check_change(tables: Tables, task_key: bytes, record: Record, kind: ChangeKind, *, force: bool) -> int:
+    """Return the number of bytes that a change copies for the archive, if nothing prevents the change.
 
-
-def _check_copy(table: TaskTable, task_key: bytes, record: Record) -> QuotaExceeded | None:
-    """Return the quota error that copying the task would cause, or None if the quotas allow the copy."""
-    return find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 1, record.size_bytes)
+    Raises:
+        QuotaExceeded: If the copy does not fit into a quota.
+        TaskHeld: If the task to delete is held.
+    """
+    if kind is ChangeKind.REMOVE and not force and tables.holds.protects(task_key, record):
+        raise TaskHeld(format_id(*decode_suffix(get_id_key(task_key, record)[-SUFFIX_BYTES:])))
+    if kind is ChangeKind.REDRIVE and tables.archives.needs_copy(task_key, record):
+        check_space(tables, task_key[:-SUFFIX_BYTES], 1, record.size_bytes)
+        return record.size_bytes
+    return 0
 
 
 def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
@@ -321,12 +307,17 @@ def _added_bytes(record: Record, update: pb.ChangeTask) -> int:
     return len(metadata) + payload_bytes - len(record.metadata) - record.payload_length
 
 
-def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) -> bytes:
-    """Apply a bulk change to the next batch of tasks, and return a result that `range_outcome` decodes."""
+def change_tasks(tables: Tables, command: pb.ChangeTasks) -> bytes:
+    """Apply a bulk change to the next batch of tasks, and return a result that `range_outcome` decodes.
+
+    Raises:
+        QuotaExceeded: If the first task to redrive does not fit into a quota.
+        TaskHeld: If the first task to delete is held.
+    """
     kind = CHANGE_OF_RANGE[known_kind(RangeKind, command.kind)]
     states = {state for state in ALLOWED_STATES[kind] if not command.states or command.states >> state & 1}
     limit = max(1, min(command.limit, MAX_RANGE_LIMIT))
-    found = list(table.walk(command.from_key, command.to_key, limit + 1))
+    found = list(tables.tasks.walk(command.from_key, command.to_key, limit + 1))
     changed: dict[bytes, Record] = {}
     copied_bytes, end = 0, min(len(found), limit)
     selected, requested = set(command.suffixes), pb.ChangeTask(discard_steps=command.discard_steps)
@@ -336,25 +327,22 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
         record = Record(data)
         if record.state not in states:
             continue
-        if kind is ChangeKind.REDRIVE and _find_conflicting_holder(table, task_key, record, now) is not None:
+        if kind is ChangeKind.REDRIVE and _find_conflicting_holder(tables, task_key, record) is not None:
             continue
-        if kind is ChangeKind.REMOVE and not command.force and table.holds.protects(task_key, record):
+        try:
+            size_bytes = _check_change(tables, task_key, record, kind, force=command.force)
+        except (QuotaExceeded, TaskHeld):
             if not changed:
-                return _held_result(get_id_key(task_key, record))
+                raise
+            end = examined  # The next command starts with this task, and reports a rejection that remains.
+            break
+        if size_bytes and copied_bytes >= _MAX_COPIED_BYTES:
             end = examined
             break
-        if _makes_counted_copy(table, task_key, record, kind):
-            violation = _check_copy(table, task_key, record)
-            if violation and not changed:
-                return _RANGE_OVER_QUOTA + json.dumps(violation.args).encode()
-            if violation or copied_bytes >= _MAX_COPIED_BYTES:
-                # The next command starts with this task, and reports a violation that remains.
-                end = examined
-                break
-            copied_bytes += record.size_bytes
-        _change(table, task_key, record, kind, now, requested=requested)
+        copied_bytes += size_bytes
+        _change(tables, task_key, record, kind, requested=requested)
         changed[task_key] = record
-    table.history.record_tasks(
+    tables.history.record_tasks(
         "purged" if kind is ChangeKind.REMOVE else _HISTORY_KINDS[kind],
         list(changed),
         [get_id_key(*task) for task in changed.items()],
@@ -364,11 +352,10 @@ def change_tasks(table: TaskTable, command: pb.ChangeTasks, now: ClusterMoment) 
 
 
 def _change(
-    table: TaskTable,
+    tables: Tables,
     task_key: bytes,
     record: Record,
     kind: ChangeKind,
-    now: ClusterMoment,
     *,
     requested: pb.ChangeTask,
 ) -> bytes:
@@ -376,15 +363,15 @@ def _change(
 
     Return the task's key after the change, or its former key if the task was deleted.
     """
-    stamp_us = now.monotonic_us
-    author = encode_author(table.history.author.user, table.history.author.reason)
-    cause = table.history.author.kind
+    stamp_us = tables.now.monotonic_us
+    author = encode_author(tables.history.author.user, tables.history.author.reason)
+    cause = tables.history.author.kind
     match kind:
         case ChangeKind.REMOVE:
-            table.remove(task_key, record)
+            tables.tasks.remove(task_key, record)
             return task_key
         case ChangeKind.CANCEL:
-            table.revoked.add(task_key, record, "canceled", "the task was canceled")
+            tables.revoked.add(task_key, record, "canceled", "the task was canceled")
             record.add_event(EventKind.CANCELED, stamp_us, author, cause)
             record.finish(State.CANCELED, stamp_us)
         case ChangeKind.RESCHEDULE:
@@ -392,11 +379,11 @@ def _change(
                 EventKind.RESCHEDULED, stamp_us, _format_timestamp(requested.deliver_at_us) + author, cause
             )
             record.wait_until(requested.deliver_at_us, by_clock=True)
-            return table.move(task_key, record, requested.deliver_at_us)
+            return tables.tasks.move(task_key, record, requested.deliver_at_us)
         case ChangeKind.RUN_NOW:
             record.add_event(EventKind.RUN_NOW, stamp_us, author, cause)
             if record.flags & FLAG_BY_CLOCK:
-                record.wait_until(min(record.next_attempt_at_us - now.clock_us, 0) + stamp_us)
+                record.wait_until(min(record.next_attempt_at_us - tables.now.clock_us, 0) + stamp_us)
             else:
                 record.wait_until(min(record.next_attempt_at_us, stamp_us))
         case ChangeKind.UPDATE:
@@ -409,9 +396,9 @@ def _change(
             if requested.HasField("metadata"):
                 record.metadata = requested.metadata
             if requested.HasField("payload"):
-                table.put_payload(task_key, record, requested.payload)
+                tables.tasks.put_payload(task_key, record, requested.payload)
         case ChangeKind.REDRIVE:
-            table.retain_for_archive(task_key, record)
+            tables.tasks.retain_for_archive(task_key, record)
             record.attempts = 0
             record.extras.pop(Extra.INTERRUPTIONS, None)
             count = len(read_steps(record)) if requested.discard_steps else 0
@@ -422,57 +409,49 @@ def _change(
             if requested.discard_steps:
                 size_bytes = record.size_bytes
                 remove_steps(record)
-                table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+                tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
             record.wait_until(find_resume_us(record, stamp_us))
-            if record.expire_at_us != NONE and record.expire_at_us <= now.clock_us:
+            if record.expire_at_us != NONE and record.expire_at_us <= tables.now.clock_us:
                 record.expire_at_us = NONE
             if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
                 origin = get_id_key(task_key, record)
-                table.unique_keys.reassign(origin[:-SUFFIX_BYTES], name, origin[-SUFFIX_BYTES:])
+                tables.unique_keys.reassign(origin[:-SUFFIX_BYTES], name, origin[-SUFFIX_BYTES:])
         case _:
             assert_never(kind)
-    table.put(task_key, record)
+    tables.tasks.put(task_key, record)
     return task_key
 
 
-def _find_conflicting_holder(
-    table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment
-) -> bytes | None:
+def _find_conflicting_holder(tables: Tables, task_key: bytes, record: Record) -> bytes | None:
     """Find another unfinished task that holds this task's unique key.
 
     Return the storage key that corresponds to the other task's ID, or None if there is no such task.
     """
     if (name := record.extras.get(Extra.UNIQUE_KEY)) is None:
         return None
-    holder = key_holder(table, task_key[:-SUFFIX_BYTES], name, now)
+    holder = key_holder(tables, task_key[:-SUFFIX_BYTES], name)
     if holder is None or not holder.is_unfinished or holder.id_key == get_id_key(task_key, record):
         return None
     return holder.id_key
 
 
 def replace_waiting(
-    table: TaskTable,
-    id_key: bytes,
-    data: bytes,
-    *,
-    deliver_at_us: int,
-    payload: bytes | None,
-    stamp_us: int,
+    tables: Tables, id_key: bytes, data: bytes, deliver_at_us: int, payload: bytes | None
 ) -> None:
     """Replace a scheduled task with the record ``data``, retaining its ID, creation time and history.
 
     ``payload`` is the new payload if it is stored separately from the record, otherwise None.
     """
-    task_key = table.resolve_key(id_key)
-    found = table.find(task_key)
+    task_key = tables.tasks.resolve_key(id_key)
+    found = tables.tasks.find(task_key)
     require(found is not None, "the task to replace must exist")
     assert found is not None
     previous, record = Record(found), Record(data)
     # The new record's only entry is its creator, which has supplied the task's content from now on.
     record.events += previous.events.removeprefix(get_creator_entry(previous.events))
     record.created_at_us = previous.created_at_us
-    record.events = append_replacement(record.events, stamp_us, ReasonKind.REPLACED)
-    table.replace(task_key, previous, record, deliver_at_us, payload)
+    record.events = append_replacement(record.events, tables.now.monotonic_us, ReasonKind.REPLACED)
+    tables.tasks.replace(task_key, previous, record, deliver_at_us, payload)
 
 
 def _format_timestamp(timestamp_us: int) -> bytes:

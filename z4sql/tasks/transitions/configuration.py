@@ -3,8 +3,20 @@
 from __future__ import annotations
 
 import json
+from typing import Final
 
+from raftcore import CreatedShard, ShardId, decode_membership
+from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask, RequestIdReused
+from z4sql.tasks.formats.clock_steps import CLOCK_KEY
+from z4sql.tasks.formats.keys import MEMBER_PREFIX, SHARD_PREFIX, UNIQUE, namespace_prefix
+from z4sql.tasks.formats.results import (
+    NAMESPACE_DELETED,
+    NAMESPACE_HAS_DATA,
+    NAMESPACE_HAS_SCHEDULES,
+    raise_rejection,
+)
+from z4sql.tasks.ordering.lanes import limit_key_lane
 from z4sql.tasks.tables.namespaces import (
     FIELD_NAMES,
     STORED_NAMES,
@@ -12,24 +24,35 @@ from z4sql.tasks.tables.namespaces import (
     decode_settings,
     encode_settings,
 )
-from z4sql.tasks.tables.quotas import check_quota_result
+from z4sql.tasks.transitions.quotas import check_records
+from z4sql.tasks.transitions.state import Tables
 
-_CONFLICT = 2
+_INVALID: Final = b"\0"
+"""The start of the result of `set_namespace` that is followed by a validation error."""
+_CHANGED: Final = b"\1"
+"""The start of the result of `set_namespace` that is followed by the new settings."""
+ID_REUSED: Final = b"\2"
+"""The result of a change of settings whose request ID was used for a different request."""
+_NOT_SETTINGS: Final = ("namespace", "targets")
+_MAX_DELETED_KEYS: Final = 1_000
+"""The maximum number of unique keys, and of limit keys, that one DeleteNamespace command deletes."""
 
 
-def settings_result(settings: NamespaceSettings | InvalidTask | None) -> bytes:
-    """Encode the result of a change of namespace settings.
+def set_namespace(tables: Tables, command: pb.SetNamespace) -> bytes:
+    """Change the settings of a namespace or a pattern, and return a result that `settings_outcome` decodes.
 
-    The result is the byte 1 followed by the new settings, or 0 followed by the validation error. If
-    ``settings`` is None, it is the byte 2, which means that the request ID was used for a different request.
+    Raises:
+        QuotaExceeded: If the namespace is new and does not fit into a quota.
     """
-    if settings is None:
-        return bytes((_CONFLICT,))
-    if isinstance(settings, InvalidTask):
-        return (
-            b"\0" + json.dumps([STORED_NAMES.get(settings.field, settings.field), settings.problem]).encode()
-        )
-    return b"\1" + encode_settings(settings)
+    ns_prefix = namespace_prefix(command.namespace.encode())
+    check_records(tables, ns_prefix)
+    change = {field.name: value for field, value in command.ListFields() if field.name not in _NOT_SETTINGS}
+    targets = [namespace_prefix(target.encode()) for target in command.targets]
+    try:
+        settings = tables.namespaces.change(tables.batch, ns_prefix, change, tables.now, targets)
+    except InvalidTask as error:
+        return _INVALID + json.dumps([STORED_NAMES.get(error.field, error.field), error.problem]).encode()
+    return _CHANGED + encode_settings(settings)
 
 
 def settings_outcome(result: bytes) -> NamespaceSettings:
@@ -40,14 +63,95 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
         RequestIdReused: If the request ID was already used for a different request.
         QuotaExceeded: If the namespace is new and does not fit into a quota.
     """
-    check_quota_result(result)
-    if result[0] == _CONFLICT:
+    raise_rejection("set_namespace", result)
+    if result == ID_REUSED:
         raise RequestIdReused("request_id: already used for a different request; use a new request ID")
-    if result[0]:
-        return decode_settings(result[1:])
-    name, problem = json.loads(result[1:])
+    if result.startswith(_CHANGED):
+        return decode_settings(result.removeprefix(_CHANGED))
+    name, problem = json.loads(result.removeprefix(_INVALID))
     # The stored text is replicated state, so it is reworded here instead of in the state machine.
     raise InvalidTask(
         FIELD_NAMES.get(name, name),
         problem.replace("the least", "the minimum").replace("the greatest", "the maximum"),
     )
+
+
+def delete_namespace(tables: Tables, command: pb.DeleteNamespace) -> bytes:
+    """Delete a namespace that has no tasks. One with much other data needs several commands.
+
+    Return `NAMESPACE_DELETED`, `NAMESPACE_HAS_SCHEDULES` or `NAMESPACE_HAS_DATA`.
+    """
+    ns_prefix, batch = namespace_prefix(command.namespace.encode()), tables.batch
+    # Schedules are deleted first, so that they create no more tasks.
+    if not tables.schedules.clear(ns_prefix):
+        return NAMESPACE_HAS_SCHEDULES
+    if (
+        any(tables.counters.counts(ns_prefix).values())
+        or not tables.requests.clear(batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS)
+        or not tables.lanes.delete_namespace(ns_prefix, _MAX_DELETED_KEYS)
+    ):
+        return NAMESPACE_HAS_DATA
+    if ns_prefix in tables.namespaces:
+        tables.history.record(ns_prefix, "namespace_deleted", {}, tables.history.count_purged(ns_prefix))
+    tables.archives.delete_namespace(ns_prefix)
+    tables.holds.delete_namespace(batch, ns_prefix)
+    tables.counters.delete_namespace(batch, ns_prefix)
+    tables.namespaces.delete_namespace(batch, ns_prefix)
+    return NAMESPACE_DELETED
+
+
+def set_limit(tables: Tables, limit: pb.SetLimit) -> None:
+    """Set the limits of a limit key, which does not need to have any tasks yet.
+
+    Raises:
+        QuotaExceeded: If the key or its namespace is new and does not fit into a quota.
+    """
+    ns_prefix, name = namespace_prefix(limit.namespace.encode()), limit_key_lane(limit.limit_key)
+    sets_limit = bool(limit.rate_limit or limit.burst) or (
+        limit.HasField("max_concurrency") and limit.max_concurrency >= 0
+    )
+    check_records(tables, ns_prefix, sets_limit and not tables.lanes.is_counted(ns_prefix, name))
+    tables.namespaces.ensure_exist(tables.batch, {ns_prefix}, tables.now.monotonic_us)
+    before = tables.lanes.read_limits(ns_prefix, name)
+    tables.lanes.set_limits(
+        ns_prefix,
+        name,
+        limit.max_concurrency if limit.HasField("max_concurrency") else None,
+        limit.rate_limit if limit.HasField("rate_limit") else None,
+        limit.burst if limit.HasField("burst") else None,
+    )
+    after = tables.lanes.read_limits(ns_prefix, name)
+    tables.history.record_values(ns_prefix, "limit_changed", before, after, limit_key=limit.limit_key)
+
+
+def set_archive(tables: Tables, command: pb.SetArchive) -> bytes:
+    """Create, advance or delete the archive of a namespace, and return the result of `ArchiveTable.set`."""
+    ns_prefix = namespace_prefix(command.namespace.encode())
+    before = {"location": tables.archives.get_location(ns_prefix)}
+    result = tables.archives.set(ns_prefix, command, tables.index)
+    after = {"location": tables.archives.get_location(ns_prefix)}
+    tables.history.record_values(ns_prefix, "archive_changed", before, after)
+    return result
+
+
+def register_member(tables: Tables, member: pb.RegisterMember) -> None:
+    """Store the addresses of a peer."""
+    tables.batch.put(MEMBER_PREFIX + member.name.encode(), member.SerializeToString())
+
+
+def create_shard(tables: Tables, command: pb.CreateShard) -> None:
+    """Record the creation of a child shard, unless it exists."""
+    if all(created.shard != command.shard for created in tables.created_shards):
+        membership = decode_membership(command.membership)
+        created = CreatedShard(ShardId(command.shard), tables.index, tables.term, membership)
+        tables.batch.put(SHARD_PREFIX + b"%d" % command.shard, created.encode())
+        tables.created_shards = (*tables.created_shards, created)
+
+
+def set_clock(tables: Tables, command: pb.SetClock) -> None:
+    """Set the offset of wall-clock time from monotonic cluster time."""
+    # Advance by one microsecond, so that earlier commands are displayed with the old offset.
+    now_us = tables.now.monotonic_us + 1
+    tables.clock = tables.clock.with_step(now_us, command.offset_us)
+    tables.set_time(now_us)
+    tables.batch.put(CLOCK_KEY, tables.clock.encode())

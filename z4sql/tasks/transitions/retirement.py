@@ -8,12 +8,12 @@ from itertools import groupby
 from typing import Final
 
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.events import (
     EventKind,
 )
 from z4sql.tasks.formats.keys import (
     SUFFIX_BYTES,
+    namespace_prefix,
 )
 from z4sql.tasks.formats.record import (
     FINISHED,
@@ -23,7 +23,8 @@ from z4sql.tasks.formats.record import (
 )
 from z4sql.tasks.tables.history import DAY_US
 from z4sql.tasks.tables.unique_keys import KeyHolder
-from z4sql.tasks.transitions.table import TaskTable, get_id_key
+from z4sql.tasks.transitions.state import Tables
+from z4sql.tasks.transitions.table import get_id_key
 
 MAX_RETIRED: Final = 1_000
 """The maximum number of task keys in one `Retire` command."""
@@ -46,36 +47,36 @@ def retire_outcome(result: bytes) -> RetireResult:
     return RetireResult(*_RETIRED.unpack(result))
 
 
-def key_holder(table: TaskTable, ns_prefix: bytes, name: bytes, now: ClusterMoment) -> KeyHolder | None:
+def key_holder(tables: Tables, ns_prefix: bytes, name: bytes) -> KeyHolder | None:
     """Return the task that holds the unique key ``name``, or None if the key is free.
 
     If that task is still scheduled although its expire_at has passed, it can never run. This function then
     marks it as expired and reports the key as free.
     """
-    holder = table.unique_keys.holder(ns_prefix, name, now.monotonic_us)
+    holder = tables.unique_keys.holder(ns_prefix, name, tables.now.monotonic_us)
     if holder is None or holder.record is None:
         return holder
     return (
         None
-        if expire_if_overdue(table, table.resolve_key(holder.id_key), Record(holder.record), now)
+        if expire_if_overdue(tables, tables.tasks.resolve_key(holder.id_key), Record(holder.record))
         else holder
     )
 
 
-def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
+def retire(tables: Tables, command: pb.Retire) -> bytes:
     """Apply a `Retire` command. Tasks that are no longer eligible for deletion or expiry are skipped."""
     id_keys: dict[bytes, bytes] = {}
     expired = 0
     forget = dict.fromkeys(command.forget)
-    for task_key, data in zip(forget, table.find_many(list(forget)), strict=True):
+    for task_key, data in zip(forget, tables.tasks.find_many(list(forget)), strict=True):
         record = None if data is None else Record(data)
-        if record is not None and record.state in FINISHED and not table.holds.protects(task_key, record):
-            table.remove(task_key, record, is_retired=True)
+        if record is not None and record.state in FINISHED and not tables.holds.protects(task_key, record):
+            tables.tasks.remove(task_key, record, is_retired=True)
             id_keys[task_key] = get_id_key(task_key, record)
     for ns_prefix, group in groupby(id_keys, lambda task_key: task_key[:-SUFFIX_BYTES]):
-        task_keys, archive = list(group), table.archives.get_location(ns_prefix)
-        day = b"%d %d" % (now.clock_us // DAY_US, archive is None)
-        table.history.record_tasks(
+        task_keys, archive = list(group), tables.archives.get_location(ns_prefix)
+        day = b"%d %d" % (tables.now.clock_us // DAY_US, archive is None)
+        tables.history.record_tasks(
             "removed_by_retention",
             task_keys,
             [id_keys[key] for key in task_keys],
@@ -84,17 +85,23 @@ def retire(table: TaskTable, command: pb.Retire, now: ClusterMoment) -> bytes:
             lists_ids=False,
         )
     expire = dict.fromkeys(command.expire)
-    for task_key, data in zip(expire, table.find_many(list(expire)), strict=True):
+    for task_key, data in zip(expire, tables.tasks.find_many(list(expire)), strict=True):
         if data is not None:
-            expired += expire_if_overdue(table, task_key, Record(data), now)
+            expired += expire_if_overdue(tables, task_key, Record(data))
     return retire_result(RetireResult(len(id_keys), expired))
 
 
-def expire_if_overdue(table: TaskTable, task_key: bytes, record: Record, now: ClusterMoment) -> bool:
+def expire_if_overdue(tables: Tables, task_key: bytes, record: Record) -> bool:
     """Expire a task if it is scheduled and past its expire_at, and return True if it was expired."""
-    if record.state != State.SCHEDULED or not NONE < record.expire_at_us <= now.clock_us:
+    if record.state != State.SCHEDULED or not NONE < record.expire_at_us <= tables.now.clock_us:
         return False
-    record.add_event(EventKind.EXPIRED, now.monotonic_us)
-    record.finish(State.EXPIRED, now.monotonic_us)
-    table.put(task_key, record)
+    record.add_event(EventKind.EXPIRED, tables.now.monotonic_us)
+    record.finish(State.EXPIRED, tables.now.monotonic_us)
+    tables.tasks.put(task_key, record)
     return True
+
+
+def confirm_finished(tables: Tables, command: pb.ConfirmFinished) -> None:
+    """Release the held tasks of a namespace that have finished up to the command's position."""
+    if (ns_prefix := namespace_prefix(command.namespace.encode())) in tables.namespaces:
+        tables.holds.confirm(tables.batch, ns_prefix, command.after, tables.now.monotonic_us)

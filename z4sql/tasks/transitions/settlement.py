@@ -39,8 +39,8 @@ from z4sql.tasks.formats.record import (
     decode_token,
 )
 from z4sql.tasks.formats.steps import add_step
-from z4sql.tasks.tables.quotas import find_violation
-from z4sql.tasks.transitions.table import TaskTable
+from z4sql.tasks.transitions.quotas import has_space
+from z4sql.tasks.transitions.state import Tables
 
 _DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 """The error for an expired lease if the command has none. It is replicated state and must not change."""
@@ -120,100 +120,117 @@ def settle_outcome(result: bytes) -> list[SettleOutcome]:
     return [_OUTCOMES[outcome] for outcome in result]
 
 
-def settle(table: TaskTable, command: pb.Settle, stamp_us: int) -> bytes:
+def settle(tables: Tables, command: pb.Settle) -> bytes:
     """Apply a command that acks, nacks or extends leases, and return one `SettleOutcome` byte per item.
 
     An item whose token does not match the task's current lease leaves the task unchanged and is reported as
     stale. If the token belongs to a revoked lease, the item can still end that lease.
     """
-    task_keys, finished = list(command.task_keys), time_bytes(stamp_us)
+    task_keys, starts, revoked = command.task_keys[:], command.started_us[:], tables.revoked.leases
     outcomes = bytearray([SettleOutcome.STALE]) * len(task_keys)
+    acks, detailed = _PlainAcks(tables), {*command.errors, *command.results}
     seen: set[bytes] = set()
-    done: dict[bytes, bytes] = {}
-    old_index_entries: list[bytes] = []
-    errors, results, failures = command.errors, command.results, command.failures
-    detailed = {*errors, *results}
-    revoked, starts = table.revoked.leases, list(command.started_us)
     ended: dict[int, bytes] = {}
-    items = zip(
-        task_keys, table.find_many(task_keys), command.tokens, command.kinds, command.at_us, strict=True
-    )
-    for position, (task_key, found, token, number, at_us) in enumerate(items):
-        data = (done.get(task_key) or table.find(task_key)) if task_key in seen else found
+    items = zip(task_keys, tables.tasks.find_many(task_keys), command.tokens, command.kinds, strict=True)
+    for position, (task_key, found, token, kind) in enumerate(items):
+        data = (acks.records.get(task_key) or tables.tasks.find(task_key)) if task_key in seen else found
         seen.add(task_key)
         if token in revoked:
             # A retry of the task may have been acknowledged earlier in this command, and is not stored yet.
-            _amend_timeout(table, command, position, None if task_key in done else data)
-            _settle_revoked(
-                table, token, known_kind(SettleKind, number), command.ends.get(position), stamp_us
-            )
+            _amend_timeout(tables, command, position, None if task_key in acks.records else data)
+            _settle_revoked(tables, token, known_kind(SettleKind, kind), command.ends.get(position))
             continue
-        if data is None or (number == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token):
-            outcomes[position] = SettleOutcome.STALE if data is None else SettleOutcome.REPEATED
+        if data is None:
+            continue
+        if data[STATE_AT] != _LEASED:
+            if kind == _ACK and data[STATE_AT] == _DONE and decode_token(data) == token:
+                outcomes[position] = SettleOutcome.REPEATED
             continue
         data = apply_start(data, starts[position]) if starts and starts[position] else data
-        is_plain = position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH
-        if number == _ACK and is_plain:
-            acked = apply_ack(data, token, stamp_us)
-            if acked is not None:
-                done[task_key] = acked[0]
+        if kind == _ACK and position not in detailed and not data[FLAGS_AT] & FLAG_IN_BATCH:
+            if acks.add(task_key, data, token):
+                outcomes[position], ended[token] = _OUTCOME_DONE, task_key
+        elif (record := Record(data)).lease_token == token:
+            outcomes[position] = _settle_item(tables, command, position, record)
+            if record.state != _LEASED and token not in revoked:
                 ended[token] = task_key
-                old_index_entries.append(index_key(DUE, task_key, acked[1]))
-                if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
-                    table.lanes.ended(task_key, order)
-                outcomes[position] = _OUTCOME_DONE
-            continue
-        record = Record(data)
-        if record.state != _LEASED or record.lease_token != token:
-            continue
-        error = truncate_utf8(errors.get(position, b""), MAX_LAST_ERROR_BYTES)
-        size_bytes = record.size_bytes
-        step, is_extension = command.steps.get(position), number == SettleKind.EXTEND
-        wake_at_us = None if is_extension else at_us
-        if step is not None and not add_step(record, step, stamp_us, wake_at_us):
-            outcomes[position] = SettleOutcome.REJECTED
-            continue
-        if position in results:
-            record.result = results[position]
-        end = command.ends.get(position, _PLAIN_END)
-        if end.is_revoked:
-            table.revoked.add(task_key, record, ErrorKind.TIMED_OUT, error.decode(), stamp_us)
-        cause = command.causes.get(position, "")
-        if position in failures:
-            cause, details = failures[position].kind, _fit_quota(table, task_key, failures[position])
-            add_failure(record, error, end.traceback, details, stamp_us)
-        if position in command.progress or (step is not None and is_extension):
-            _report_progress(record, command.progress.get(position), at_us)
-        elif not _settle(record, known_kind(SettleKind, number), stamp_us, at_us, error, cause=cause):
-            continue
-        _record_end(record, end)
-        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
-        table.put(task_key, record)
-        if record.state != _LEASED and token not in revoked:
-            ended[token] = task_key
-        outcomes[position] = _OUTCOME_DONE
-    table.grants.end(ended, stamp_us)
-    table.put_encoded(done, old_index_entries, FINISH, finished)
-    table.count(done, State.LEASED, State.DONE)
+    tables.grants.end(ended, tables.now.monotonic_us)
+    acks.store()
     return bytes(outcomes)
 
 
-def _amend_timeout(table: TaskTable, command: pb.Settle, position: int, data: bytes | None) -> None:
+class _PlainAcks:
+    """The acks of one command that only mark a task as done. They are most items, and are stored together.
+
+    Attributes:
+        records: The new records by task key.
+    """
+
+    __slots__ = ("_old_index_entries", "_stamp_us", "_tables", "records")
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables, self._stamp_us = tables, tables.now.monotonic_us
+        self._old_index_entries: list[bytes] = []
+        self.records: dict[bytes, bytes] = {}
+
+    def add(self, task_key: bytes, data: bytes, token: int) -> bool:
+        """Acknowledge a task without decoding its record. Return False if it has another lease."""
+        if (acked := apply_ack(data, token, self._stamp_us)) is None:
+            return False
+        self.records[task_key], lease_until_us = acked
+        self._old_index_entries.append(index_key(DUE, task_key, lease_until_us))
+        if data[FLAGS_AT] & FLAG_EXTRAS and (order := decode_order(data)):
+            self._tables.lanes.ended(task_key, order)
+        return True
+
+    def store(self) -> None:
+        tasks = self._tables.tasks
+        tasks.put_encoded(self.records, self._old_index_entries, FINISH, time_bytes(self._stamp_us))
+        tasks.count(self.records, State.LEASED, State.DONE)
+
+
+def _settle_item(tables: Tables, command: pb.Settle, position: int, record: Record) -> SettleOutcome:
+    """Apply one item of a command to the record of a task that has the item's lease, and store the record."""
+    task_key, at_us, stamp_us = command.task_keys[position], command.at_us[position], tables.now.monotonic_us
+    kind, size_bytes = known_kind(SettleKind, command.kinds[position]), record.size_bytes
+    step, is_extension = command.steps.get(position), kind is SettleKind.EXTEND
+    if step is not None and not add_step(record, step, stamp_us, None if is_extension else at_us):
+        return SettleOutcome.REJECTED
+    if position in command.results:
+        record.result = command.results[position]
+    error = truncate_utf8(command.errors.get(position, b""), MAX_LAST_ERROR_BYTES)
+    end, cause = command.ends.get(position, _PLAIN_END), command.causes.get(position, "")
+    if end.is_revoked:
+        tables.revoked.add(task_key, record, ErrorKind.TIMED_OUT, error.decode(), stamp_us)
+    if (failure := command.failures.get(position)) is not None:
+        cause = failure.kind
+        add_failure(record, error, end.traceback, _fit_quota(tables, task_key, failure), stamp_us)
+    if position in command.progress or (step is not None and is_extension):
+        _report_progress(record, command.progress.get(position), at_us)
+    elif not _change_state(record, kind, stamp_us, at_us, error, cause=cause):
+        return SettleOutcome.STALE
+    _record_end(record, end)
+    tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+    tables.tasks.put(task_key, record)
+    return SettleOutcome.DONE
+
+
+def _amend_timeout(tables: Tables, command: pb.Settle, position: int, data: bytes | None) -> None:
     """Store the details in an item whose lease was revoked, if the revocation was for a timeout."""
-    lease = table.revoked.leases[command.tokens[position]]
+    lease = tables.revoked.leases[command.tokens[position]]
     if lease.kind != ErrorKind.TIMED_OUT or position not in command.failures or data is None:
         return
     record, task_key = Record(data), command.task_keys[position]
     if Extra.FAILURES in record.extras:
-        size_bytes, log = record.size_bytes, _fit_quota(table, task_key, command.failures[position]).log
+        size_bytes, log = record.size_bytes, _fit_quota(tables, task_key, command.failures[position]).log
         amend_failure(record, lease.at_us, command.ends.get(position, _PLAIN_END).traceback, log)
-        table.quotas.count(task_key, 0, record.size_bytes - size_bytes)
-        table.put(task_key, record)
+        tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
+        tables.tasks.put(task_key, record)
 
 
-def _fit_quota(table: TaskTable, task_key: bytes, details: pb.Failure) -> pb.Failure:
+def _fit_quota(tables: Tables, task_key: bytes, details: pb.Failure) -> pb.Failure:
     """Return ``details`` without the log if that exceeds a quota. A quota never rejects a failure."""
-    if find_violation(table.quotas.covering(task_key[:-SUFFIX_BYTES]), 0, len(details.log.encode())):
+    if not has_space(tables, task_key[:-SUFFIX_BYTES], 0, len(details.log.encode())):
         return pb.Failure(fingerprint=details.fingerprint, error_type=details.error_type, kind=details.kind)
     return details
 
@@ -230,20 +247,18 @@ def _report_progress(record: Record, progress: bytes | None, lease_until_us: int
         record.extras.pop(Extra.PROGRESS, None)
 
 
-def _settle_revoked(
-    table: TaskTable, token: int, kind: SettleKind, end: pb.AttemptEnd | None, stamp_us: int
-) -> None:
+def _settle_revoked(tables: Tables, token: int, kind: SettleKind, end: pb.AttemptEnd | None) -> None:
     """Handle an ack, nack or expiry for a lease that was revoked while its task was running.
 
     The lease is removed if it has expired, or if the consumer reports that the task has stopped.
     """
     if kind in (SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD):
-        has_ended = table.revoked.leases[token].until_us <= stamp_us
+        has_ended = tables.revoked.leases[token].until_us <= tables.now.monotonic_us
     else:
         is_running = kind in (SettleKind.EXTEND, SettleKind.START)
         has_ended = not is_running and not (end is not None and end.is_revoked)
     if has_ended:
-        table.revoked.end(token)
+        tables.revoked.end(token)
 
 
 def _record_end(record: Record, end: pb.AttemptEnd) -> None:
@@ -255,7 +270,9 @@ def _record_end(record: Record, end: pb.AttemptEnd) -> None:
         record.attempts = max(record.attempts - 1, 0)
 
 
-def _settle(record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes, *, cause: str) -> bool:
+def _change_state(
+    record: Record, kind: SettleKind, stamp_us: int, at_us: int, error: bytes, *, cause: str
+) -> bool:
     """Apply an ack, nack, extension or expiry to the record of a leased task.
 
     Return False, without changing the record, if an expiry is requested before the lease deadline.

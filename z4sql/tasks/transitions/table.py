@@ -7,14 +7,13 @@ changed records also stay in memory until it is written.
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import closing
 from heapq import merge
 from itertools import islice
 from typing import Final
 
-from raftcore import Batch, Store
+from raftcore import Batch, Store, require
 from z4sql.proto.fields import Extra
 from z4sql.tasks.formats.keys import (
     AT_TIME,
@@ -33,12 +32,14 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import (
     DUE_VALUE,
+    EXPIRES_AT,
     FINISHED,
     FLAG_AWAITS_BATCH,
     FLAG_BY_CLOCK,
     FLAG_IN_BATCH,
     FLAG_MOVED,
     FLAGS_AT,
+    NEVER,
     NONE,
     Order,
     Record,
@@ -50,9 +51,6 @@ from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.tables.archives import ArchiveTable
 from z4sql.tasks.tables.counters import CounterTable
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.tables.grants import GrantTable
-from z4sql.tasks.tables.history import HistoryTable
-from z4sql.tasks.tables.holds import HoldTable
 from z4sql.tasks.tables.quotas import Quota, QuotaTable, task_size
 from z4sql.tasks.tables.unique_keys import UniqueKeys
 from z4sql.tasks.transitions.revoked import RevokedLeases
@@ -78,70 +76,61 @@ class TaskTable:
 
     If ``indexed`` is False, the due-time and finish-time indexes are not maintained. This suits a copy of the
     state that only serves SQL queries.
+
+    Attributes:
+        caches_new: Whether new tasks are held in memory, so that they can be looked up before they are
+            written. Most log entries look up no tasks, and save that cost.
+        has_uncached: True if the batch has new tasks that cannot be looked up until it is written.
+        created: The keys of the new tasks in the batch.
+        unwritten_bytes: The approximate size of the changed tasks that are held in memory.
     """
 
     def __init__(
         self,
-        store: Store,
         counters: CounterTable,
         lanes: LaneTable,
         unique_keys: UniqueKeys,
         archives: ArchiveTable,
         *,
         quotas: QuotaTable,
-        grants: GrantTable,
         revoked: RevokedLeases,
-        history: HistoryTable,
-        holds: HoldTable,
         effects: Effects,
         indexed: bool,
     ) -> None:
         self._index_keys = effects.index_keys
-        self.quotas = quotas
-        self.grants = grants
-        self.history = history
-        self.revoked = revoked
-        self.lanes = lanes
-        self.unique_keys = unique_keys
-        self.archives = archives
-        self.holds = holds
-        self.cluster_version = 0
-        """The cluster version under which the current command is applied."""
-        self._store = store
+        self._quotas = quotas
+        self._revoked = revoked
+        self._lanes = lanes
+        self._unique_keys = unique_keys
+        self._archives = archives
         self._counters = counters
         self._indexed = indexed
+        self._store: Store
         self._batch: Batch
         self._records: dict[bytes, bytes | None] = {}
         self._moved: dict[bytes, bytes | None] = {}
         self._payloads: dict[bytes, bytes] = {}
+        self.caches_new = self.has_uncached = False
+        self.created: list[bytes] = []
         self.unwritten_bytes = 0
-        """The approximate size of the changed tasks held in memory, in bytes."""
 
-    def begin(self, batch: Batch) -> None:
-        """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
-        self._batch = batch
-        self.archives.begin(batch)
-        self.history.begin(self._store, batch)
-        self.grants.begin(batch)
-        self.revoked.begin(batch)
-        # A reference cycle would keep every applied batch in memory until the next garbage collection.
-        table = weakref.proxy(self)
-        self.unique_keys.begin(batch, lambda id_key: table.find(table.resolve_key(id_key)))
-        self._records.clear()
-        self._moved.clear()
-        self._payloads.clear()
-        self.unwritten_bytes = 0
+    def begin(self, store: Store, batch: Batch) -> None:
+        """Use ``batch`` for all further writes. The previous batch must already be written to ``store``."""
+        self._store, self._batch = store, batch
+        self._unique_keys.begin(batch, self._find_by_id)
+        self._records, self._moved, self._payloads, self.created = {}, {}, {}, []
+        self.has_uncached, self.unwritten_bytes = False, 0
 
     @property
     def changed(self) -> Mapping[bytes, bytes | None]:
         """The records changed in this batch, by task key. None marks a deleted task.
 
-        New tasks are included only if they were passed to `cache_new`.
+        New tasks are included only if `caches_new` was set.
         """
         return self._records
 
-    def cache_new(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
-        """Keep new tasks in memory, so that lookups find them before the write batch reaches the store."""
+    def _cache(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+        """Keep tasks in memory, so that lookups find them before the write batch reaches the store."""
         self._records.update(zip(task_keys, records, strict=True))
         self.unwritten_bytes += sum(map(len, records))
 
@@ -169,6 +158,19 @@ class TaskTable:
         """
         moved = self._moved[id_key] if id_key in self._moved else self._store.get(MOVED + id_key)
         return id_key if moved is None else id_key[:-SUFFIX_BYTES] + moved + id_key[-TIME_BYTES:]
+
+    def _find_by_id(self, id_key: bytes) -> bytes | None:
+        return self.find(self.resolve_key(id_key))
+
+    def read_payload(self, task_key: bytes, record: Record) -> bytes:
+        """Return the payload of a task, which may be stored under a separate key."""
+        if not record.has_external_payload:
+            return record.payload
+        id_key = get_id_key(task_key, record)
+        payload = self._payloads.get(id_key) or self._store.get(PAYLOAD + id_key)
+        require(payload is not None, "the large payload of a task must exist")
+        assert payload is not None
+        return payload
 
     def walk(self, lo: bytes, hi: bytes, count: int) -> Generator[tuple[bytes, bytes]]:
         """Yield the keys and records of the first ``count`` tasks in the key range ``[lo, hi)``."""
@@ -202,20 +204,54 @@ class TaskTable:
                         return
         quota.cursor = b""
 
-    def put_new(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
-        """Put new tasks and their index entries into the batch.
+    def add(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
+        """Store new tasks and their index entries. The caller must update the counters and the quotas."""
+        self._insert(task_keys, records, orders)
+        self._track_new(task_keys, records)
 
-        The caller must update the counters, and must call `cache_new` if the tasks may be looked up.
+    def add_plain(
+        self, task_keys: Sequence[bytes], records: Sequence[bytes], *, has_clock_offset: bool
+    ) -> None:
+        """Store new tasks that have no priority, group, limit key or batch. This is a faster `add`.
+
+        ``has_clock_offset`` is False if wall-clock time equaled monotonic time when the keys were built.
         """
+        put, index_keys, tasks = self._batch.put, self._index_keys, zip(task_keys, records, strict=True)
+        if not self._indexed:
+            for key, record in tasks:
+                put(TASK + key, record)
+        elif has_clock_offset:
+            for key, record in tasks:
+                put(TASK + key, record)
+                put(entry := _initial_index_key(key, record), due_value(record))
+                index_keys.append(entry)
+        else:
+            # The due time equals deliver_at, so the index key repeats that time.
+            for key, record in tasks:
+                put(TASK + key, record)
+                index = AT_TIME if record[FLAGS_AT] & FLAG_BY_CLOCK else DUE
+                value = b"" if record[EXPIRES_AT] == NEVER else record[DUE_VALUE]
+                put(entry := index + key[:-8] + key[-16:], value)
+                index_keys.append(entry)
+        self._track_new(task_keys, records)
+
+    def _track_new(self, task_keys: Sequence[bytes], records: Sequence[bytes]) -> None:
+        self.created += task_keys
+        if self.caches_new:
+            self._cache(task_keys, records)
+        else:
+            self.has_uncached = True
+
+    def _insert(self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]) -> None:
         put = self._batch.put
         for task_key, data, order in zip(task_keys, records, orders, strict=True):
             put(TASK + task_key, data)
             if not order and self._indexed:
-                put(key := initial_index_key(task_key, data), due_value(data))
+                put(key := _initial_index_key(task_key, data), due_value(data))
                 self._index_keys.append(key)
             if data[FLAGS_AT] & FLAG_IN_BATCH:
-                self.lanes.get_batch(task_key, Record(data)).add_member(self.lanes.now.monotonic_us)
-        self.lanes.wait(task_keys, records, orders)
+                self._lanes.get_batch(task_key, Record(data)).add_member(self._lanes.now.monotonic_us)
+        self._lanes.wait(task_keys, records, orders)
 
     def release_callback(self, task_key: bytes, data: bytes) -> bytes:
         """Unblock a task that waits for a batch, if the batch has finished and the namespace's limits allow
@@ -225,15 +261,15 @@ class TaskTable:
         record, which is unchanged if the task must keep waiting.
         """
         record = Record(data)
-        result = self.lanes.release(task_key, record)
+        result = self._lanes.release(task_key, record)
         if result is None:
             return data
         record.extras[Extra.BATCH_RESULT] = result.encode()
         record.flags &= ~FLAG_AWAITS_BATCH
         data = record.encode()
         self._batch.put(TASK + task_key, data)
-        self.cache_new([task_key], [data])
-        self.lanes.wait([task_key], [data], [record.order])
+        self._cache([task_key], [data])
+        self._lanes.wait([task_key], [data], [record.order])
         return data
 
     def put(self, task_key: bytes, record: Record, *, previous: bytes = b"") -> None:
@@ -249,9 +285,9 @@ class TaskTable:
         if state != was_state:
             self._counters.moved(task_key[:-SUFFIX_BYTES], was_state, state)
             if record.flags & FLAG_IN_BATCH and (state in FINISHED) != (was_state in FINISHED):
-                self.lanes.get_batch(task_key, record).update_member(record, self.lanes.now.monotonic_us)
+                self._lanes.get_batch(task_key, record).update_member(record, self._lanes.now.monotonic_us)
         if order := record.order:
-            self.lanes.changed(task_key, record, data, previous or task_key, order)
+            self._lanes.changed(task_key, record, data, previous or task_key, order)
         if self._indexed:
             at_us, was_at_us = record.index_time_us, record.was_at_us
             index, was_index = (
@@ -316,8 +352,8 @@ class TaskTable:
             self.put(task_key, record)
             return task_key
         # The task may cross the cursor of a quota that is being measured.
-        self.quotas.count(task_key, 0, -record.size_bytes)
-        self.quotas.count(target, 0, record.size_bytes)
+        self._quotas.count(task_key, 0, -record.size_bytes)
+        self._quotas.count(target, 0, record.size_bytes)
         self._batch.delete(TASK + task_key)
         self._records[task_key] = None
         if self._indexed and _is_indexed_directly(record, record.was_state):
@@ -350,10 +386,10 @@ class TaskTable:
         if payload is not None:
             self.put_large_payload(origin, payload)
         data = record.encode()
-        self.put_new([target], [data], [record.order])
-        self.cache_new([target], [data])
+        self._insert([target], [data], [record.order])
+        self._cache([target], [data])
         self._counters.created(target[:-SUFFIX_BYTES], 1)
-        self.quotas.count(target, 1, record.size_bytes)
+        self._quotas.count(target, 1, record.size_bytes)
 
     def put_payload(self, task_key: bytes, record: Record, payload: bytes) -> None:
         """Replace a task's payload, inline or under its separate key. Call `put` for the record afterward."""
@@ -371,14 +407,13 @@ class TaskTable:
 
     def retain_for_archive(self, task_key: bytes, record: Record) -> None:
         """Save a copy of a finished task that is about to be redriven, if it has not been archived yet."""
-        if not self.archives.needs_copy(task_key, record):
+        if not self._archives.needs_copy(task_key, record):
             return
         payload = None
         if record.has_external_payload:
-            origin = get_id_key(task_key, record)
-            payload = self._payloads.get(origin) or self._store.get(PAYLOAD + origin)
+            payload = self.read_payload(task_key, record)
             self.unwritten_bytes += record.payload_length
-        self.archives.retain(task_key, record, payload)
+        self._archives.retain(task_key, record, payload)
 
     def remove(
         self, task_key: bytes, record: Record, *, is_retired: bool = False, is_replaced: bool = False
@@ -392,7 +427,7 @@ class TaskTable:
                 then stays reserved until the task's unique_for period is over.
             is_replaced: True if another task takes over this task's ID.
         """
-        self.revoked.add(task_key, record, "deleted", "the task was deleted")
+        self._revoked.add(task_key, record, "deleted", "the task was deleted")
         delete = self._batch.delete
         delete(TASK + task_key)
         self._records[task_key] = None
@@ -403,22 +438,22 @@ class TaskTable:
             delete(MOVED + origin)
             self._moved[origin] = None
         if order := record.order:
-            self.lanes.removed(task_key, record, order)
+            self._lanes.removed(task_key, record, order)
         if record.flags & FLAG_IN_BATCH:
-            progress = self.lanes.get_batch(task_key, record)
-            progress.remove_member(record, self.lanes.now.monotonic_us, is_replaced=is_replaced)
+            progress = self._lanes.get_batch(task_key, record)
+            progress.remove_member(record, self._lanes.now.monotonic_us, is_replaced=is_replaced)
         if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:
             keeps_period = is_retired and record.was_state in (State.DONE, State.DEAD)
-            now_us = self.lanes.now.monotonic_us
-            self.unique_keys.deleted(origin, name, now_us, keeps_period=keeps_period)
+            now_us = self._lanes.now.monotonic_us
+            self._unique_keys.deleted(origin, name, now_us, keeps_period=keeps_period)
         if self._indexed and _is_indexed_directly(record, record.was_state):
             delete(_previous_index_key(task_key, record))
         self._counters.deleted(task_key[:-SUFFIX_BYTES], record.was_state)
-        if self.quotas.by_name:
-            self.quotas.count(task_key, -1, -record.size_bytes)
+        if self._quotas.by_name:
+            self._quotas.count(task_key, -1, -record.size_bytes)
 
 
-def initial_index_key(task_key: bytes, record: bytes) -> bytes:
+def _initial_index_key(task_key: bytes, record: bytes) -> bytes:
     """Return the key under which a newly created task is listed in the due-time index."""
     header = read_header(record)
     return index_key(get_index_prefix(header.state, header.flags), task_key, header.next_attempt_at_us)

@@ -1,0 +1,114 @@
+"""Changes schedules, and creates the tasks of their runs."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from functools import partial
+
+from z4sql.proto.failures import ReasonKind
+from z4sql.proto.fields import AUTOMATIC_PREFIX, Extra
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.keys import (
+    SEQUENCE,
+    SUFFIX_BYTES,
+    TIME_BYTES,
+    decode_suffix,
+    format_id,
+    namespace_prefix,
+)
+from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Record
+from z4sql.tasks.formats.results import CREATED, CreateOutcome, ItemOutcome, created_count, item_outcomes
+from z4sql.tasks.tables.quotas import task_size
+from z4sql.tasks.transitions.changes import change_task
+from z4sql.tasks.transitions.creation import create_tasks, encode_outcome
+from z4sql.tasks.transitions.quotas import check_records, has_space
+from z4sql.tasks.transitions.retirement import key_holder
+from z4sql.tasks.transitions.state import Tables
+
+
+def set_schedule(tables: Tables, command: pb.SetSchedule) -> None:
+    """Create, change or delete a schedule.
+
+    Raises:
+        QuotaExceeded: If the schedule or its namespace does not fit into a quota.
+    """
+    ns_prefix = namespace_prefix(command.namespace.encode())
+    if tables.quotas.limits_records(ns_prefix):
+        check_records(tables, ns_prefix, tables.schedules.count_added_records(command))
+    tables.namespaces.ensure_exist(tables.batch, {ns_prefix}, tables.now.monotonic_us)
+    tables.schedules.set(command)
+
+
+def record_manual_run(tables: Tables, create: pb.CreateTasks, result: bytes, sequence: int) -> None:
+    """Add a manual run to the history, if its command has created a task with the number ``sequence``."""
+    # The result of a repeated request has an earlier sequence number.
+    if created_count(create, result) and CREATED.unpack_from(result)[1] == sequence:
+        keys = [create.task_keys[0] + SEQUENCE.pack(sequence)]
+        name = json.loads(Record(create.records[0]).metadata)["schedule"]
+        tables.history.record_tasks("schedule_run", keys, keys, detail={"schedule": name})
+
+
+def run_when_due(tables: Tables, command: pb.Command) -> bytes:
+    """Create the tasks for a schedule's due runs, and advance the schedule to its next run time.
+
+    Do nothing if the schedule's next run time no longer matches the command, or if a quota is exhausted.
+    """
+    create, occurrence = command.create_tasks, command.create_tasks.occurrence
+    if not tables.schedules.is_next(occurrence):
+        return encode_outcome(command, CreateOutcome.STALE)
+    ns_prefix = namespace_prefix(occurrence.namespace.encode())
+    if not has_space(tables, ns_prefix, len(create.records), sum(map(task_size, create.records))):
+        return encode_outcome(command, CreateOutcome.OVER_QUOTA)
+    superseded_id = _supersede_retry(tables, create)
+    result = create_tasks(tables, command)
+    tables.schedules.advance(occurrence, created_count(create, result))
+    tables.schedules.record(occurrence, [*_list_outcomes(tables, create, result, superseded_id)])
+    return result
+
+
+def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
+    """Cancel a schedule's previous task if it is waiting for a retry, so that the new run can proceed.
+
+    Return the ID of the canceled task, or an empty string if no task was canceled.
+    """
+    if not create.unique_tasks:
+        return ""
+    name = Record(create.records[0]).extras[Extra.UNIQUE_KEY]
+    holder = key_holder(tables, create.task_keys[0][:-TIME_BYTES], name)
+    if holder is None or holder.record is None or not holder.waits:
+        return ""
+    record = Record(holder.record)
+    now_us = tables.now.clock_us if record.flags & FLAG_BY_CLOCK else tables.now.monotonic_us
+    if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
+        return ""
+    reason = AUTOMATIC_PREFIX + "superseded by its schedule"
+    tables.history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
+    change_task(tables, pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL))
+    return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+
+
+def _list_outcomes(
+    tables: Tables, create: pb.CreateTasks, result: bytes, superseded_id: str
+) -> Iterator[pb.ScheduleHistory.Outcome]:
+    """Yield the entries to add to a schedule's run history after its tasks have been created.
+
+    Each entry records that a run was created, skipped, missed or superseded. The oldest entry is first.
+    """
+    outcome = partial(pb.ScheduleHistory.Outcome, at_us=tables.now.clock_us, count=1)
+    if superseded_id:
+        yield outcome(kind="superseded", task_id=superseded_id)
+    if create.occurrence.missed:
+        yield outcome(kind="missed", count=create.occurrence.missed)
+    first, items = CREATED.unpack_from(result)[1], item_outcomes(create, result)
+    for position, task_key in enumerate(create.task_keys):
+        if not items or items[position] == ItemOutcome.CREATED:
+            at_us, sequence = decode_suffix(task_key[-TIME_BYTES:] + SEQUENCE.pack(first + position))
+            yield outcome(kind="created", at_us=at_us, task_id=format_id(at_us, sequence))
+        elif items[position] == ItemOutcome.KNOWN:
+            name = Record(create.records[position]).extras[Extra.UNIQUE_KEY]
+            if holder := tables.unique_keys.holder(task_key[:-TIME_BYTES], name, tables.now.monotonic_us):
+                task_id = format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+                cause = "waiting" if holder.waits else "running"
+                is_replaced = create.unique_tasks[position].on_existing == pb.UniqueTask.REPLACE
+                yield outcome(kind="created" if is_replaced else cause, task_id=task_id)

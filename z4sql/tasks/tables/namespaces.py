@@ -83,7 +83,8 @@ _NO_LIMIT: Final = {setting.name: setting.unset for setting in SETTINGS if setti
 """The special value that removes each kind of limit in a `SettingsChange`."""
 _read_limits: Final[Callable[[NamespaceSettings], tuple[float | None, ...]]] = attrgetter(*_NO_LIMIT)
 _OMITTED_DEFAULTS: Final = {
-    setting.name: getattr(NamespaceSettings(), setting.name) for setting in SETTINGS if setting.since
+    name: getattr(NamespaceSettings(), name)
+    for name in NamespaceSettings.__slots__[NamespaceSettings.__slots__.index("max_concurrency") :]
 }
 """The defaults that are not stored, so that peers of a release without the setting store the same bytes."""
 _WEEK_SECONDS: Final = 7 * 86_400

@@ -85,9 +85,9 @@ def test_values_survive_a_deploy_that_rotates_keys_renames_or_changes_encrypt(
     task = producer.prepare(secret, public).task
     assert json.loads(task.payload)["public"] == public
     assert ("secret" in json.loads(task.payload)) != before
-    result = worker._handle(deliver(task))
+    result = worker._invoker.handle(deliver(task))
     assert result.startswith(b"z4enc:2:new:") == (before or after)
-    assert producer._decode_result(task.namespace, "", result) == [secret, public]
+    assert producer._invoker.decode_result(task.namespace, "", result) == [secret, public]
 
 
 @dataclass
@@ -165,7 +165,7 @@ def test_task_is_postponed_unless_the_worker_can_decrypt_and_encrypt() -> None:
         ({}, pb.Task(payload=b'{"secret": 1}'), "without a key"),
     ):
         with pytest.raises(Snooze, match=problem):
-            build_echo(keys, ["secret", "return"])._handle(deliver(delivered))
+            build_echo(keys, ["secret", "return"])._invoker.handle(deliver(delivered))
     with pytest.raises(ValueError, match="without a key"):
         build_echo({}, ["secret"]).prepare(MARK)
 
@@ -187,7 +187,7 @@ def test_conversion_errors_do_not_quote_encrypted_values() -> None:
 
     def run(value: Any) -> None:
         task = build_echo(OLD, ["secret"]).prepare(value).task
-        charge._decode_result(task.namespace, "", charge._handle(deliver(task)))
+        charge._invoker.decode_result(task.namespace, "", charge._invoker.handle(deliver(task)))
 
     for call, value, kind in (
         (charge.prepare, MARK, TypeError),

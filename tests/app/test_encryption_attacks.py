@@ -190,7 +190,7 @@ def test_no_edit_of_a_sealed_payload_reveals_its_secret_to_the_function(data: st
     inserted = data.draw(st.binary(max_size=1) | st.sampled_from([b" ", b"=", b"A", b'","to":"', payload]))
     edited = payload[:start] + inserted + payload[start + data.draw(st.integers(0, 2)) :]
     with suppress(Snooze):
-        send._handle(Task._from_message(pb.Task(namespace=send.namespace, payload=edited)))
+        send._invoker.handle(Task._from_message(pb.Task(namespace=send.namespace, payload=edited)))
     assert (SECRET in calls) == (edited == payload)
 
 

@@ -209,6 +209,6 @@ def test_typed_task_is_created_with_its_options_only_if_its_transaction_commits(
             end()
     finish(address, cluster)
     (task,) = cluster.client.list(ship.namespace, with_payload=True)
-    assert ship._serializer.decode_arguments(task.payload).args == ("Straße\\1",)
+    assert ship._invoker.serializer.decode_arguments(task.payload).args == ("Straße\\1",)
     assert (task.priority, task.group, task.metadata) == (3, "order 7", {"a": "1"})
     assert task.deliver_at - task.created_at > timedelta(minutes=59)

@@ -166,7 +166,7 @@ def check_typed_task() -> None:
         with raises(TypeError, "invalid argument 'extra': extra has the unsupported type object"):
             echo.enqueue(order, object())
         with raises(ValueError, "invalid argument 'order': unknown field 'new'"):
-            echo._serializer.decode_arguments(b'{"order": {"at": "2027-01-01T00:00:00", "new": 1}}')
+            echo._invoker.serializer.decode_arguments(b'{"order": {"at": "2027-01-01T00:00:00", "new": 1}}')
 
 
 async def check_consumer() -> None:

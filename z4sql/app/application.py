@@ -28,6 +28,7 @@ from z4sql.app.encryption import Keyring
 from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.injection import QueuedCall
+from z4sql.app.invocation import Invoker
 from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
 from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4Error
 from z4sql.client.connections.http_connection import run_blocking
@@ -142,6 +143,8 @@ class App:
         self.scope = f"{name}.*"
         self.functions: dict[str, TaskFunction[..., Any, Any]] = {}
         self._aliases: dict[str, str] = {}
+        self._invokers: dict[str, Invoker] = {}
+        """The invoker of each namespace and alias."""
         self._dead_hooks: dict[str, DeadHook] = {}
         """The ``on_dead`` hooks, by the namespace of their function."""
         self.keyring = Keyring(encryption_keys or {})
@@ -244,17 +247,28 @@ class App:
             call = QueuedCall(function, injected)
             _check_schedule(call, namespace, policy)
             _check_names(f"encrypt of {namespace}", encrypt, call.stand_in, "return")
-            registered: TaskFunction[..., Any, Any] = TaskFunction(self, call, namespace, policy, process)
-            registered.aliases, registered.encrypted = former, frozenset(encrypt)
-            if on_dead is not None:
-                self._dead_hooks[namespace] = DeadHook(self, registered, on_dead)
-                registered._has_dead_hook = True
-            for one in filter(None, (registered, self._dead_hooks.get(namespace))):
-                self.functions[one.namespace] = one
-                self._aliases.update(dict.fromkeys(one.aliases, one.namespace))
+            invoker, names = Invoker(call, self.keyring, encrypt), (namespace, *former)
+            hook = None if on_dead is None else DeadHook(on_dead, invoker, names, self.keyring)
+            registered = self._register(invoker, names, policy, process)
+            if hook is not None:
+                self._register(hook, hook_names, {}, process)
+                self._dead_hooks[namespace], registered._has_dead_hook = hook, True
             return registered
 
         return register if function is None else register(function)
+
+    def _register(
+        self, invoker: Invoker, names: Sequence[str], policy: TaskPolicy, process: bool
+    ) -> TaskFunction[..., Any, Any]:
+        """Add a function under the first namespace in `names`, with the others as its aliases."""
+        namespace, *aliases = names
+        function: TaskFunction[..., Any, Any] = TaskFunction(
+            self, invoker, namespace, aliases, policy=policy, process=process
+        )
+        self.functions[namespace] = function
+        self._aliases.update(dict.fromkeys(aliases, namespace))
+        self._invokers.update(dict.fromkeys(names, invoker))
+        return function
 
     def cancel_batch(self, batch: str, *, cancel_callbacks: bool = False) -> int:
         """Cancel all waiting and running members of a batch, in every function. The call is safe to repeat.
@@ -288,7 +302,7 @@ class App:
         with ExitStack() as stack:
             stack.callback(setattr, self, "_store", self._store)
             self._store = memory = MemoryStore(
-                self._middleware, CapturedLifespan(self._lifespan, stack), self._dead_hooks
+                self._middleware, CapturedLifespan(self._lifespan, stack), self.functions, self._invokers
             )
             yield memory.tasks
 
@@ -418,7 +432,7 @@ class App:
     def _select(self, only: Sequence[str]) -> set[str]:
         """Return the namespaces of the functions that `only` names, and of their hooks."""
         selected = {f"{self.name}.{name}" for name in only} or {*self.functions}
-        return selected | {hook.namespace for hook in self._list_hooks(selected).values()}
+        return selected | {name + HOOK_SUFFIX for name in selected if name in self._dead_hooks}
 
     def _list_hooks(self, namespaces: Collection[str]) -> dict[str, DeadHook]:
         """Return the ``on_dead`` hook of each of the namespaces that has one."""
@@ -450,7 +464,7 @@ class App:
         for namespace in sorted(selected):
             function = self.functions[namespace]
             try:
-                function._serializer.check_annotations()
+                self._invokers[namespace].serializer.check_annotations()
             except Exception as error:  # The class of pydantic's errors depends on its version.
                 raise TypeError(f"cannot run {namespace}: {error}") from error
             if function.encrypted and not self.keyring.key_ids:
@@ -482,7 +496,7 @@ class App:
 
     def _authenticate(self, attempt: Attempt) -> AbstractContextManager[None]:
         """Protect the application's middleware, which may read the arguments, use steps and raise."""
-        self._find_function(attempt.task)._authenticate(attempt.task)
+        self._invokers[attempt.task.namespace].authenticate(attempt.task)
         return nullcontext()
 
     def _inherit_metadata(self, attempt: Attempt) -> AbstractContextManager[None]:
@@ -491,13 +505,10 @@ class App:
         return nullcontext()
 
     def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
-        return self._find_function(task)._handle(task)
+        return self._invokers[task.namespace].handle(task)
 
     async def _handle_async(self, task: Task) -> bytes:
-        return await self._find_function(task)._handle_async(task)
-
-    def _find_function(self, task: Task) -> TaskFunction[..., Any, Any]:
-        return self.functions[self._aliases.get(task.namespace, task.namespace)]
+        return await self._invokers[task.namespace].handle_async(task)
 
     def _apply_policies(self) -> PolicyReconciler | None:
         """Apply the declared policies, and return the object that keeps them applied.

@@ -16,6 +16,7 @@ from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self
 
+from z4sql.app.dead_hooks import HOOK_SUFFIX, DeadHook
 from z4sql.app.functions import TaskFunction
 from z4sql.app.policies import get_setting
 from z4sql.client import (
@@ -40,10 +41,10 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from z4sql.app.captured_lifespan import CapturedLifespan
-    from z4sql.app.dead_hooks import DeadHook
+    from z4sql.app.invocation import Invoker
     from z4sql.client.errors import HandlerVerdict
     from z4sql.client.workers.attempts import Middleware
-    from z4sql.client.workers.executor import Executor, WrappedHandler
+    from z4sql.client.workers.executor import Executor
     from z4sql.client.workers.steps import NewStep
 
 
@@ -90,16 +91,13 @@ class CapturedTask:
         task_id: str,
         function: TaskFunction[..., Any, Any],
         options: NewTask,
-        handler: WrappedHandler,
-        lifespan: CapturedLifespan,
-        *,
-        on_dead: Callable[[CapturedTask], None],
+        store: MemoryStore,
     ) -> None:
-        self._on_dead = on_dead
         self.id = task_id
         self.function = function
-        self._handler = handler
-        self._lifespan = lifespan
+        self._invoker = store.invokers[function.namespace]
+        self._lifespan = store.lifespan
+        self._store = store
         self._reset(options)
 
     def _reset(self, options: NewTask) -> None:
@@ -123,7 +121,7 @@ class CapturedTask:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by parameter name, including defaults, as a worker would decode them."""
-        bound = self.function._decode_arguments(self.options)
+        bound = self._invoker.decode_arguments(self.options)
         bound.apply_defaults()
         return dict(bound.arguments)
 
@@ -148,7 +146,7 @@ class CapturedTask:
     def _read_result(self) -> Any:
         if self.state != "done":
             return None
-        return self.function._decode_result(self.options.namespace, self.id, self.encoded_result)
+        return self._invoker.decode_result(self.options.namespace, self.id, self.encoded_result)
 
     def _execute(self) -> None:
         from z4sql.client.workers.handlers import start_awaiting
@@ -233,14 +231,16 @@ class CapturedTask:
     def _start_attempt(self, loop: asyncio.AbstractEventLoop | None) -> Executor:
         from z4sql.client.workers.async_middleware import async_handler_loop
         from z4sql.client.workers.attempts import find_asyncio_task, lifespan_value
-        from z4sql.client.workers.executor import Executor
+        from z4sql.client.workers.executor import Executor, WrappedHandler
 
         self.state = "leased"
         self._attempts += 1
         context, steps = copy_context(), _StepRecorder(self.steps, self._attempts)
         context.run(async_handler_loop.set, loop)
         context.run(lifespan_value.set, self._lifespan.value)
-        executor = Executor(self._handler, self._to_task(), context, self._progress, steps)
+        handle = self._invoker.handle_async if self._invoker.is_async else self._invoker.handle
+        handler = WrappedHandler(handle, self._store.middleware)
+        executor = Executor(handler, self._to_task(), context, self._progress, steps)
         executor.state.blocked_task = find_asyncio_task()
         return executor
 
@@ -265,7 +265,7 @@ class CapturedTask:
                 max_attempts = get_setting(self.function.policy, "max_attempts")
                 if action is Action.FAIL or self._attempts >= max_attempts:
                     self.state = "dead"
-                    self._on_dead(self)
+                    self._store.add_hook(self._to_task())
         if outcome.error is not None and action is not Action.SLEEP:
             raise outcome.error if error is None else error
 
@@ -359,14 +359,20 @@ class MemoryStore:
     """A `TaskStore` for tests, which records tasks in memory instead of sending them to a cluster."""
 
     def __init__(
-        self, middleware: Sequence[Middleware], lifespan: CapturedLifespan, dead_hooks: Mapping[str, DeadHook]
+        self,
+        middleware: Sequence[Middleware],
+        lifespan: CapturedLifespan,
+        functions: Mapping[str, TaskFunction[..., Any, Any]],
+        invokers: Mapping[str, Invoker],
     ) -> None:
-        self._dead_hooks = dead_hooks
+        self.middleware = middleware
+        self.lifespan = lifespan
+        self.invokers = invokers
+        self._functions = functions
         self.tasks = CapturedTasks(lifespan)
         self._by_id: dict[str, CapturedTask] = {}
         self._by_unique_key: dict[tuple[str, str], CapturedTask] = {}
         self._by_request_id: dict[tuple[str, str], tuple[NewTask, str]] = {}
-        self._middleware = middleware
         self._lock = threading.Lock()
         self._run: Callable[[Iterator[CapturedTask]], Awaitable[object]] = self.tasks._run_async
 
@@ -393,8 +399,6 @@ class MemoryStore:
         return task_id
 
     def _add(self, function: TaskFunction[..., Any, Any], task: NewTask) -> CapturedTask:
-        from z4sql.client.workers.executor import WrappedHandler
-
         holder = self._by_unique_key.get((task.namespace, task.unique_key))
         if holder is not None and holder._holds_unique_key:
             if task.on_existing == "refuse":
@@ -406,12 +410,7 @@ class MemoryStore:
                 holder._reset(task)
                 self.tasks._write_count += 1
                 return holder
-        handler = WrappedHandler(
-            function._handle_async if function.is_async else function._handle, self._middleware
-        )
-        captured = CapturedTask(
-            uuid.uuid4().hex, function, task, handler, self.tasks._lifespan, on_dead=self._add_hook
-        )
+        captured = CapturedTask(uuid.uuid4().hex, function, task, self)
         self._by_id[captured.id] = captured
         if task.unique_key:
             self._by_unique_key[task.namespace, task.unique_key] = captured
@@ -419,10 +418,11 @@ class MemoryStore:
         self.tasks._write_count += 1
         return captured
 
-    def _add_hook(self, dead: CapturedTask) -> None:
-        if (hook := self._dead_hooks.get(dead.function.namespace)) is not None:
+    def add_hook(self, dead: Task) -> None:
+        """Record the task that runs the ``on_dead`` hook of `dead`, if its function has one."""
+        if isinstance(hook := self.invokers.get(namespace := dead.namespace + HOOK_SUFFIX), DeadHook):
             with self._lock:
-                self._add(hook, hook.build_task(dead._to_task()))
+                self._add(self._functions[namespace], hook.build_task(dead))
 
     async def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -18,8 +18,9 @@ from typing import Any, Final
 
 from google.protobuf.empty_pb2 import Empty
 
-from z4sql.app.functions import StoreOwner, TaskFunction
+from z4sql.app.encryption import Keyring
 from z4sql.app.injection import QueuedCall
+from z4sql.app.invocation import Invoker
 from z4sql.client import AccessDenied, AsyncClient, NewTask, NotFound, PreconditionFailed, Task, Z4Error
 from z4sql.client.model import to_arguments
 from z4sql.client.runtime.hook_checks import check_call, is_async, is_generator
@@ -50,7 +51,7 @@ class DeadTask:
     namespace: str
     id: str
     error: str
-    _function: TaskFunction[..., Any, Any] = field(repr=False)
+    _invoker: Invoker = field(repr=False)
     _call: NewTask = field(repr=False)
 
     @property
@@ -61,21 +62,28 @@ class DeadTask:
             TypeError: The arguments do not match the function's signature.
             ValueError: An argument is invalid or cannot be decrypted.
         """
-        bound = self._function._decode_arguments(self._call)
+        bound = self._invoker.decode_arguments(self._call)
         bound.apply_defaults()
         return dict(bound.arguments)
 
 
-class DeadHook(TaskFunction[[], Any, None]):
-    """The task function that calls the hook of `function`. Its tasks have the payloads of the dead ones."""
+class DeadHook(Invoker):
+    """The invoker of a hook, whose tasks have the payloads of the dead ones."""
 
     def __init__(
-        self, app: StoreOwner, function: TaskFunction[..., Any, Any], hook: Callable[[DeadTask], object]
+        self, hook: Callable[[DeadTask], object], target: Invoker, namespaces: Sequence[str], keyring: Keyring
     ) -> None:
-        """Wrap `hook`, or raise `TypeError` if it is a generator or does not take one argument."""
+        """Wrap `hook`, or raise `TypeError` if it is a generator or does not take one argument.
+
+        Args:
+            hook: The application's hook.
+            target: The invoker of the function whose tasks become dead.
+            namespaces: The namespace of that function, followed by its aliases.
+            keyring: The application's keys.
+        """
         check_call("on_dead", hook, "task")
         if is_generator(inspect.unwrap(hook)):
-            raise TypeError(f"on_dead of {function.namespace}: must not be a generator function")
+            raise TypeError(f"on_dead of {namespaces[0]}: must not be a generator function")
 
         async def discard(result: Any) -> None:
             await result
@@ -86,11 +94,10 @@ class DeadHook(TaskFunction[[], Any, None]):
             result = hook(self._read(current_attempt().task))
             return discard(result) if inspect.isawaitable(result) else None
 
-        namespace = function.namespace + HOOK_SUFFIX
-        super().__init__(app, QueuedCall(run, ()), namespace, {}, function.runs_in_process)
-        self.is_async, self.encrypted = is_async(hook), function.encrypted
-        self.aliases = tuple(alias + HOOK_SUFFIX for alias in function.aliases)
-        self._target = function
+        super().__init__(QueuedCall(run, ()), keyring, target.encrypted)
+        self.is_async = is_async(hook)
+        self._target = target
+        self._namespaces = namespaces
 
     def build_task(self, dead: Task) -> NewTask:
         """Return the task that runs the hook for `dead`."""
@@ -104,7 +111,11 @@ class DeadHook(TaskFunction[[], Any, None]):
         }
         key = f"{dead.id} {dead.finished_at or dead.attempts}"
         return NewTask(
-            self.namespace, payload=dead.payload, metadata=metadata, unique_key=key, unique_for=_UNIQUE_FOR
+            self._namespaces[0] + HOOK_SUFFIX,
+            payload=dead.payload,
+            metadata=metadata,
+            unique_key=key,
+            unique_for=_UNIQUE_FOR,
         )
 
     def _read(self, task: Task) -> DeadTask:
@@ -112,15 +123,15 @@ class DeadHook(TaskFunction[[], Any, None]):
             task.metadata.get(f"parent_{name}", "") for name in ("namespace", "id", "unique_key", "error")
         )
         # Otherwise, a producer could make the hook decrypt the call of another function.
-        if namespace not in self._target.aliases:
-            namespace = self._target.namespace
+        if namespace not in self._namespaces:
+            namespace = self._namespaces[0]
         call = NewTask(namespace, payload=task.payload, unique_key=unique_key)
         return DeadTask(namespace, task_id, error, self._target, call)
 
     def _unseal(self, task: Task) -> tuple[bytes, Collection[str]]:
         # The hook must also run for a task that is dead because its payload is invalid.
         with suppress(ValueError):
-            return b"", self._app.keyring.unseal(self._read(task)._call)[1]
+            return b"", self._keyring.unseal(self._read(task)._call)[1]
         return b"", ()
 
 

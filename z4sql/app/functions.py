@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cached_property, update_wrapper
+from functools import update_wrapper
 from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 
-from z4sql.app.encryption import Keyring, TaskCipher, identify_call, is_encrypted
+from z4sql.app.encryption import Keyring, identify_call
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
-from z4sql.app.injection import QueuedCall
+from z4sql.app.invocation import Invoker
 from z4sql.app.policies import HOOK_HOLD, TaskPolicy
-from z4sql.client import Conflict, InvalidArgument, NewTask, NotFound, Snooze, Task
+from z4sql.client import Conflict, NewTask, NotFound, Task
 from z4sql.client.connections.http_connection import run_blocking
-from z4sql.client.model import encode_result, to_timedelta, to_timeout_s
-from z4sql.client.runtime.hook_checks import is_async, is_generator
+from z4sql.client.model import to_timedelta, to_timeout_s
 from z4sql.client.runtime.origins import find_origin
-from z4sql.client.serialization.results import check_stored, report_unstorable
-from z4sql.client.serialization.serializer import Serializer
 from z4sql.proto.fields import OnExisting
 
 P = ParamSpec("P")
@@ -132,7 +128,7 @@ class TaskHandle(Generic[ResultT]):
 
     async def _wait(self, store: TaskStore, timeout: timedelta | float | None) -> ResultT:
         data = await store.wait(self.namespace, self.id, to_timeout_s(timeout))
-        return self._function._decode_result(self.namespace, self.id, data, self._call)
+        return cast(ResultT, self._function._invoker.decode_result(self.namespace, self.id, data, self._call))
 
     def cancel(self) -> None:
         """Cancel the task. If it is running, its worker cancels the attempt.
@@ -201,7 +197,9 @@ class PreparedTask(Generic[ResultT]):
 
     async def _repeat_with_other_keys(self, store: TaskStore, error: Conflict) -> TaskHandle[ResultT]:
         """Return the task that a process with another first key has created with the same request ID."""
-        for task in self.function._reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ():
+        for task in (
+            self.function._invoker.reencrypt(self.task) if error.reason == "REQUEST_ID_REUSED" else ()
+        ):
             with suppress(Conflict):
                 return await self._create(store, task)
         raise error
@@ -220,22 +218,26 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     """
 
     def __init__(
-        self, app: StoreOwner, call: QueuedCall, namespace: str, policy: TaskPolicy, process: bool
+        self,
+        app: StoreOwner,
+        invoker: Invoker,
+        namespace: str,
+        aliases: Iterable[str],
+        *,
+        policy: TaskPolicy,
+        process: bool,
     ) -> None:
-        function: Callable[P, CallT] = call.function
+        function: Callable[P, CallT] = invoker.call.function
         update_wrapper(self, function)
-        # `function` may wrap another task, whose attributes were just copied.
-        vars(self).pop("_serializer", None)
         self.namespace = namespace
-        self.aliases: tuple[str, ...] = ()
-        self.encrypted: frozenset[str] = frozenset()
+        self.aliases = tuple(aliases)
+        self.encrypted = invoker.encrypted
         self.policy = policy
-        self.is_async = is_async(function)
+        self.is_async = invoker.is_async
         self.runs_in_process = process
         self._app = app
         self._function = function
-        self._wraps_generator = is_generator(inspect.unwrap(function))
-        self._call = call
+        self._invoker = invoker
         self._options: EnqueueOptions = {}
         self._has_dead_hook = False
 
@@ -246,13 +248,10 @@ class TaskFunction(Generic[P, CallT, ResultT]):
     def __repr__(self) -> str:
         return f"<TaskFunction {self.namespace}>"
 
-    @cached_property
-    def _serializer(self) -> Serializer:
-        """The converter between JSON and the function's arguments and result.
-
-        It is created on first use, so that forward references in the annotations can be resolved.
-        """
-        return Serializer(self._call.stand_in, self.encrypted)
+    @property
+    def _store(self) -> TaskStore:
+        """The current store of the application, which `App.capture` replaces."""
+        return self._app._store
 
     @property
     def _has_default_scope(self) -> bool:
@@ -272,7 +271,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             known = ", ".join(sorted(EnqueueOptions.__optional_keys__))
             raise TypeError(f"unknown option {min(unknown)!r} for using(); the options are {known}")
         configured = copy(self)
-        configured._serializer = self._serializer
         configured._options = self._options | options
         if (delay := options.get("delay")) is not None:
             configured._options["delay"] = to_timedelta(delay, "delay")
@@ -324,7 +322,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return replace(prepared, task=replace(task, metadata={**task.metadata, **find_origin(task.metadata)}))
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
-        payload = self._serializer.encode_arguments(args, kwargs)
+        payload = self._invoker.serializer.encode_arguments(args, kwargs)
         task = NewTask(self.namespace, payload=payload, **self._options)
         if self.encrypted:
             task = replace(task, payload=self._app.keyring.seal(task, payload, self.encrypted))
@@ -336,131 +334,22 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, metadata={**task.metadata, **HOOK_HOLD})
         if self._app.on_enqueue:
             task = apply_enqueue_hooks(self._app.on_enqueue, task)
-        return PreparedTask(self, task, self._app._store)
-
-    def _reencrypt(self, task: NewTask) -> Iterator[NewTask]:
-        """Yield a prepared task as it would be encrypted with each of the application's other keys."""
-        keyring = self._app.keyring
-        plain, names = keyring.unseal(task)
-        for key_id in keyring.key_ids[1:] if names else ():
-            yield replace(task, payload=keyring.seal(task, plain, names, key_id))
-
-    def _decode_arguments(self, task: NewTask) -> inspect.BoundArguments:
-        """Return the arguments in the payload of a task.
-
-        Raises:
-            TypeError: The arguments do not match the signature.
-            ValueError: An argument is invalid or cannot be decrypted.
-        """
-        return self._serializer.decode_arguments(*self._app.keyring.unseal(task))
-
-    def _decode_result(self, namespace: str, task_id: str, data: bytes, call: bytes = b"") -> ResultT:
-        """Return the stored result of a task. See `Keyring.decrypt_result` for `call`.
-
-        Raises:
-            ValueError: The result is invalid, cannot be decrypted, or is plain although it must be encrypted.
-        """
-        check_stored(data)  # This record is never encrypted.
-        if "return" in self.encrypted or is_encrypted(data):
-            data = self._app.keyring.decrypt_result(data, namespace, task_id, call)
-        return cast("ResultT", self._serializer.decode_result(data))
+        return PreparedTask(self, task, self._store)
 
     def get_handle(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`, without checking that it exists.
 
         If the function has aliases, this call looks for the task in their namespaces first, which blocks.
         """
-        return run_blocking(self._find_handle(self._app._store.blocking, task_id))
+        return run_blocking(self._find_handle(self._store.blocking, task_id))
 
     async def get_handle_async(self, task_id: str) -> TaskHandle[ResultT]:
         """Return the handle of the task with the ID `task_id`. This is the async form of `get_handle`."""
-        return await self._find_handle(self._app._store, task_id)
+        return await self._find_handle(self._store, task_id)
 
     async def _find_handle(self, store: TaskStore, task_id: str) -> TaskHandle[ResultT]:
         for alias in self.aliases:
             with suppress(NotFound):
                 task = await store.get(alias, task_id)
-                return TaskHandle(task.namespace, task_id, self._app._store, self)
-        return TaskHandle(self.namespace, task_id, self._app._store, self)
-
-    def _handle(self, task: Task) -> bytes | Awaitable[bytes]:
-        """Run one attempt of a synchronous function.
-
-        Returns:
-            The encoded result. A synchronous decorator around an async function returns before that function
-            has run, so the result is then an awaitable that finishes the attempt.
-        """
-        arguments, names = self._decode(task)
-        result = self._call(arguments)
-        if inspect.isawaitable(result):
-            return self._encode_awaited(task, result, names)
-        return self._encode_result(task, result, names)
-
-    async def _handle_async(self, task: Task) -> bytes:
-        """Run one attempt of an async function, and return its encoded result."""
-        arguments, names = self._decode(task)
-        running: Any = self._call(arguments)
-        return await self._encode_awaited(task, running, names)
-
-    async def _encode_awaited(self, task: Task, running: Awaitable[object], names: frozenset[str]) -> bytes:
-        while inspect.iscoroutine(result := await running):
-            running = result  # An async decorator has returned the call without awaiting it.
-        return self._encode_result(task, result, names)
-
-    def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
-        if self._wraps_generator:
-            from z4sql.client.workers.executor import check_has_run
-
-            check_has_run(self._function, result)
-        try:
-            return encode_result(self._protect(task, self._serializer.encode_result(result), names))
-        except (ValueError, InvalidArgument) as error:
-            # Errors never quote an encrypted result, but a plain result may contain encrypted arguments.
-            is_public = "return" in self.encrypted or not names
-            reason = str(error) if is_public else "the details are omitted because the task uses encrypt"
-        return report_unstorable(task, reason)
-
-    def _protect(self, task: Task, data: bytes, names: frozenset[str]) -> bytes:
-        return self._app.keyring.encrypt_result(task, data) if "return" in names else data
-
-    def _authenticate(self, task: Task) -> tuple[bytes, Collection[str]]:
-        """Authenticate `task`, and protect the steps and failures of the running attempt.
-
-        Returns:
-            The plain payload, and the names that the producer has selected for encryption.
-
-        Raises:
-            Snooze: The payload or a step of `task` cannot be decrypted.
-        """
-        try:
-            payload, selected = self._unseal(task)
-            # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
-            has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
-            if self.encrypted or selected or has_encrypted_step:
-                from z4sql.client.workers.attempts import get_state, running_attempt
-
-                if (attempt := running_attempt.get()) is not None:
-                    attempt.conceal_failures()
-                cipher = TaskCipher(self._app.keyring, task)
-                if attempt is not None:
-                    get_state(attempt).step_cipher = cipher
-        except Exception as error:
-            raise _postpone(task, error) from error
-        return payload, selected
-
-    def _unseal(self, task: Task) -> tuple[bytes, Collection[str]]:
-        return self._app.keyring.unseal(task)
-
-    def _decode(self, task: Task) -> tuple[inspect.BoundArguments, frozenset[str]]:
-        """Authenticate `task`, and return its arguments and the names of its encrypted values."""
-        payload, selected = self._authenticate(task)
-        try:
-            return self._serializer.decode_arguments(payload, selected), self.encrypted.union(selected)
-        except Exception as error:  # A validator may raise anything for data that it does not expect.
-            raise _postpone(task, error) from error
-
-
-def _postpone(task: Task, error: Exception) -> Snooze:
-    from z4sql.client.workers.deploys import postpone_incompatible
-
-    return postpone_incompatible(task, error if isinstance(error, TypeError | ValueError) else repr(error))
+                return TaskHandle(task.namespace, task_id, self._store, self)
+        return TaskHandle(self.namespace, task_id, self._store, self)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client import Task, Worker
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from z4sql.app import App
+from z4sql.client import Task, Worker, current_attempt
 from z4sql.proto.failures import ErrorKind, classify
 from z4sql.testing import TestCluster
 
@@ -72,3 +73,42 @@ def test_error_that_resembles_a_message_of_z4_is_an_ordinary_failure(cluster: Te
     task = client.get("tenancy", task_id)
     assert (classify(ErrorKind, text, task.error_kind), task.failures[0].error_type) == (ErrorKind.FAILED, "")
     assert classify(ErrorKind, text) is ErrorKind.WORKER_LOST
+
+
+def test_timeout_names_the_other_task_that_blocked_the_event_loop(cluster: TestCluster) -> None:
+    app, started, unblocked = App("stuck", cluster.address), set[str](), threading.Event()
+    options = {"attempt_timeout": 5 * TIMEOUT_S, "max_attempts": 1}
+
+    @app.task(**options)
+    async def bystander() -> None:
+        started.add("bystander")
+        await asyncio.Event().wait()
+
+    @app.task(**options)
+    def in_thread() -> None:
+        started.add("in_thread")
+        current_attempt().wait_canceled()
+
+    @app.task(**options)
+    async def blocker() -> None:
+        unblocked.wait(2 * HANG_TIMEOUT_S)
+
+    async def run() -> None:
+        worker = asyncio.create_task(app.run_worker_async(dedicated_loop=True))
+        try:
+            await until(lambda: cluster.client.namespaces.consumers(blocker.namespace))
+            victim, unaffected = bystander.enqueue(), in_thread.enqueue()
+            await until(lambda: len(started) == 2)
+            culprit = blocker.enqueue()
+            await until(lambda: culprit.id in victim.get().last_error and culprit.get().state == "dead")
+        finally:
+            unblocked.set()
+            worker.cancel()
+            await asyncio.wait([worker])
+        plain, task = "the attempt timed out after 5 s", victim.get()
+        assert task.last_error == f"{plain}; task {culprit.id} blocked the event loop"
+        assert (task.error_kind, task.failures[0].error) == ("timed_out", task.last_error)
+        assert culprit.get().last_error == unaffected.get().last_error == plain
+
+    with app.client:
+        asyncio.run(run())

@@ -467,8 +467,10 @@ class LeaseTable:
         )
         if kind is SettleKind.EXTEND:
             at_us = self._context.builder.stamp_us() + (request.lease_ms * 1000 or lease.length_us)
-            is_revoked = token in self._context.state.revoked().leases
-            item = item._replace(at_us=at_us, report=request.report if is_revoked else NO_REPORT)
+            if token in self._context.state.revoked().leases:
+                item = item._replace(at_us=at_us, report=request.report)
+            else:
+                item = item._replace(at_us=at_us, error="")
             lease.sent_s = lease.sent_s or self._loop.time()
         elif kind is not SettleKind.ACK:
             item = self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)

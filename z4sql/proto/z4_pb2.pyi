@@ -1391,13 +1391,14 @@ class Nack(_message.Message):
     def __init__(self, lease_token: _Optional[int] = ..., error: _Optional[str] = ..., delay_ms: _Optional[int] = ..., dead: _Optional[bool] = ..., release: _Optional[bool] = ..., snooze: _Optional[bool] = ..., traceback: _Optional[str] = ..., log: _Optional[str] = ..., error_type: _Optional[str] = ..., fingerprint: _Optional[str] = ..., error_kind: _Optional[str] = ..., step: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class Extension(_message.Message):
-    __slots__ = ("lease_token", "lease_ms", "progress", "step", "step_value", "log", "running_ms")
+    __slots__ = ("lease_token", "lease_ms", "progress", "step", "step_value", "log", "error", "running_ms")
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     STEP_VALUE_FIELD_NUMBER: _ClassVar[int]
     LOG_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
     RUNNING_MS_FIELD_NUMBER: _ClassVar[int]
     lease_token: int
     lease_ms: int
@@ -1405,8 +1406,9 @@ class Extension(_message.Message):
     step: str
     step_value: str
     log: str
+    error: str
     running_ms: int
-    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., step: _Optional[str] = ..., step_value: _Optional[str] = ..., log: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_token: _Optional[int] = ..., lease_ms: _Optional[int] = ..., progress: _Optional[str] = ..., step: _Optional[str] = ..., step_value: _Optional[str] = ..., log: _Optional[str] = ..., error: _Optional[str] = ..., running_ms: _Optional[int] = ...) -> None: ...
 
 class ConsumeResponse(_message.Message):
     __slots__ = ("deliveries", "settled", "started", "revoked")

@@ -186,6 +186,7 @@ class Settler:
                 extension.lease_token,
                 SettleKind.EXTEND,
                 lease_ms=lease_ms,
+                error=extension.error[:MAX_LAST_ERROR_BYTES],
                 progress=progress,
                 report=FailureReport(log=extension.log).truncate() if extension.log else NO_REPORT,
                 step=Step(name=extension.step, value=extension.step_value) if extension.step else None,

@@ -73,6 +73,8 @@ class HandlerRun:
         self._executor = executor
         self._loop = starter.loop
         self._child = process
+        self.needs_loop = threads is None
+        """True if the handler is async, or has returned an awaitable."""
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
         if (timeout := self.state.timeout) is not None:
             timer = self.ended.get_loop().call_later(timeout.total_seconds(), self._on_timeout)
@@ -144,6 +146,7 @@ class HandlerRun:
             self._report(returned)
         elif inspect.isawaitable(returned):
             # The handler is a synchronous wrapper around an async function, which has yet to run.
+            self.needs_loop = True
             _start_on_loop(self._loop, [(self, lambda: returned)])
         else:
             self.conclude(returned, error)

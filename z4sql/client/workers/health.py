@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import Context
 from typing import Final, Protocol
 
+from z4sql.client.consumer.leases import TimedOut
 from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import AttemptState, get_state, running_attempt
 from z4sql.client.workers.handlers import DaemonThreads
 
 CHECK_INTERVAL_S: Final = 0.25
+_BLOCKED_S: Final = 0.5
+"""How long a task must block the event loop to be named in the timeouts of other tasks, in seconds."""
 _BLOCKED_WARNING_S: Final = 5.0
 _REQUEST_TIMEOUT_S: Final = 5.0
 
@@ -105,6 +109,14 @@ class HealthMonitor:
         self.blocker: AttemptState | None = None
         self.has_loop_failed = False
         self.stall_s = stall_s
+        self._last_block = "", 0.0
+        """The ID of the task that was last seen to block the event loop, and that `time.monotonic` time."""
+
+    def explain_timeout(self, state: AttemptState, started_s: float) -> None:
+        """Add to the timeout of an attempt that another task has blocked the event loop since `started_s`."""
+        task_id, seen_s = self._last_block
+        if isinstance(state.cancel_reason, TimedOut) and seen_s > started_s and task_id != state.task.id:
+            state.cancel_reason = TimedOut(f"{state.cancel_reason}; task {task_id} blocked the event loop")
 
     async def watch(self, slots: Sequence[Slots], on_failure: Callable[[], object]) -> None:
         """Check the worker until this is canceled, and call `on_failure` if a problem lasts too long."""
@@ -112,8 +124,12 @@ class HealthMonitor:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self.probe.poll()
-            if self.probe.blocked_s == _BLOCKED_WARNING_S and (blocker := self.probe.find_blocker()):
-                log.warning("event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id)
+            if self.probe.blocked_s >= _BLOCKED_S and (blocker := self.probe.find_blocker()):
+                self._last_block = blocker.task.id, time.monotonic()
+                if self.probe.blocked_s == _BLOCKED_WARNING_S:
+                    log.warning(
+                        "event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id
+                    )
             if self.probe.blocked_s >= self.stall_s and not self.has_loop_failed:
                 self._check_loop(slots)
             count = max((item.abandoned_count for item in slots), default=0)

@@ -222,6 +222,8 @@ class HandlerRunner:
             await run.decided
             if not run.ended.done():
                 await asyncio.wait([run.ended], timeout=self._cleanup_s)
+            if run.state.cancel_reason and run.needs_loop:
+                self._health.explain_timeout(run.state, started_s)
             if not run.ended.done():
                 self._abandon(delivery, run, renewer)
                 outcome = "abandoned"
@@ -267,9 +269,11 @@ class HandlerRunner:
         """Stop waiting for `run`, and replace its slot unless too many runs are abandoned."""
         waiting = asyncio.create_task(self._settle_abandoned(delivery, run, renewer))
         self._abandoned[run] = waiting
-        if isinstance(run.state.cancel_reason, TimedOut) and (lines := _format_log(run)):
+        if isinstance(reason := run.state.cancel_reason, TimedOut):
             # The run may never end, and a nack would let the next task of its group start.
-            self._leases.outbox.submit(pb.Extension(lease_token=delivery.token, log=lines))
+            self._leases.outbox.submit(
+                pb.Extension(lease_token=delivery.token, log=_format_log(run), error=reason)
+            )
         lost_count = self.abandoned_count - self._health.max_abandoned
         if lost_count <= 0:
             self._consumer.resize(1)

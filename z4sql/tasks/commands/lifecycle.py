@@ -116,7 +116,7 @@ class LifecycleCommands:
 
     def _add_report(self, command: pb.Settle, position: int, item: Settlement) -> None:
         kind = item.report.error_kind
-        if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and item.report.log):
+        if item.kind in FAILING_KINDS or (item.kind is SettleKind.EXTEND and (item.report.log or item.error)):
             report, failure = complete_report(item.error, item.report), command.failures[position]
             failure.fingerprint, failure.error_type = report.fingerprint, report.error_type
             failure.log, failure.kind = report.log, kind if kind in ERROR_KINDS else ""

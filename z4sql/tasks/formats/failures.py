@@ -78,15 +78,23 @@ def add_failure(record: Record, error: bytes, traceback: bytes, details: pb.Fail
     record.extras[Extra.FAILURES] = b"".join(_encode(one, error, traceback) for one in failures.values())
 
 
-def amend_failure(record: Record, failed_at_us: int, traceback: bytes, log: str) -> None:
-    """Add the traceback and the log that a worker reports after the leader has failed its attempt."""
+def amend_failure(record: Record, failed_at_us: int, error: bytes, traceback: bytes, log: str) -> None:
+    """Add the details that a worker reports after the leader has failed its attempt.
+
+    `error` applies only if it extends the stored error, so that the leader's finding remains.
+    """
     failures = _decode(record)
+    is_latest = failed_at_us == max(failure.last_at_us for failure in failures)
     for at, failure in enumerate(failures):
         if failure.first_at_us == failed_at_us:
             failures[at] = failure._replace(
-                traceback=traceback.decode() or failure.traceback, log=log or failure.log
+                error=error.decode() if error.startswith(failure.error.encode()) else failure.error,
+                traceback=traceback.decode() or failure.traceback,
+                log=log or failure.log,
             )
-    if traceback and failed_at_us == max(failure.last_at_us for failure in failures):
+    if is_latest and record.last_error and error.startswith(record.last_error):
+        record.last_error = error
+    if is_latest and traceback:
         record.extras[Extra.TRACEBACK] = traceback
     traceback = record.extras.get(Extra.TRACEBACK, b"")
     record.extras[Extra.FAILURES] = b"".join(_encode(one, record.last_error, traceback) for one in failures)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from grpc import StatusCode
 
@@ -77,7 +77,7 @@ _MAX_SMALL_BATCH_BYTES: Final = 2 << 10
 A larger batch is worth its own round of replication.
 """
 _NOTHING_DONE = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
-_is_single, _get_batch_id, _needs_etags = map(attrgetter, ("is_single", "batch_id", "with_etags"))
+_is_single: Final = attrgetter("is_single")
 _read_copied_fields: Final = attrgetter(*NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :])
 
 
@@ -85,59 +85,40 @@ BatchCallback = Callable[[BatchResponse | CallError], None]
 
 
 @dataclass(slots=True)
-class _PendingTask:
-    """A CreateTaskRequest that is buffered on the leader until the next log command is built."""
+class _Pending:
+    """A request that is buffered on the leader until the next log command is built.
 
-    data: bytes
-    request: pb.CreateTaskRequest
-    done: CreateCallback
-    client: str
-    position: Position | None
-    creators: Sequence[str]
-    charged_us: int = 0
-    batch_id: ClassVar[str] = ""
-    with_etags: ClassVar[bool] = True
-    is_single: ClassVar[bool] = True
-
-    @property
-    def tasks(self) -> Sequence[pb.CreateTaskRequest]:
-        return (self.request,)
-
-    def report(self, created: creation.CreateResult, position: int) -> None:
-        """Complete the request, whose task is at `position` in a command with the result `created`."""
-        problem = created.problems.get(position)
-        self.done(
-            rejection_error(problem)
-            if problem
-            else CreateResult(created.ids[position], "", created.etags[position])
-        )
-
-
-@dataclass(slots=True)
-class _PendingBatch:
-    """A CreateTasksRequest that is buffered on the leader until the next log command is built."""
+    The defaults describe a CreateTaskRequest, which has one task.
+    """
 
     data: bytes
     tasks: Sequence[pb.CreateTaskRequest]
-    done: BatchCallback
-    batch_id: str
-    with_etags: bool
-    is_single: bool
-    """Whether the batch has one task and can share a command with other requests."""
-    deadline_s: float | None
-    """The `time.monotonic` time until which the batch may be forwarded, or None if it must not be."""
+    done: Callable[[Any], None]
+    """A `BatchCallback` if the request is a batch, and otherwise a `CreateCallback`."""
     client: str
     position: Position | None
     creators: Sequence[str]
     """The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`."""
+    is_batch: bool = False
+    """Whether the request is a CreateTasksRequest."""
+    is_single: bool = True
+    """Whether the request has one task and can share a command with other requests."""
+    batch_id: str = ""
+    with_etags: bool = True
+    deadline_s: float | None = None
+    """The `time.monotonic` time until which a batch may be forwarded, or None if it must not be."""
     charged_us: int = 0
+    """The cost of replicating the request, which counts against its client until it completes."""
 
-    def report(self, created: creation.CreateResult, position: int) -> None:
-        """Complete a batch of one task. See `_PendingTask.report`."""
-        self.done(encode_single_response(created, position, self.tasks[0].namespace, self.with_etags))
-
-
-_Pending = _PendingTask | _PendingBatch
+    def build_response(
+        self, created: creation.CreateResult, position: int
+    ) -> CreateResult | BatchResponse | CallError:
+        """Return the response to a request whose only task is at `position` in a command."""
+        if self.is_batch:
+            return encode_single_response(created, position, self.tasks[0].namespace, self.with_etags)
+        if problem := created.problems.get(position):
+            return rejection_error(problem)
+        return CreateResult(created.ids[position], "", created.etags[position])
 
 
 class Creator:
@@ -199,7 +180,7 @@ class Creator:
         if len(data) > _MAX_TASK_BYTES:
             raise _too_large(request)
         check_version(Rpc.CREATE_TASK, request, self._builder.cluster_version())
-        pending = _PendingTask(data, request, done, client, position, (creator,))
+        pending = _Pending(data, (request,), done, client, position, (creator,))
         pipelined = position is not None
         if not self._forwarding.is_ready_leader:
             if not pipelined:
@@ -249,9 +230,18 @@ class Creator:
             and len(data) <= _MAX_TASK_BYTES
             and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
         )
-        deadline_s = None if forward_s is None else time.monotonic() + forward_s
-        batch = _PendingBatch(
-            data, tasks, done, batch_id, request.with_etags, is_single, deadline_s, client, position, creators
+        batch = _Pending(
+            data,
+            tasks,
+            done,
+            client,
+            position,
+            creators,
+            is_batch=True,
+            is_single=is_single,
+            batch_id=batch_id,
+            with_etags=request.with_etags,
+            deadline_s=None if forward_s is None else time.monotonic() + forward_s,
         )
         if not self._forwarding.is_ready_leader:
             self._retry_or_fail(batch, NotLeader())
@@ -259,26 +249,10 @@ class Creator:
         self._reports.check_disk_space()
         self._admission.submit(client, partial(self._admit, batch), len(tasks), len(data))
 
-    def _charge_bytes(self, pending: _Pending) -> None:
-        """Count the time to replicate a request against its client until it completes or is forwarded."""
-        done = pending.done
-
-        def release(result: Any) -> None:
-            self._release_bytes(pending)
-            done(result)
-
-        pending.charged_us = len(pending.data) // BYTES_PER_US
-        self._admission.on_proposed(pending.client, pending.charged_us)
-        pending.done = release
-
-    def _release_bytes(self, pending: _Pending) -> None:
-        if cost_us := pending.charged_us:
-            pending.charged_us = 0
-            self._admission.on_completed(pending.client, cost_us)
-
     def _admit(self, pending: _Pending, *, pipelined: bool = False) -> None:
         if len(pending.data) > FREE_BYTES:
-            self._charge_bytes(pending)
+            pending.charged_us = len(pending.data) // BYTES_PER_US
+            self._admission.on_proposed(pending.client, pending.charged_us)
         self._add(pending, pipelined=pipelined)
         if not pending.is_single and len(pending.data) > _MAX_SMALL_BATCH_BYTES:
             self._batch.end()
@@ -304,51 +278,67 @@ class Creator:
         """Propose one command for a single request, or for several requests that each have one task."""
         if not (group := self._divert_unless_local(group)):
             return
-        first = group[0]
-        batch = first if len(group) == 1 and isinstance(first, _PendingBatch) else None
-        if batch is not None:
-            command = self._builder.create_tasks(
-                [new_task(task) for task in batch.tasks],
-                batch.batch_id,
-                with_etags=batch.with_etags,
-                creators=batch.creators,
+        command, cost_us = self._build_command(group), 0
+        if command.data is None:
+            self._respond(group, command, None)  # No task is valid.
+            return
+        if not group[0].is_single:
+            self._admission.on_proposed(group[0].client, cost_us := estimate_cost_us(command.data))
+        self._batch.propose(command.data, partial(self._on_completed, group, command, cost_us))
+
+    def _build_command(self, group: list[_Pending]) -> CreateCommand:
+        if len(group) == 1:
+            (only,) = group
+            tasks = [new_task(task) for task in only.tasks]
+            return self._builder.create_tasks(
+                tasks, only.batch_id, with_etags=only.with_etags, creators=only.creators
             )
+        batch_ids = [pending.batch_id for pending in group]
+        return self._builder.create_tasks(
+            [new_task(pending.tasks[0]) for pending in group],
+            with_etags=any(pending.with_etags for pending in group),
+            batch_ids=batch_ids if any(batch_ids) else (),
+            creators=[pending.creators[0] for pending in group],
+        )
+
+    def _on_completed(
+        self, group: list[_Pending], command: CreateCommand, cost_us: int, result: bytes | RaftError
+    ) -> None:
+        if cost_us:
+            self._admission.on_completed(group[0].client, cost_us)
+        if isinstance(result, PayloadTooLarge) and len(group) > 1:
+            # Metadata can take more space in the log than in the request.
+            middle = len(group) // 2
+            self._propose(group[:middle])
+            self._propose(group[middle:])
+        elif isinstance(result, RaftError):
+            for pending in group:
+                self._retry_or_fail(pending, result)
         else:
-            batch_ids = [*map(_get_batch_id, group)]
-            command = self._builder.create_tasks(
-                [new_task(pending.tasks[0]) for pending in group],
-                with_etags=any(map(_needs_etags, group)),
-                batch_ids=batch_ids if any(batch_ids) else (),
-                creators=[pending.creators[0] for pending in group],
-            )
-        cost_us = 0
-        if batch is not None and not batch.is_single and command.data is not None:
-            self._admission.on_proposed(batch.client, cost_us := estimate_cost_us(command.data))
+            self._respond(group, command, result)
 
-        def ended(result: bytes | RaftError | None) -> None:
-            if batch is not None and cost_us:
-                self._admission.on_completed(batch.client, cost_us)
-            if isinstance(result, PayloadTooLarge) and len(group) > 1:
-                # Metadata can take more space in the log than in the request.
-                middle = len(group) // 2
-                self._propose(group[:middle])
-                self._propose(group[middle:])
-            elif isinstance(result, RaftError):
-                for pending in group:
-                    self._retry_or_fail(pending, result)
-            elif batch is not None and not batch.is_single:
-                if command.invalid and result is not None:
-                    self._rejections.submit(
-                        lambda: batch.done(encode_batch_response(command, result)), len(command.invalid)
-                    )
-                else:
-                    batch.done(encode_batch_response(command, result))
-            else:
-                created = command.outcome(result)
-                for position, pending in enumerate(group):
-                    pending.report(created, position)
+    def _respond(self, group: list[_Pending], command: CreateCommand, result: bytes | None) -> None:
+        """Complete the requests of a command. `result` is None if the command had no valid task."""
+        if group[0].is_single:
+            created = command.outcome(result)
+            for position, pending in enumerate(group):
+                if pending.charged_us:
+                    self._release_bytes(pending)
+                pending.done(pending.build_response(created, position))
+        elif command.invalid and result is not None:
+            respond = partial(self._respond_to_batch, group[0], command, result)
+            self._rejections.submit(respond, len(command.invalid))
+        else:
+            self._respond_to_batch(group[0], command, result)
 
-        self._submit(command, ended)
+    def _respond_to_batch(self, batch: _Pending, command: CreateCommand, result: bytes | None) -> None:
+        self._release_bytes(batch)
+        batch.done(encode_batch_response(command, result))
+
+    def _release_bytes(self, pending: _Pending) -> None:
+        if cost_us := pending.charged_us:
+            pending.charged_us = 0
+            self._admission.on_completed(pending.client, cost_us)
 
     def _divert_unless_local(self, group: list[_Pending]) -> list[_Pending]:
         """Return the requests of `group` that this peer may propose, and forward the others."""
@@ -360,13 +350,6 @@ class Creator:
                 self._retry_or_fail(pending, NotLeader())
         return local
 
-    def _submit(self, command: CreateCommand, ended: Callable[[bytes | RaftError | None], None]) -> None:
-        """Propose `command`, and pass its result to `ended`. The result is None if no task is valid."""
-        if command.data is None:
-            ended(None)
-        else:
-            self._batch.propose(command.data, ended)
-
     def _retry_or_fail(self, pending: _Pending, error: RaftError) -> None:
         """Handle a request that this peer could not commit because of `error`.
 
@@ -374,11 +357,11 @@ class Creator:
         never appended to the log, or the request has a request ID. Otherwise, the error is reported.
         """
         was_attempted, problem = isinstance(error, OutcomeUnknown), from_raft(error)
-        if isinstance(pending, _PendingBatch):
-            request_id, may_forward = pending.batch_id, pending.deadline_s is not None
-        else:
-            request_id, may_forward = pending.request.request_id, True
+        request_id = pending.batch_id if pending.is_batch else pending.tasks[0].request_id
+        may_forward = not pending.is_batch or pending.deadline_s is not None
         is_safe = bool(request_id) if was_attempted else problem.code is StatusCode.UNAVAILABLE
+        # If this peer is the leader again after forwarding, the request must not wait for its own bytes.
+        self._release_bytes(pending)
         if is_safe and may_forward:
             self._divert(pending, was_attempted=was_attempted)
         else:
@@ -386,61 +369,57 @@ class Creator:
 
     def _divert(self, pending: _Pending, *, was_attempted: bool) -> None:
         """Forward a request to the leader, after the earlier requests of its stream."""
-        # If this peer is the leader by then, the request is admitted again, and must not wait for itself.
-        self._release_bytes(pending)
-        if isinstance(pending, _PendingBatch):
-            forward = partial(self._forward_batch, pending, was_attempted=was_attempted)
-        else:
-            forward = partial(self._forward_task, pending, was_attempted=was_attempted)
+        method = self._forward_batch if pending.is_batch else self._forward_task
+        forward = partial(method, pending, was_attempted=was_attempted)
         if pending.position is None:
             forward()
         else:
             pending.position.divert(forward)
 
-    def _forward_task(self, task: _PendingTask, *, was_attempted: bool) -> None:
+    def _forward_task(self, task: _Pending, *, was_attempted: bool) -> None:
         done = _wrap_for_retry(task.done) if was_attempted else task.done
         try:
             self._forwarder.add(task.data, done, task.client, task.creators[0])
         except CallError as problem:
             done(problem)
 
-    def _forward_batch(self, batch: _PendingBatch, *, was_attempted: bool) -> None:
-        deadline_s = batch.deadline_s
-        assert deadline_s is not None
-
-        async def send() -> LeaderResponse:
-            data = batch.data + encode_creators(batch.creators)
-            if not batch.batch_id:
-                # The ID makes resending safe. It is random because identical batches are distinct requests.
-                data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
-            timeout_s = deadline_s - time.monotonic()
-            return await self._forwarder.send(
-                data, timeout_s, client=batch.client, was_attempted=was_attempted
-            )
-
-        async def forward() -> BatchResponse:
-            async with batch.position.order.batch_lock if batch.position else nullcontext():
-                if was_attempted:  # The window's error would claim that the batch was not executed.
-                    response, address = await send()
-                else:
-                    items, wait_s = weigh(len(batch.data)), deadline_s - time.monotonic()
-                    response, address = await self._forward_window.run(batch.client, items, send, wait_s)
-            return BatchResponse(
-                response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
-                count_created(batch.tasks, response),
-            )
-
-        def ended(task: asyncio.Task[BatchResponse]) -> None:
-            self._forwarded_batches.discard(task)
-            try:
-                result: BatchResponse | CallError = outcome_unknown() if task.cancelled() else task.result()
-            except Exception as problem:
-                result = as_call_error(problem, Rpc.CREATE_TASKS)
-            batch.done(result)
-
-        task = asyncio.create_task(forward())
+    def _forward_batch(self, batch: _Pending, *, was_attempted: bool) -> None:
+        task = asyncio.create_task(self._send_batch(batch, was_attempted=was_attempted))
         self._forwarded_batches.add(task)
-        task.add_done_callback(ended)
+        task.add_done_callback(partial(self._on_batch_forwarded, batch))
+
+    async def _send_batch(self, batch: _Pending, *, was_attempted: bool) -> BatchResponse:
+        """Send a batch to the leader when its stream and the window allow it."""
+        assert batch.deadline_s is not None
+        call = partial(self._call_leader, batch, batch.deadline_s, was_attempted=was_attempted)
+        async with batch.position.order.batch_lock if batch.position else nullcontext():
+            if was_attempted:  # The window's error would claim that the batch was not executed.
+                response, address = await call()
+            else:
+                items, wait_s = weigh(len(batch.data)), batch.deadline_s - time.monotonic()
+                response, address = await self._forward_window.run(batch.client, items, call, wait_s)
+        return BatchResponse(
+            response + pb.CreateTasksResponse(forwarded_to=address).SerializeToString(),
+            count_created(batch.tasks, response),
+        )
+
+    async def _call_leader(
+        self, batch: _Pending, deadline_s: float, *, was_attempted: bool
+    ) -> LeaderResponse:
+        data = batch.data + encode_creators(batch.creators)
+        if not batch.batch_id:
+            # The ID makes resending safe. It is random because identical batches are distinct requests.
+            data += pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString()
+        timeout_s = deadline_s - time.monotonic()
+        return await self._forwarder.send(data, timeout_s, client=batch.client, was_attempted=was_attempted)
+
+    def _on_batch_forwarded(self, batch: _Pending, task: asyncio.Task[BatchResponse]) -> None:
+        self._forwarded_batches.discard(task)
+        try:
+            result: BatchResponse | CallError = outcome_unknown() if task.cancelled() else task.result()
+        except Exception as problem:
+            result = as_call_error(problem, Rpc.CREATE_TASKS)
+        batch.done(result)
 
     async def _lead_batch(self, data: bytes) -> bytes:
         """Execute a batch that was about to be forwarded when this peer became the leader."""

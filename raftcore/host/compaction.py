@@ -95,7 +95,8 @@ class Compactor:
             due = self.is_saving or time.monotonic() - synced_s >= config.state_sync_interval_s
             try:
                 for runner in list(self._context.runners.values()):
-                    if runner.applied_bytes and (due or runner.applied_bytes >= config.state_sync_bytes):
+                    is_large = runner.applied_bytes >= config.state_sync_bytes
+                    if runner.applied_bytes and (due or is_large or self._is_slow_to_replay(runner)):
                         await self._sync(runner)
                     self._compact(runner)
                 if self._should_reclaim():
@@ -152,6 +153,8 @@ class Compactor:
         is_wanted = runner.shard in self._rewrite_targets or self._should_compact(
             first - previous, dropped_bytes
         )
+        if self._is_slow_to_replay(runner):
+            first, is_wanted = max(first, Index(2)), True
         if first <= previous or not is_wanted:
             return
         try:
@@ -163,6 +166,12 @@ class Compactor:
         sizes.discard_before(first)
         self._dropped_bytes += dropped_bytes
         log.info("log_compacted", shard=runner.shard, first_index=first, dropped=first - previous)
+
+    def _is_slow_to_replay(self, runner: ReplicaRunner) -> bool:
+        """Return True if a new member would replay the whole log although a snapshot is much faster."""
+        raft = runner.replica.state
+        is_complete = raft.first_index == 1 and raft.applied >= 1
+        return is_complete and runner.log_sizes.above(Index(0)) > self._context.config.max_replay_bytes
 
     def _should_compact(self, dropped: int, dropped_bytes: int) -> bool:
         """Return True if a compaction would drop enough log entries or bytes to be worthwhile.

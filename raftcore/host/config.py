@@ -165,6 +165,12 @@ class HostConfig:
     """
     trailing_bytes: int = 256 << 20
     """The maximum total size of the entries that ``trailing_entries`` retains, in bytes."""
+    max_replay_bytes: int = 16 << 20
+    """The size of a complete log above which a new member receives a snapshot instead, in bytes.
+
+    Applying entries is much slower than copying the resulting state. A larger log therefore loses its first
+    entry, which only a member without any state needs.
+    """
     max_held_bytes: int = 1 << 30
     """How much extra log is retained for a follower that lags or is installing a snapshot, in bytes.
 
@@ -256,6 +262,7 @@ class HostConfig:
             for name in (
                 "trailing_entries",
                 "trailing_bytes",
+                "max_replay_bytes",
                 "max_held_bytes",
                 "formation_wait_s",
                 "scrub_interval_s",

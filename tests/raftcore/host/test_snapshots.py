@@ -94,6 +94,24 @@ async def test_new_member_joins_by_snapshot_during_writes(peers: list[Peer]) -> 
     await assert_same_digest(peers[:2])
 
 
+async def test_new_member_gets_a_snapshot_although_a_large_log_is_retained(peers: list[Peer]) -> None:
+    environment = ENVIRONMENT | {"HOST_CONFIG": json.dumps({"max_replay_bytes": 2 * len(PADDING)})}
+    leader = peers[0]
+    await leader.start(bootstrap=True, **environment)
+    await leader.until(lambda status: status["role"] == "LEADER")
+    for _ in range(8):
+        await leader.call("propose", [["set", "padding", PADDING]])
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while (first := (await leader.call("report"))["first_index"]) == 1:
+            await asyncio.sleep(0.05)
+    assert first == 2, "a lagging member can still catch up from the log"
+    await peers[1].start(**environment)
+    await leader.call("begin_add", "peer2", peers[1].address, 30)
+    await leader.until(lambda status: status["voters"] == ["peer1", "peer2"])
+    assert (await peers[1].call("report"))["first_index"] > 8
+    await assert_same_digest(peers[:2])
+
+
 async def test_log_space_is_reclaimed_periodically_under_a_light_load(peers: list[Peer]) -> None:
     settings = SETTINGS | {"reclaim_bytes": 1 << 30, "reclaim_interval_s": 0.1}
     leader = peers[0]

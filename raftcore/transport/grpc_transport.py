@@ -472,7 +472,9 @@ class GrpcTransport:
         own = self._receiver.hello().cluster_id
         if handshake.get(_VERSION) != str(VERSION) or not own or cluster_id != own or not source:
             self.counts.streams_rejected += 1
-            if self._rejection_log.is_due(f"{source} {cluster_id}"):
+            # A host without a cluster is called by its future peers just before it learns their cluster ID.
+            is_joining = not own and handshake.get(_VERSION) == str(VERSION)
+            if not is_joining and self._rejection_log.is_due(f"{source} {cluster_id}"):
                 log.warning(
                     "stream_rejected", source=source, cluster=cluster_id, version=handshake.get(_VERSION)
                 )

@@ -179,9 +179,11 @@ async def test_stream_from_another_cluster_is_rejected_and_counted() -> None:
 async def test_new_host_accepts_messages_only_after_an_invitation() -> None:
     async with station("c", "peer1") as (one, here, _), station("", "peer2") as (_, remote, address):
         assert await one.hello(address, 5) == HostInfo("peer2", "")
-        one.send(address, heartbeat(1))
-        one.flush()
-        await until(lambda: here.lost)
+        with capture_logs() as lines:
+            one.send(address, heartbeat(1))
+            one.flush()
+            await until(lambda: here.lost)
+        assert "stream_rejected" not in [line["event"] for line in lines]
         invitation = Invitation("c", 1, 9, "peer2")
         await one.invite(address, invitation, 5)
         assert remote.invitations == [invitation]

@@ -24,7 +24,7 @@ SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
 .PHONY: check-wheels test-wine
 .PHONY: help setup upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
-	test-scenarios soak bench-bytecodes bench-archive bench-mysql test-celery test-apps test-engines bench-celery dist docs reference public-api helm-schema compose_up compose_down clean
+	test-scenarios soak bench-bytecodes bench-archive bench-far-ahead bench-mysql test-celery test-apps test-engines bench-celery dist docs reference public-api helm-schema compose_up compose_down clean
 
 ## List the targets.
 help:
@@ -259,6 +259,10 @@ bench-archive: $(STAMP)
 ## Benchmark troubleshooting queries on two million tasks in 100 namespaces against PostgreSQL.
 bench-reads: rivals
 	$(BIN)/python -m benchmarks.diagnosis $(ARGS)
+
+## Benchmark a million tasks that are due over a year against PostgreSQL.
+bench-far-ahead: rivals
+	$(BIN)/python -m benchmarks.far_ahead $(ARGS)
 
 ## Benchmark Raft, failover, restarts and snapshots against etcd.
 bench-consensus: $(STAMP)

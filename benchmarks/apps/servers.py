@@ -9,7 +9,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,41 +20,85 @@ from benchmarks.releases import RIVALS
 from z4sql.testing.ports import free_ports
 
 PROGRAMS = RIVALS.resolve() / "bin"
-_TIMEOUT_S = 180.0
+_TIMEOUT_S = 600.0
+
+
+class PostgresCluster:
+    """A primary and its standbys in a temporary directory. It has no servers until `add_server` is called.
+
+    Args:
+        is_synchronous: Whether any one standby must sync each commit.
+
+    Attributes:
+        urls: The URL of each server, starting with the primary.
+        pids: The ID of each server's main process.
+    """
+
+    def __init__(self, *, is_synchronous: bool) -> None:
+        self._stack = ExitStack()
+        self.directory = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-bench-")))
+        self.urls: list[str] = []
+        self.pids: list[int] = []
+        self._ports: list[int] = []
+        self._primary = self._stack.enter_context(ExitStack())
+        self._settings = ["-c", "synchronous_standby_names=ANY 1 (*)"] if is_synchronous else []
+        self._options: dict[str, Any] = {"cwd": self.directory}
+        if os.geteuid() == 0:
+            # PostgreSQL refuses to run as root.
+            self._options["user"] = "nobody"
+            shutil.chown(self.directory, "nobody")
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def add_server(self) -> None:
+        """Start the primary, or else a standby from a base backup, and wait until it replicates."""
+        number, (port,) = len(self.urls), free_ports(1)
+        self._ports.append(port)
+        self.urls.append(f"postgresql://postgres@127.0.0.1:{port}/postgres")
+        create: list[str | Path]
+        if number == 0:
+            create = [PROGRAMS / "initdb", "--username=postgres", "--auth=trust", "--encoding=UTF8"]
+        else:
+            create = [PROGRAMS / "pg_basebackup", "-d", self.urls[0], "-R", "--checkpoint=fast"]
+        subprocess.run([*create, "-D", str(number)], check=True, stdout=subprocess.DEVNULL, **self._options)
+        self.pids.append(self._start(number))
+
+    def restart_primary(self) -> None:
+        """Stop the primary as in a crash, and wait until it has recovered and its standbys are connected."""
+        self._primary.close()
+        self.pids[0] = self._start(0)
+
+    def _start(self, number: int) -> int:
+        command: list[str | Path] = [
+            PROGRAMS / "postgres",
+            "-D",
+            str(number),
+            "-p",
+            str(self._ports[number]),
+            "-k",
+            "",
+        ]
+        log = self.directory / f"{number}.log"
+        server = _run_server([*command, "-N", "200", *self._settings], log, signal.SIGQUIT, **self._options)
+        process = (self._stack if number else self._primary).enter_context(server)
+        _wait_until(self._has_standbys, process, log)
+        return process.pid
+
+    def _has_standbys(self) -> bool:
+        with suppress(psycopg.OperationalError), psycopg.connect(self.urls[0]) as connection:
+            rows = connection.execute("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'")
+            return len(rows.fetchall()) == len(self.urls) - 1
+        return False
 
 
 @contextmanager
 def start_postgresql(size: int) -> Iterator[Servers]:
     """Run a primary with `size` - 1 standbys, of which any one must sync each commit."""
-    ports = free_ports(size)
-    url = f"postgresql://postgres@127.0.0.1:{ports[0]}/postgres"
-
-    def has_standbys(count: int) -> bool:
-        with suppress(psycopg.OperationalError), psycopg.connect(url) as connection:
-            rows = connection.execute("SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum'")
-            return len(rows.fetchall()) == count
-        return False
-
-    with tempfile.TemporaryDirectory(prefix="z4-bench-") as name, ExitStack() as stack:
-        directory, pids = Path(name), []
-        options: dict[str, Any] = {"cwd": directory}
-        if os.geteuid() == 0:
-            # PostgreSQL refuses to run as root.
-            options["user"] = "nobody"
-            shutil.chown(directory, "nobody")
-        for number, port in enumerate(ports):
-            if number == 0:
-                create = [PROGRAMS / "initdb", "--username=postgres", "--auth=trust", "--encoding=UTF8"]
-            else:
-                create = [PROGRAMS / "pg_basebackup", "-d", url, "--write-recovery-conf", "--checkpoint=fast"]
-            subprocess.run([*create, "-D", str(number)], check=True, stdout=subprocess.DEVNULL, **options)
-            command = [PROGRAMS / "postgres", "-D", str(number), "-p", str(port), "-k", "", "-N", "200"]
-            command += ["-c", "synchronous_standby_names=ANY 1 (*)"] if size > 1 else []
-            log = directory / f"{number}.log"
-            process = stack.enter_context(_run_server(command, log, signal.SIGQUIT, **options))
-            pids.append(process.pid)
-            _wait_until(lambda: has_standbys(number), process, log)  # noqa: B023 - called immediately
-        yield Servers(url, pids)
+    with closing(PostgresCluster(is_synchronous=size > 1)) as cluster:
+        for _ in range(size):
+            cluster.add_server()
+        yield Servers(cluster.urls[0], cluster.pids)
 
 
 @contextmanager

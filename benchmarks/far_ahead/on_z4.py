@@ -1,0 +1,182 @@
+"""Three z4 peers with default settings, called through the asyncio client and a MySQL driver."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, Final
+
+import pymysql
+
+from benchmarks.far_ahead.ledger import KEY_PREFIX, MODULUS, Summary, Task
+from benchmarks.far_ahead.system import SearchFailed, Server
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import AsyncClient, NewTask, Z4Error
+from z4sql.sql.catalog.help_topics import FIND_TASKS
+
+_PREFETCH: Final = 1_000
+_RPC_TIMEOUT_S: Final = 60.0
+_NEXT_DAY: Final = """
+    SELECT state, metadata FROM tasks
+    WHERE namespace = '{namespace}' AND deliver_at BETWEEN NOW() AND NOW() + INTERVAL 1 DAY
+      AND JSON_EXTRACT(metadata, '$.user_id') = '{customer}'"""
+_FINISHED: Final = "SELECT COUNT(*) FROM recent_tasks WHERE state IN ('done', 'canceled')"
+_SUMMARY: Final = f"""
+    SELECT COUNT(*), COALESCE(SUM(MOD((CAST(SUBSTRING(unique_key, {len(KEY_PREFIX) + 1}) AS SIGNED) + 1)
+                                      * CAST(UNIX_TIMESTAMP(deliver_at) AS SIGNED), {MODULUS})), 0)
+    FROM tasks WHERE namespace LIKE '%' AND state = 'scheduled'
+      AND deliver_at >= '{{:%F %T}}' AND deliver_at < '{{:%F %T}}'"""
+
+
+@asynccontextmanager
+async def start_z4() -> AsyncIterator[Z4]:
+    """Form a cluster with ``Z4_JOIN`` in a temporary directory. Print the peers' warnings at the end."""
+    with (
+        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+        LocalCluster(Path(directory), free_ports(3)) as cluster,
+    ):
+        for peer in cluster.peers:
+            peer.exits_with_parent = True
+        try:
+            cluster.start_joining()
+            cluster.wait_ready()
+            for peer in cluster.peers:
+                cluster.wait_sql(peer)
+            addresses = [peer.service_address for peer in cluster.peers]
+            async with AsyncClient(addresses, rpc_timeout=_RPC_TIMEOUT_S) as client:
+                leader = (await client.cluster_info()).leader_id
+                yield Z4(cluster, client, next(peer for peer in cluster.peers if peer.name != leader))
+        finally:
+            for peer in cluster.peers:
+                _print_warnings(peer)
+
+
+def _print_warnings(peer: PeerProcess) -> None:
+    entries = (json.loads(line) for line in peer.log.read_text().splitlines() if line.startswith('{"'))
+    if counts := Counter(entry["event"] for entry in entries if entry["level"] not in ("debug", "info")):
+        print(f"{peer.name} logged these warnings and errors: {dict(counts)}")
+
+
+class Z4:
+    """Implements `benchmarks.far_ahead.system.System`. The searches run on the peer `searched`."""
+
+    name = "z4"
+
+    def __init__(self, cluster: LocalCluster, client: AsyncClient, searched: PeerProcess) -> None:
+        self.client = client
+        self._cluster = cluster
+        self._searched = searched
+
+    def list_servers(self) -> Mapping[str, Server]:
+        return {peer.name: Server(peer.pid, peer.directory) for peer in self._cluster.peers if peer.pid}
+
+    async def create(self, tasks: Sequence[Task]) -> None:
+        results = await self.client.create_many(
+            NewTask(
+                task.namespace,
+                _to_datetime(task.due_ms),
+                metadata=task.metadata,
+                payload=task.payload.encode(),
+                unique_key=task.key,
+            )
+            for task in tasks
+        )
+        for result in results:
+            if isinstance(result, Z4Error):
+                raise result
+
+    async def move(self, task: Task) -> None:
+        await self.client.reschedule(
+            task.namespace, unique_key=task.key, deliver_at=_to_datetime(task.due_ms)
+        )
+
+    async def cancel(self, task: Task) -> None:
+        await self.client.cancel(task.namespace, unique_key=task.key)
+
+    async def work(self, namespace: str, on_delivery: Callable[[str], None]) -> None:
+        async with (
+            self.client.consume(namespace, prefetch=_PREFETCH) as deliveries,
+            asyncio.TaskGroup() as acks,
+        ):
+            async for delivery in deliveries:
+                on_delivery(delivery.task.unique_key)
+                acks.create_task(delivery.ack())
+
+    async def retain(self, namespaces: Sequence[str], retention_s: int) -> None:
+        for namespace in namespaces:
+            await self.client.namespaces.set(namespace, retention=retention_s)
+
+    async def find_customer(self, customer: str) -> int:
+        return len(await self._search(FIND_TASKS.format(value=customer)))
+
+    async def find_next_day(self, namespace: str, customer: str) -> int:
+        return len(await self._search(_NEXT_DAY.format(namespace=namespace, customer=customer)))
+
+    async def count_finished(self) -> int:
+        return int((await self._search(_FINISHED))[0][0])
+
+    async def summarize(self, server: str, due_s: range) -> Summary:
+        statement = _SUMMARY.format(_to_datetime(due_s.start * 1_000), _to_datetime(due_s.stop * 1_000))
+        peer = self._find_peer(server)
+        # The SQL replica of a peer that has just started may need a while to catch up.
+        for retries_left in reversed(range(20)):
+            try:
+                ((count, checksum),) = await asyncio.to_thread(_query, peer, statement, "linearizable")
+                break
+            except pymysql.OperationalError as error:
+                if not retries_left:
+                    raise
+                print(f"{server} cannot be checked yet: {error}", flush=True)
+                await asyncio.sleep(1)
+        return Summary(int(count), int(checksum))
+
+    async def restart(self) -> None:
+        leader = self._find_peer((await self.client.cluster_info()).leader_id)
+        leader.kill()
+        leader.start()
+        await _wait_until_ready(leader)
+
+    async def join(self) -> None:
+        (ports,), directory = free_ports(1), self._searched.directory.with_name("peer4")
+        peer = PeerProcess(directory.name, ports, directory, bootstrap=False)
+        peer.environment, peer.exits_with_parent = dict(self._searched.environment), True
+        self._cluster.peers.append(peer)
+        peer.start()
+        await _wait_until_ready(peer)
+
+    def _find_peer(self, name: str) -> PeerProcess:
+        return next(peer for peer in self._cluster.peers if peer.name == name)
+
+    async def _search(self, statement: str) -> Sequence[Sequence[Any]]:
+        try:
+            return await asyncio.to_thread(_query, self._searched, statement)
+        except pymysql.OperationalError as error:
+            raise SearchFailed(str(error)) from error
+
+
+def _to_datetime(time_ms: int) -> datetime:
+    return datetime.fromtimestamp(time_ms / 1_000, UTC)
+
+
+def _query(peer: PeerProcess, statement: str, consistency: str = "") -> Sequence[Sequence[Any]]:
+    with (
+        pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection,
+        connection.cursor() as cursor,
+    ):
+        if consistency:
+            cursor.execute("SET SESSION z4_consistency = %s", (consistency,))
+        cursor.execute(statement)
+        return cursor.fetchall()
+
+
+async def _wait_until_ready(peer: PeerProcess) -> None:
+    while await asyncio.to_thread(peer.check_ready):
+        if not peer.is_running():
+            raise RuntimeError(f"{peer.name} has stopped:\n{peer.log.read_text()[-3000:]}")
+        await asyncio.sleep(0.1)

@@ -235,7 +235,8 @@ async def test_stored_failure_is_the_same_for_every_secret(
 
     monkeypatch.setenv("Z4_TOKEN", TOKENS["producer"])
     assert z4t.main(["--endpoint", shop.address, "task", "explain", last.namespace, last.id]) == 0
-    assert "has encrypted values" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "timed out" in output and SECRET not in output
 
 
 async def test_consumer_cannot_forge_or_move_steps_and_sleeps(shop: Shop) -> None:

@@ -124,7 +124,7 @@ def test_blocked_by_names_a_task_only_if_the_caller_may_read_it(
 def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
     peer: PeerProcess, connect: Connect
 ) -> None:
-    """The reader shares groups, a batch and a worker with hidden tasks, and names one as a parent."""
+    """The reader shares groups and a batch with hidden tasks, and names one as a parent."""
     owner, mine = connect("shop.*"), "shop.eu.reader"
     hidden = partial(owner.create, "shop.hidden", scope="shop.*", payload=b'"hidden argument"')
     ids = [hidden(group="head", batch="shared"), hidden(group="running")]
@@ -132,9 +132,9 @@ def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
         failing, running = islice(deliveries, 2)
         failing.nack("hidden error", delay=3600)
         forged = {"parent_namespace": "shop.hidden", "parent_id": ids[0]}
-        related = [{"group": "head"}, {"group": "running"}, {"after_batch": "shared"}, {"batch": "shared"}]
+        related = [{"group": "head"}, {"group": "running"}, {"after_batch": "shared"}]
         tasks = [owner.create(mine, scope="shop.*", **options) for options in related]
-        tasks += [owner.create(mine, metadata=forged, delay=3600), owner.create(mine)]
+        tasks += [owner.create(mine, metadata=forged, delay=3600)]
 
         def explain(grant: str, task_id: str) -> list[str]:
             where, headers = (
@@ -148,7 +148,7 @@ def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
             ]
 
         wait_for(
-            lambda: all("hidden argument" in text for one in tasks for text in explain("shop.*", one)),
+            lambda: all("shop.hidden" in text for one in tasks for text in explain("shop.*", one)),
             "the citations",
         )
         for text in (text for one in tasks for text in explain("shop.eu.*", one)):

@@ -94,7 +94,7 @@ def test_priorities_groups_and_limits_are_set_shown_and_enforced(run: Run, clien
         assert {one.task.id for one in received} == {first, low}
         assert [one.task.group for one in received if one.task.id == first] == ["account"]
         _, out, _ = run("task", "explain", "lanes", second)
-        assert "another task in group 'account' is running" in out
+        assert "group 'account' runs its tasks in order" in out and first in out
         for one in received:
             one.ack()
         last = next(coming)
@@ -429,14 +429,14 @@ def test_explain_describes_each_stage_of_the_task_lifecycle(run: Run, client: Cl
     with client.consume("why", name="worker-7") as deliveries:
         coming = iter(deliveries)
         first = next(coming)
-        assert "leased by 'worker-7' until" in run("task", "explain", "why", task_id)[1]
+        assert "running on worker-7 since" in run("task", "explain", "why", task_id)[1]
         (connected,) = client.namespaces.consumers("why")
         assert (connected.name, connected.leases) == ("worker-7", 1)
         assert client.namespaces.consumers("why-not") == []
         first.nack("no route")
         next(coming).nack("no route to host")
     out = run("task", "explain", "why", task_id)[1]
-    assert "(2 of 2 used)" in out and "Last error: no route to host" in out
+    assert "(2 of 2 used)" in out and "on worker-7: no route to host" in out
     assert [line.split()[1:] for line in out.splitlines() if "dead" in line.split()]
     explained = json.loads(run("task", "explain", "why", task_id, "-o", "json")[1])
     assert explained["task"]["state"] == "dead" and explained["explanation"][0].startswith(

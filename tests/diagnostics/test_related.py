@@ -19,5 +19,7 @@ def test_compressed_body_is_not_read_however_its_header_is_spelled(header: bytes
     """Protocol 1 has no repr of the arguments in its headers, so only the body can reveal them."""
     payload = celery_payload("Ada", protocol=1, compression="zlib").replace(b'"compression"', header)
     assert format_arguments(payload) == "'Ada'"
-    assert "Ada" not in name_task(replace(TASK, payload=payload))
-    assert "('Ada')" in name_task(replace(TASK, payload=celery_payload("Ada", compression="zlib")))
+    assert "Ada" not in name_task(replace(TASK, payload=payload), with_arguments=True)
+    assert "('Ada')" in name_task(
+        replace(TASK, payload=celery_payload("Ada", compression="zlib")), with_arguments=True
+    )

@@ -15,7 +15,9 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.contrib.test_failures import run_worker
+from tests.diagnostics.brevity import check_brevity
 from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
+from tests.system.test_troubleshooting import STATEMENTS
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.console.test_scenarios import CHROMIUM
 from z4sql.client import NewTask
@@ -27,30 +29,30 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 TICKETS = {
-    "errors": "The task has been dead…Error 1 of 2…once…release v7…503…2 other tasks…2 dead…2 times…400",
-    "step twice": "The task sleeps in step 'cool off'…503…(in step 'pay')",
-    "step crash": "The task sleeps…Step 'pay' probably ran twice…the handler's process",
-    "step dead": "The task has been dead…(in step 'pay')…3 times…'reserve'",
-    "encrypted": "The task has been dead…ValueError…(in step 'pay')…encrypted values…To retry it",
-    "group": "The task has been due…it waits for typed.sync(ticket='blocker'…a retry…409",
-    "batch": "The task has been due…1 done, 1 scheduled…unfinished member is typed.sync…409",
-    "member": "The task completed…member of batch 'import'…typed.sync…409",
-    "past group": "The task completed…after a wait…it waited for typed.charge…502",
-    "past batch": "The task completed…The last member to finish was typed.charge",
-    "hung": "The task has been running…much longer than usual…The timeout of 1 h ends",
-    "limit": "The task has been due…limit of 1…occupied by…ticket='hung'…The timeout of 1 h",
-    "duplicate": "The task is not due…2 later creates…'welcome'…the same arguments…arguments differed",
-    "celery dead": "The task has been dead…Celery retry 2…503…2 times…400",
-    "celery moved": "The task has been dead…Celery retry 2…429…No other task…2 times…422",
+    "errors": "The task has been dead…earlier ones are in task_failures…/v7, in act of…400…2 other tasks",
+    "step twice": "The task sleeps in step 'cool off'…503 (in step 'pay')",
+    "step crash": "The task sleeps…Last error…the handler's process",
+    "step dead": "The task has been dead…(3 of 3 used)…(in step 'pay')",
+    "encrypted": "The task has been dead…ValueError…encrypted…(in step 'pay')…To retry it",
+    "group": "The task has been due…group 'a'…blocked by typed.sync(ticket='blocker'…a retry…409",
+    "batch": "The task has been due…(1 of 2)…unfinished member is typed.sync…409",
+    "member": "The task completed",
+    "past group": "The task completed… late, …the earlier tasks of group 'b'",
+    "past batch": "The task completed… late, …batch 'past'",
+    "hung": "The task has been running…The timeout of 1 h ends",
+    "limit": "The task has been due…limit of 1…uses the limit…ticket='hung'…has been running",
+    "duplicate": "The task is not due…2 later creates…skipped…different arguments",
+    "celery dead": "The task has been dead…Celery retry 2…400",
+    "celery moved": "The task has been dead…Celery retry 2…422",
     "celery waits": "The task will be retried…as Celery retry 1…504…1 other task",
     "celery later": "The task will be retried…as Celery retry 1…504",
-    "chord": "The task completed…a chord, whose callback call…1 dead, 1 done…'chord culprit'…410",
-    "chord callback": "The task completed…callback of a chord…2 done…'chord last'",
+    "chord culprit": "The task has been dead…410",
+    "chord callback": "The task completed…It was created by call, task",
     "celery hung": "The task has been running…Celery's time limit of 1 h ends",
-    "django dead": "The task has been dead…MAX_ATTEMPTS…500…3 times…release v7",
-    "django late": "The task completed…after a wait…occupied by incidents.job('hog'",
+    "django dead": "The task has been dead…MAX_ATTEMPTS…/v7…500",
+    "django late": "The task completed… late, ",
     "django hung": "The task has been running…No timeout will end",
-    "django waits": "The task has…occupied by…'django hung'…No timeout will end",
+    "django waits": "The task has…busy",
 }
 """The parts of each ticket's explanation, in order. The first part is the start of the conclusion."""
 MANY = "tasks WHERE namespace = 'many' AND deliver_at > '2000-01-01'"
@@ -72,6 +74,7 @@ def await_explanation(peer: TestCluster, ticket: str, parts: str) -> dict[str, A
         wait_for(is_explained, parts)
     finally:
         print(*(row["explanation"] for row in rows))
+    check_brevity(rows[0]["explanation"])
     return rows[0]
 
 
@@ -106,14 +109,49 @@ def peer(cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 def mask_numbers(text: str) -> list[str]:
     """Return the lines of an explanation without the durations and the periods that change over time."""
-    return re.sub(r"(?: ?\b[\d.]+ (?:ms|s|min|h)\b)+|From .* tasks were overdue.*\n?", "", text).splitlines()
+    return re.sub(r"(?: ?\b[\d.]+ (?:ms|s|min|h)\b)+|From .* the namespace had.*\n?", "", text).splitlines()
 
 
 @pytest.mark.parametrize("ticket", TICKETS)
 def test_first_statement_explains_the_ticket(peer: TestCluster, ticket: str) -> None:
     text = await_explanation(peer, ticket, TICKETS[ticket])["explanation"]
     assert "step value" not in text and "card number" not in text and "z4enc" not in text
-    assert "of at most" not in text or not ticket.startswith(("celery", "django"))
+
+
+def test_every_explanation_is_short_and_an_ordinary_success_has_two_lines(peer: TestCluster) -> None:
+    for ticket, parts in TICKETS.items():
+        await_explanation(peer, ticket, parts)
+    rows = query(peer, "SELECT explanation FROM recent_tasks")
+    assert len([check_brevity(row["explanation"]) for row in rows]) > len(TICKETS)
+    for row in (*find(peer, "usual"), *find(peer, "member"), *find(peer, "chord")):
+        assert len(row["explanation"].splitlines()) == 2
+
+
+def ask(peer: TestCluster, question: int, example: str, value: str) -> list[dict[str, Any]]:
+    """Run the last statement of a question of the troubleshooting guide."""
+    sql = STATEMENTS[question][-1]
+    assert example in sql
+    return query(peer, sql.replace(example, "%s"), value)
+
+
+def test_guide_finds_tasks_with_identical_arguments(peer: TestCluster) -> None:
+    rows = ask(peer, 6, "'shop.%'", "typed.%")
+    assert [(row["arguments"].split("'")[1], row["tasks"]) for row in rows] == [("usual", 3), ("other", 2)]
+    assert re.fullmatch(r"django\[\d+\]", rows[0]["producers"])
+
+
+def test_guide_finds_the_tasks_that_keep_a_worker_busy(peer: TestCluster) -> None:
+    await_explanation(peer, "django hung", TICKETS["django hung"])
+    (row,) = ask(peer, 7, "'shop.%'", "django.%")[:1]
+    assert (row["task_name"], row["running"]) == ("incidents.job", 1) and row["busy_s"] >= 1
+
+
+def test_guide_finds_the_members_that_delay_a_batch_or_a_chord(peer: TestCluster) -> None:
+    culprit = await_explanation(peer, "chord culprit", TICKETS["chord culprit"])
+    group_id = peer.client.get(culprit["namespace"], culprit["id"]).metadata["group_id"]
+    for name, status in (("import", "409"), (group_id, "410")):
+        (row,) = ask(peer, 9, "'import-7'", name)
+        assert row["last_error"].endswith(status)
 
 
 @pytest.mark.parametrize("ticket", ["group", "limit", "celery moved", "django dead"])
@@ -147,7 +185,7 @@ def test_console_shows_the_same_lines_and_links_the_blocker(peer: TestCluster) -
             page.goto(f"http://{peer.address}/#/tasks/{row['namespace']}/{row['id']}")
             wait_for(partial(has_same_lines, ticket), f"the lines of {row['explanation']}")
         (blocker,) = find(peer, "blocker")
-        expect(page.locator(f".explanation a[href$='typed.sync/{blocker['id']}']")).to_have_count(2)
+        expect(page.locator(f".explanation a[href$='typed.sync/{blocker['id']}']")).to_have_count(1)
 
 
 def test_celery_task_that_continues_as_a_new_one_suggests_no_redrive(peer: TestCluster) -> None:
@@ -155,23 +193,23 @@ def test_celery_task_that_continues_as_a_new_one_suggests_no_redrive(peer: TestC
         retry = await_explanation(peer, ticket, TICKETS[ticket])
         wait_for(lambda: "as a new task at" in find(peer, ticket)[0]["explanation"], "the ending")  # noqa: B023
         text = find(peer, ticket)[0]["explanation"]
-        assert retry["id"] in text and "redrive" not in text
+        celery_id = re.search(r"Celery ID (\S+)\.", text)[1]
+        sql = "SELECT id FROM recent_tasks WHERE %s MEMBER OF (keywords)"
+        assert {"id": retry["id"]} in query(peer, sql, celery_id) and "redrive" not in text
 
 
-def test_redrive_that_discards_steps_explains_their_second_run(peer: TestCluster) -> None:
+def test_task_that_dies_again_names_its_redrive(peer: TestCluster) -> None:
     row = await_explanation(peer, "step dead", TICKETS["step dead"])
     run_z4t(peer, "dead", "redrive", row["namespace"], row["id"], "--discard-steps")
-    await_explanation(
-        peer, "step dead", "The task has been dead…6 times…before and after the redrive…discarded…ran again"
-    )
+    await_explanation(peer, "step dead", "The task has been dead…It was redriven at")
 
 
 def explain(peer: TestCluster, namespace: str, task_id: str) -> str:
     sql = "SELECT explanation FROM task_explanations WHERE namespace = %s AND task_id = %s ORDER BY line"
-    return "\n".join(row["explanation"] for row in query(peer, sql, namespace, task_id))
+    return check_brevity("\n".join(row["explanation"] for row in query(peer, sql, namespace, task_id)))
 
 
-def test_errors_have_their_releases_and_no_impossible_redrive_is_suggested(peer: TestCluster) -> None:
+def test_last_error_has_its_own_worker_and_no_impossible_redrive_is_suggested(peer: TestCluster) -> None:
     client = peer.client
     task_id = client.create("errors", unique_key="k", metadata={"user": "7"})
     for release, error in enumerate(("first", "evicted", "third", "forged\nline\x1b[2J")):
@@ -181,16 +219,14 @@ def test_errors_have_their_releases_and_no_impossible_redrive_is_suggested(peer:
             next(iter(tasks)).dead(error)
     holder = client.create("errors", unique_key="k")
     text = explain(peer, "errors", task_id)
-    assert re.findall(r"(\w+) the last redrive, on host:1 with release (.*)", text) == [
-        *(("before", "v0: first"), ("before", "v2: third"), ("after", "v3: forged line [2J"))
-    ]
-    assert "list of errors is incomplete" in text and holder in text and "z4t dead redrive" not in text
+    assert " on host:1/v3: forged line [2J\n" in text and "host:1/v0" not in text
+    assert holder in text and "z4t dead redrive" not in text
     sql = "SELECT metadata->>'$.user' AS user, explanation FROM recent_failures WHERE namespace = 'errors'"
     rows = [(row["user"], mask_numbers(row["explanation"])) for row in query(peer, sql)]
     assert rows == [("7", mask_numbers(text))] * 3
 
 
-def test_waits_in_a_buffer_and_for_a_limit_key_name_the_running_task(peer: TestCluster) -> None:
+def test_waits_in_a_buffer_and_for_a_limit_key_are_explained(peer: TestCluster) -> None:
     client = peer.client
     client.namespaces.set("waits", max_concurrency_per_key=1)
     for ticket in ("key holder", "key second", "key third"):
@@ -200,11 +236,13 @@ def test_waits_in_a_buffer_and_for_a_limit_key_name_the_running_task(peer: TestC
         (holder := next(tasks)).report_start()
         client.create("waits", payload=b'"buffered"')
         next(tasks)
-        await_explanation(peer, "buffered", "The task has not started…occupied by waits('key holder')")
-        await_explanation(peer, "key third", "The task has been due…'acme' was occupied…holder…1 due task")
+        await_explanation(peer, "buffered", "The task has not started…buffer of busy worker")
+        await_explanation(
+            peer, "key third", "The task has been due…'acme'…uses the limit is waits('key holder')"
+        )
         holder.ack()
         next(tasks).ack()
-        await_explanation(peer, "key second", "The task completed…'acme' was occupied by waits('key holder')")
+        await_explanation(peer, "key second", "The task completed")
 
 
 def test_extreme_times_and_ids_are_explained(peer: TestCluster) -> None:
@@ -284,7 +322,7 @@ def test_too_many_explanations_fail_with_a_remedy_but_grids_work(many: TestClust
     assert query(many, sql) == [{"explanation": None}]
 
 
-def test_count_is_a_lower_bound_in_a_large_namespace_and_has_each_host(many: TestCluster) -> None:
+def test_count_is_a_lower_bound_in_a_large_namespace(many: TestCluster) -> None:
     ids = [many.client.create("many") for _ in range(6)]
     for host in ("faulty", "healthy"):
         with many.client.consume("many", limit=3, name=f"{host}:1") as tasks:
@@ -293,6 +331,4 @@ def test_count_is_a_lower_bound_in_a_large_namespace_and_has_each_host(many: Tes
     text = explain(many, "many", ids[0])
     for task_id in ids:
         many.client.delete("many", task_id)
-    assert re.search("At least 2 other tasks.*incomplete.*", text)
-    assert "By host: faulty (0 succeeded, 3 failed), healthy (3 succeeded, 0 failed)" in text
-    assert "many last succeeded at" in text
+    assert re.search(r"At least 2 other tasks .* since \S+ or earlier", text) and "healthy" not in text

@@ -26,6 +26,7 @@ from opentelemetry import trace
 
 from tests.cli.runner import run_cli
 from tests.contrib.test_failures import run_worker
+from tests.diagnostics.brevity import check_brevity
 from tests.system.releases import ROOT
 from tests.system.test_backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -87,7 +88,7 @@ class Investigation:
         return run_statement(self.peer.ports.sql, sql)
 
     def explain(self, question: int, task: str) -> str:
-        return "\n".join(line for (line,) in pick(self.ask(question, task), "explanation"))
+        return check_brevity("\n".join(line for (line,) in pick(self.ask(question, task), "explanation")))
 
 
 def pick(rows: list[Row], columns: str) -> list[tuple[str | None, ...]]:
@@ -287,15 +288,16 @@ def session(request: pytest.FixtureRequest, incidents: Incidents) -> Investigati
 
 
 def test_guide_has_no_untested_statements() -> None:
+    """The module `test_explanations` tests the last statements of the questions 6, 7 and 9."""
     counts = {question: len(statements) for question, statements in STATEMENTS.items()}
-    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 6: 2}
+    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 6: 3, 7: 2, 9: 2}
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
     sql = re.search(r"```sql\n(.*?)\\G", GUIDE, re.DOTALL)[1].replace("Ada@Example.com", CUSTOMERS[1].upper())
     rows = pick(run_statement(session.peer.ports.sql, sql), "task_name state explanation")
     (text,) = (row[2] for row in rows if row[:2] == (session.shop.name, "dead"))
-    assert re.search(f"release v2: .*KeyError.*\n{len(CUSTOMERS) - 1} other tasks.*\n.*GatewayError", text)
+    assert re.search(f"/v2, .*GatewayError.*\n{len(CUSTOMERS) - 1} other tasks", check_brevity(text))
 
 
 def test_tasks_are_found_by_a_customer_at_any_depth(session: Investigation) -> None:
@@ -313,7 +315,7 @@ def test_waiting_task_is_explained_by_the_pause(incidents: Incidents) -> None:
 
 def test_late_task_is_explained_after_it_has_finished(session: Investigation) -> None:
     text = session.explain(2, "late")
-    for part in ("The task completed", "was paused", "by ada", "(reason: gateway outage)", "It was resumed"):
+    for part in ("The task completed", "was paused", "by ada", "(reason: gateway outage)", ", until "):
         assert part in text
 
 
@@ -340,12 +342,13 @@ def test_attempts_are_counted_by_host_and_release(session: Investigation) -> Non
         (host, "v2", "0", str(3 * len(CUSTOMERS))),
         (host, "v1", "1", "0"),
     ]
+    assert [bool(row["last_success"]) for row in session.ask(5, "late")] == [False, True]
 
 
 def test_task_names_its_parent_its_request_and_its_children(session: Investigation) -> None:
     shop = session.shop
     child, parent = session.ask(1, CUSTOMERS[1])
-    assert re.search(f"created by {shop.checkout_name}.*{parent['id']}", child["explanation"])
+    assert re.search(f"created by .*task {parent['id']} of", child["explanation"])
     assert pick(session.ask(6, parent["id"], part=1), "id task_name") == [(child["id"], shop.name)]
     (row,) = session.ask(6, parent["id"])
     assert row["created_by"] and row["producer_process"] in parent["explanation"]

@@ -8,16 +8,17 @@ import re
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pymysql
 import pytest
 
-from tests.test_arguments import celery_payload
+from tests.diagnostics.brevity import check_brevity
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
@@ -26,6 +27,8 @@ from z4sql.archive.parquet import to_record_batch
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.client import Client, NewTask, change_reason
+from z4sql.client.serialization.results import report_unstorable
+from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -47,7 +50,7 @@ def explain(port: int, namespace: str, task_id: str, user: str = "root", passwor
     rows = query(
         port, f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line", user, password
     )
-    return "\n".join(line for (line,) in rows)
+    return check_brevity("\n".join(line for (line,) in rows))
 
 
 @pytest.fixture(scope="module")
@@ -75,25 +78,26 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     client.quotas.delete("late.*")
     client.namespaces.resume("late.*")
 
-    def wait_for_cause(cause: str) -> None:
+    def wait_for_row(part: str) -> None:
         def is_recorded() -> bool:
             cluster.clock.advance(seconds=5)
-            return cause in explain(port, "late.mail", task_id)
+            return part in str(query(port, "SELECT kind, detail FROM changes WHERE namespace = 'late.mail'"))
 
-        wait_for(is_recorded, cause)
+        wait_for(is_recorded, part)
 
-    wait_for_cause("the namespace had no consumer")
-    client.namespaces.set("late.mail", max_concurrency=0)
+    wait_for_row("no consumer")
+    assert "no consumer of 'late.mail' is connected" in explain(port, "late.mail", task_id)
+    with change_reason("overload"):
+        client.namespaces.set("late.mail", max_concurrency=0)
     assert "has reached its concurrency limit of 0" in str(query(port, "SELECT message FROM alerts"))
-    wait_for_cause("had reached its concurrency limit of 0")
+    assert re.search(r"limit is 0.\n.*max_concurrency .*overload", explain(port, "late.mail", task_id))
+    wait_for_row("reached its concurrency limit of 0")
     client.namespaces.set("late.mail", max_concurrency=5)
     finish(client, "late.mail")
-    wait_for(lambda: "until now" not in explain(port, "late.mail", task_id), "the end of the backlog")
+    wait_for_row("caught_up")
     text = explain(port, "late.mail", task_id)
-    for part in ("The task completed", "was paused", "It was resumed", "no consumer", "from none to 0"):
-        assert part in text
-    (_, first_end), (second_start, _) = re.findall(r"From (\S+) until (\S+) .*tasks were overdue", text)[:2]
-    assert first_end == second_start
+    assert re.match(r"The task completed .* started 1 h.* late, .*\n.*paused .*incident 7\), until ", text)
+    assert "overload" not in text and "no consumer" not in text, "only the main cause is cited"
     prompt = client.create("late.mail")
     finish(client, "late.mail")
     assert "paused" not in explain(port, "late.mail", prompt)
@@ -294,19 +298,6 @@ def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
         assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at
 
 
-def test_each_task_of_one_statement_has_its_own_backlog(cluster: TestCluster) -> None:
-    client = cluster.client
-    client.create("queued", group="separate")
-    client.create("queued", delay=HOUR, priority=9)
-    options = [("", 0), ("a", 0), ("", 0), ("", 5), ("a", 0)]
-    ids = [client.create("queued", limit_key=key, priority=priority) for key, priority in options]
-    cluster.clock.advance(minutes=1)
-    sql = f"SELECT id, explanation FROM tasks WHERE namespace = 'queued' AND id IN {tuple(ids)}"
-    wait_for(lambda: len(query(cluster.sql_port, sql)) == len(ids), "the tasks in SQL")
-    counts = {one: re.findall(r"before it has (\d+) due", text) for one, text in query(cluster.sql_port, sql)}
-    assert [counts[one] for one in ids] == [["1"], [], ["2"], [], ["1"]]
-
-
 def settle(client: Client, namespace: str, worker: str, count: int, error: str = "") -> list[str]:
     """Create tasks with different arguments, and ack them or else make them dead."""
     ids = [client.create(namespace, payload=os.urandom(8)) for _ in range(count)]
@@ -316,90 +307,59 @@ def settle(client: Client, namespace: str, worker: str, count: int, error: str =
     return ids
 
 
-def test_release_that_was_running_when_a_key_was_revoked_is_not_blamed(cluster: TestCluster) -> None:
+def test_tasks_with_the_same_cause_are_counted_without_naming_a_culprit(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    done, *_ = settle(client, "sms", "web-1:7/4.17.2", 2)
+    (other,) = settle(client, "sms", "web-1:7/4.17.2", 1, "HTTP 500")
+    first, *_, last = settle(client, "sms", "web-2:7/4.18.0", 3, "HTTP 401")
+    task = client.get("sms", first)
+    text = explain(port, "sms", last)
+    assert "on web-2:7/4.18.0: HTTP 401\n2 other tasks of 'sms' have failed with the same cause" in text
+    assert f"(fingerprint {task.error_fingerprint}) since {task.finished_at:%FT%T}Z.\n" in text
+    assert "4.17.2" not in text and "had its effect" not in text
+    assert "other task" not in explain(port, "sms", other)
+    assert len(explain(port, "sms", done).splitlines()) == 2
+
+
+def test_replacements_are_reported_with_the_distance_that_they_moved_the_task(cluster: TestCluster) -> None:
+    client, start = cluster.client, cluster.clock.now() + HOUR
+    for step in range(24):
+        due_at = start + timedelta(seconds=5 * step)
+        task_id = client.create("debounce", deliver_at=due_at, unique_key="k", on_existing="replace")
+    cluster.clock.advance(hours=2)
+    finish(client, "debounce")
+    text = explain(cluster.sql_port, "debounce", task_id)
+    assert "23 later creates with its unique key replaced it" in text and "It was last replaced from" in text
+    assert f"Its due time has moved by 1 min 55 s, from {start:%FT%T}Z to {due_at:%FT%T}Z." in text
+
+
+def test_result_that_was_not_stored_is_reported(cluster: TestCluster) -> None:
+    task_id = cluster.client.create("unstored")
+    with cluster.client.consume("unstored", limit=1) as tasks:
+        delivery = next(iter(tasks))
+        delivery.ack(report_unstorable(delivery.task, "it has 70,000 bytes"))
+    assert "\nIts result was not stored: it has 70,000 bytes\n" in explain(
+        cluster.sql_port, "unstored", task_id
+    )
+
+
+def test_redrive_after_expired_leases_has_a_warning(cluster: TestCluster) -> None:
     client = cluster.client
-    settle(client, "sms", "web-1:7/4.17.2", 5)
-    settle(client, "sms", "web-2:7/4.18.0", 4)
-    *_, last = settle(client, "sms", "web-2:7/4.18.0", 3, "HTTP 401")
-    text = explain(cluster.sql_port, "sms", last)
-    for part in (
-        "among the 12 tasks of sms due from",
-        "before then, by release: 4.17.2 (5 succeeded, 0 failed), 4.18.0 (4 succeeded, 0 failed).",
-        "since then, by release: 4.18.0 (0 succeeded, 3 failed). By host: web-2 (0 succeeded, 3 failed).",
-        "sms last succeeded at",
-        "A redrive runs the task from its start, and repeats any work that succeeded.",
-    ):
-        assert part in text
-    assert "identical" not in text
+    client.namespaces.set("vans", max_attempts=2, min_backoff=0, max_backoff=0)
+    task_id = client.create("vans")
+    request = {"namespaces": ["vans"], "consumer": "poller", "lease_ms": 1000}
 
+    def is_dead() -> bool:
+        httpx.post(
+            f"http://{cluster.address}{Rpc.LEASE}", json=request, timeout=HANG_TIMEOUT_S
+        ).raise_for_status()
+        assert "crashed" not in explain(cluster.sql_port, "vans", task_id)
+        return client.get("vans", task_id).state == "dead"
 
-def test_outage_is_counted_separately_from_an_earlier_failure_with_its_cause(cluster: TestCluster) -> None:
-    client = cluster.client
-    (first,) = settle(client, "blip", "web:1/old", 1, "HTTP 401")
-    text = explain(cluster.sql_port, "blip", first)
-    assert "No stored task of blip has succeeded." in text and "Their" not in text and "among" not in text
-    settle(client, "blip", "web:1/old", 5)
-    settle(client, "blip", "web:2/new", 2)
-    start, *_, last = settle(client, "blip", "web:2/new", 4, "HTTP 401")
-    text = explain(cluster.sql_port, "blip", last)
-    assert "last success, by release: old (5 succeeded, 1 failed), new (2 succeeded, 0 failed)." in text
-    found = re.search(r"attempts since (\S+) have all failed, by release: new \(0 succeeded, 4 failed", text)
-    assert found and datetime.fromisoformat(found[1]) == client.get("blip", start).finished_at
-    assert re.search(r"blip last succeeded at .*, on web:2 with release new\.", text)
-
-
-def test_outage_that_exceeds_the_window_is_incomplete_and_has_the_last_success(cluster: TestCluster) -> None:
-    settle(cluster.client, "outage", "web:1/v1", 1)
-    *_, last = settle(cluster.client, "outage", "web:2/v1", 210, "HTTP 401")
-    text = explain(cluster.sql_port, "outage", last)
-    assert "or earlier. The counts are incomplete: they cover the 201 tasks of outage" in text
-    assert re.search(r"outage last succeeded at .*, on web:1 with release v1\.", text)
-
-
-def test_releases_are_counted_only_for_connected_workers(cluster: TestCluster) -> None:
-    client, port = cluster.client, cluster.sql_port
-    (stale,), (usual,) = settle(client, "deploy", "a:1/old", 1), settle(client, "deploy", "b:1/new", 1)
-    with ExitStack() as stack:
-
-        def connect(*names: str) -> None:
-            for name in names:
-                stack.enter_context(client.consume("deploy", name=name))
-            wait_for(lambda: {one.name for one in client.namespaces.consumers("deploy")} >= set(names))
-
-        wait_for(lambda: not client.namespaces.consumers("deploy"), "the workers to disconnect")
-        connect("b:1/new")
-        assert "Its latest attempt ran on" not in explain(port, "deploy", usual)
-        connect("c:1/new", "d:1/new", "a:1/old", "e:1/old")
-        assert "by release: new (3 workers), old (2 workers)." in explain(port, "deploy", stale)
-
-
-def test_duplicate_is_named_for_a_task_that_succeeded(
-    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    client, port = cluster.client, cluster.sql_port
-    *_, original = settle(client, "prices", "a:1", 3)
-    monkeypatch.setattr("z4sql.client.runtime.origins._release", "v 2")
-    copy = client.create("prices", payload=client.get("prices", original).payload)
-    client.create("prices", payload=client.get("prices", original).payload, metadata={"task": "other"})
-    text = explain(port, "prices", original)
-    assert "1 other task has identical stored arguments, among the 4 tasks of prices" in text
-    assert re.search(rf"task {copy} .*\[{os.getpid()}\] on {socket.gethostname()} with release v 2\.", text)
-
-
-def test_waiting_task_has_the_changed_backoff_and_the_others_that_wait(cluster: TestCluster) -> None:
-    client, port = cluster.client, cluster.sql_port
-    ids = [client.create("backoff") for _ in range(6)]
-    with change_reason("typo"):
-        client.namespaces.set("backoff", min_backoff=4 * HOUR, max_backoff=4 * HOUR)
-    with client.consume("backoff", limit=6) as tasks:
-        for task in tasks:
-            task.nack("down") if task.task.id in ids[:2] else task.snooze(
-                delay=HOUR, reason="needs a parameter"
-            )
-    assert re.search(r"typo\): min_backoff_ms from \d+ to 14400000", explain(port, "backoff", ids[0]))
-    assert "1 other task waits for the same reason, among the 6 " in explain(port, "backoff", ids[0])
-    assert "3 other tasks wait for the same reason" in explain(port, "backoff", ids[2])
-    assert "retry settings" not in explain(port, "backoff", ids[2])
+    wait_for(is_dead, "the last expiry")
+    text = explain(cluster.sql_port, "vans", task_id)
+    assert "on poller: the lease expired" in text and "backoff" not in text
+    assert "\nAn attempt was interrupted, so its work may already have had its effect. To retry it" in text
 
 
 @pytest.mark.parametrize("count", [1, 100], ids=["row by row", "vectorized"])
@@ -448,18 +408,6 @@ def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_sched
     wait_for(lambda: sum(task.schedule == "nightly" for task in client.list("again")) >= 2, "both runs")
 
 
-def test_celery_tasks_are_duplicates_if_only_their_envelopes_differ(cluster: TestCluster) -> None:
-    ids = [
-        cluster.client.create(
-            "beat",
-            metadata={"task": "charge", "task_id": celery_id, "root_id": celery_id},
-            payload=celery_payload(member).replace(b"the-id", celery_id.encode()),
-        )
-        for member, celery_id in (("ada", "1"), ("ada", "2"), ("bob", "3"), ("ada", "1"))
-    ]
-    assert re.findall(r"One is task (\w+)", explain(cluster.sql_port, "beat", ids[0])) == [ids[1]]
-
-
 def test_idle_consumer_receives_every_task_while_another_holds_one(cluster: TestCluster) -> None:
     client = cluster.client
     with client.consume("uneven", prefetch=9, name="production") as busy:
@@ -498,8 +446,8 @@ def test_text_that_imitates_a_message_of_z4_changes_nothing(cluster: TestCluster
     sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND task_id = '{task_id}'"
     assert query(port, sql) == [(6,)]
     text = explain(port, "imitation", task_id)
-    assert "It was made due immediately" in text and text.count("It was updated") == 4
-    assert "cleanup" not in text and "a timeout" not in text
+    assert re.search(r"It was updated .*\(reason: replaced\)\.\n", text) and "unique key" not in text
+    assert "cleanup" not in text
 
 
 def test_timeouts_are_counted_as_such_and_a_stopped_coroutine_is_located(cluster: TestCluster) -> None:
@@ -511,14 +459,5 @@ def test_timeouts_are_counted_as_such_and_a_stopped_coroutine_is_located(cluster
         for task in tasks:
             task.nack("too slow", traceback=traceback, error_kind="timed_out")
     text = explain(cluster.sql_port, "stuck", first)
-    assert "1 other task of 'stuck' had a timeout (fingerprint" in text
-    assert "timed out was stopped in export (/srv/shop/exports.py), at: await upload(documents)" in text
-
-
-def test_search_for_a_success_is_incomplete_in_a_large_namespace(cluster: TestCluster) -> None:
-    client = cluster.client
-    (failed,) = settle(client, "crowded", "web:1", 1, "HTTP 401")
-    assert "No stored task of crowded has succeeded." in explain(cluster.sql_port, "crowded", failed)
-    client.create_many(NewTask("crowded", delay=24 * HOUR) for _ in range(5_000))
-    text = explain(cluster.sql_port, "crowded", failed)
-    assert "The search for a success of crowded is incomplete" in text and "No stored task" not in text
+    assert "1 other task of 'stuck' has failed with the same error (fingerprint" in text
+    assert "in export of exports.py: too slow" in text and "may already have had its effect" in text

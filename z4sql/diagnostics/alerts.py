@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from z4sql.diagnostics.attempts import format_count
+from z4sql.diagnostics.wording import format_count
 from z4sql.times import format_duration, format_rate, format_timestamp
 
 MIN_OVERDUE_TIME: Final = timedelta(seconds=60)

@@ -12,8 +12,6 @@ from z4sql.proto.failures import CELERY_STARTED, ErrorKind, classify
 if TYPE_CHECKING:
     from z4sql.client.model import Task
 
-_CALLBACK: Final = re.compile(rb'"chord": \{"task": "([^"]{1,255})"')
-_TASK_ID: Final = re.compile(rb'"task_id": "([ !#-~]{1,255})"')
 _TIME_LIMITS: Final = re.compile(rb'"timelimit": \[(?:null, )?(\d{1,9}(?:\.\d{1,9})?)[,\]]')
 _EXPIRES: Final = re.compile(rb'"expires": "([\d:.T-]{19,26}[+-]\d\d:\d\d)"')
 
@@ -45,21 +43,17 @@ def is_continued(task: Task) -> bool:
     return kinds == ["nacked", "canceled"] and read_error_kind(task) is ErrorKind.CELERY_RETRIED
 
 
+def find_failed_try(task: Task, parent: Task | None) -> Task:
+    """Return the task that has the last error of `task`, which is its parent for a new Celery retry."""
+    if parent and is_celery(task) and not task.failures:
+        return parent if parent.metadata.get("task_id") == task.metadata["task_id"] else task
+    return task
+
+
 def is_last_run(task: Task) -> bool:
     """Return True if Celery does not run the task again after an interruption, because it acked it early."""
     kinds = [event.kind for event in task.events if event.kind in ("redriven", "lease_expired", "nacked")]
     return task.progress == CELERY_STARTED and (task.state == "leased" or kinds[-1:] != ["redriven"])
-
-
-def find_callback(task: Task) -> str:
-    """Return the name of the callback if the task is a member of a chord, or else an empty string."""
-    found = _CALLBACK.search(task.payload)
-    return found[1].decode(errors="replace") if found else ""
-
-
-def list_callback_ids(member: Task) -> set[str]:
-    """Return the Celery IDs in the callback of the chord to which a task belongs."""
-    return {found.decode() for found in _TASK_ID.findall(member.payload.partition(b'"chord": {')[2])}
 
 
 def find_time_limit(task: Task) -> timedelta | None:

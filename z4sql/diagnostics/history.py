@@ -6,24 +6,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from z4sql.diagnostics.frameworks import is_celery
+from z4sql.diagnostics.attempts import describe_snooze, find_latest_event
+from z4sql.diagnostics.wording import format_count, format_time, to_line
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
-from z4sql.times import describe_time, format_duration, format_timestamp
+from z4sql.tasks.formats.keys import parse_id
+from z4sql.times import format_duration, to_datetime
 
 if TYPE_CHECKING:
     from z4sql.client.model import Namespace, Task, TaskEvent
 
-_MIN_WAIT: Final = timedelta(seconds=1)
-_MAX_CITED: Final = 3
-"""The maximum number of rows of one kind that an explanation cites. The most recent ones are chosen."""
-_RETRY_SETTINGS: Final = ("max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier")
-_RECENT: Final = timedelta(days=1)
-"""How long before a task's last attempt a change of the retry settings is still cited."""
-_PAYLOADS: Final = {
-    True: ", and had the same arguments",
-    False: ", although its arguments differed",
-    None: "",
-}
+_MIN_DELAY: Final = timedelta(seconds=1)
+_MIN_SHARE: Final = 0.2
+"""The share of a delay that a period must cover to be cited as its cause."""
+_MAX_REMOVALS: Final = 2
+"""The maximum number of purges and days of retention that are cited for a missing task."""
 _VERBS: Final = {
     "canceled": "canceled",
     "rescheduled": "rescheduled",
@@ -51,255 +47,228 @@ class Change(NamedTuple):
         """Return the timestamp `name` of the details, or None if they have none."""
         return datetime.fromisoformat(text) if (text := self.detail.get(name)) else None
 
+    @property
+    def last_at(self) -> datetime:
+        """The time of the last request that the row covers."""
+        return self.get_time("last_at") or self.at
+
     def lists(self, task_id: str) -> bool:
         """Return True if the change is known to have affected the task."""
         return task_id == self.task_id or task_id in self.detail.get("task_ids", ())
 
-    def describe(self, now: datetime) -> str:
-        """Return the time and the author, such as ``at TIME by alice from ADDRESS (reason: TEXT)``."""
-        parts = {"at {}": describe_time(self.at, now), "by {}": self.user, "from {}": self.address}
-        parts["(reason: {})"] = self.reason
-        return " ".join(form.format(value) for form, value in parts.items() if value)
+    def describe_author(self) -> str:
+        """Return a phrase with a leading space, such as `` by alice from ADDRESS (reason: TEXT)``."""
+        parts = {" by {}": self.user, " from {}": self.address, " (reason: {})": self.reason}
+        return "".join(form.format(value) for form, value in parts.items() if value)
+
+    def describe(self) -> str:
+        """Return the time and the author."""
+        return f"at {format_time(self.at)}{self.describe_author()}"
 
 
-class Wait(NamedTuple):
-    """A period in which a task was due but did not run, and the worker that received it, if any."""
+class Period(NamedTuple):
+    """A period in which a task was not running, with a sentence about its cause if that is known."""
 
     start: datetime
     end: datetime
-    worker: str = ""
-    is_in_buffer: bool = False
-    """Whether the task spent most of the period in the buffer of that worker."""
+    cause: str = ""
 
     @property
-    def is_long(self) -> bool:
-        return self.end - self.start >= _MIN_WAIT
+    def length(self) -> timedelta:
+        return self.end - self.start
 
 
-def list_redrives(task: Task, history: Sequence[Change]) -> list[datetime]:
-    """Return the times of a task's redrives. The history is used if their events have been evicted."""
-    times = [event.at for event in task.events if event.kind == "redriven"]
-    return times or [row.at for row in history if row.kind == "redriven" and row.lists(task.id)]
+def _classify_reason(event: TaskEvent) -> ReasonKind:
+    return classify(ReasonKind, event.reason or event.detail, event.cause)
 
 
-def explain_changes(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
-    """Yield a sentence for each recent change to a task. `history` is ordered by time."""
+def list_changes(task: Task, history: Sequence[Change]) -> list[Change]:
+    """Return the cancellations of a task and the changes that users have requested, oldest first."""
     found = {change.at: change for change in history if change.kind in _VERBS and change.lists(task.id)}
     for event in task.events:
-        if _is_automatic(event):
-            if event.kind == "canceled":
-                found[event.at] = Change(None, event.at, event.kind, event.user, reason=event.reason)
-        elif (
-            event.kind in _VERBS
-            and classify(ReasonKind, event.detail, event.cause) is not ReasonKind.REPLACED
-        ):
+        is_routine = _classify_reason(event) in (*AUTOMATIC_KINDS, ReasonKind.REPLACED)
+        if event.kind == "canceled" or (event.kind in _VERBS and not is_routine):
             # A row has the address and the whole reason, but it may have been evicted.
             rows = (
                 row
                 for row in history
                 if (row.kind, row.user or "") == (event.kind, event.user)
                 and (row.reason or "").startswith(event.reason)
-                and row.at <= event.at <= (row.get_time("last_at") or row.at)
+                and row.at <= event.at <= row.last_at
             )
-            row = next(rows, None) or Change(None, event.at, event.kind, event.user, reason=event.reason)
+            own = Change(None, event.at, event.kind, event.user, reason=event.reason)
+            row = own if is_routine else next(rows, own)
             found[row.at] = row
-    for at in sorted(found)[-2 * _MAX_CITED :]:
-        yield _describe_task_change(found[at], now)
-    yield from _explain_duplicates(task.id, history, now, task.unique_key)
+    return [found[at] for at in sorted(found)]
 
 
-def explain_retry_settings(task: Task, history: Sequence[Change], now: datetime) -> list[str]:
-    """Return the recent changes of the namespace's retry settings, if the task waits for a retry."""
-    if not (task.state == "scheduled" and task.attempts and task.last_attempt_at):
-        return []
-    lines = []
+def find_replacement(task: Task, history: Sequence[Change]) -> Change | None:
+    """Return the row for the creates that replaced a task, or a substitute if only an event remains."""
     for row in history:
-        changed = [
-            f"{name} from {values['old']} to {values['new']}"
-            for name, values in row.detail.items()
-            if name in _RETRY_SETTINGS
-        ]
-        if changed and row.kind == "settings_changed" and row.at > task.last_attempt_at - _RECENT:
-            lines.append(f"The retry settings were changed {row.describe(now)}: {', '.join(changed)}.")
-    return lines[-_MAX_CITED:]
+        if row.kind == "replaced" and row.task_id == task.id:
+            return row
+    for event in reversed(task.events):
+        if event.kind == "updated" and _classify_reason(event) is ReasonKind.REPLACED:
+            return Change(None, event.at, "replaced", None)
+    return None
 
 
-def _is_automatic(event: TaskEvent) -> bool:
-    return classify(ReasonKind, event.reason, event.cause) in AUTOMATIC_KINDS
+def is_superseded(task: Task) -> bool:
+    """Return True if a task was canceled because it was replaced while it was running."""
+    last = find_latest_event(task, "canceled")
+    return task.state == "canceled" and last is not None and last.cause == ReasonKind.REPLACED
 
 
-def _describe_task_change(change: Change, now: datetime) -> str:
-    others = f", as one of {change.tasks:,} tasks" if change.tasks and change.tasks > 1 else ""
-    moved = (
-        " from {old} to {new}".format(**change.detail["deliver_at"]) if "deliver_at" in change.detail else ""
-    )
-    return f"It was {_VERBS[change.kind]}{moved} {change.describe(now)}{others}."
+def find_former_setting(history: Sequence[Change], name: str, at: datetime) -> Any:
+    """Return the value that a setting had at the time `at`, or None if it has not changed since."""
+    rows = (row for row in history if row.kind == "settings_changed" and row.at > at and name in row.detail)
+    return next((row.detail[name]["old"] for row in rows), None)
 
 
-def _explain_duplicates(
-    task_id: str, history: Sequence[Change], now: datetime, key: str = ""
-) -> Iterator[str]:
-    for change in history:
-        if change.kind in ("skipped", "replaced") and change.task_id == task_id:
-            is_single = change.tasks == 1
-            skipped = "was skipped as a duplicate" if is_single else "were skipped as duplicates"
-            yield (
-                f"{change.tasks:,} later {'create' if is_single else 'creates'} with its unique key "
-                f"{skipped if change.kind == 'skipped' else 'replaced its content'} and returned its ID, "
-                f"most recently at {describe_time(change.get_time('last_at'), now)}."
-                + f" The key is {key!r}."
-                * bool(key)
-            )
-            requests = change.detail.get("requests", ())
-            for request in requests:
-                yield f"The request at {request['at']} was dropped{_PAYLOADS[request.get('same_payload')]}."
-            if 0 < len(requests) < (change.tasks or 0):
-                yield f"The list of dropped requests is incomplete: only {len(requests)} were recorded."
-
-
-def _find_due_time(task: Task, history: Sequence[Change]) -> datetime:
-    start = max(task.deliver_at, task.created_at)
-    changes = [(event.at, event.kind) for event in task.events if not _is_automatic(event)]
-    for at, kind in sorted(changes + [(row.at, row.kind) for row in history if row.lists(task.id)]):
-        if kind == "redriven":
-            start = at
-        elif kind == "run_now":
-            start = min(start, at)
-        elif kind == "rescheduled":
-            start = max(task.deliver_at, at)
-    return start
-
-
-def find_queue_wait(
-    task: Task, history: Sequence[Change], now: datetime, *, is_buffered: bool
-) -> Wait | None:
-    """Return the task's current wait, or else its longest known one. Backoffs and sleeps do not count."""
-    start = _find_due_time(task, history)
-    if task.state == "scheduled":
-        start = max(start, task.next_attempt_at or start)
-        return Wait(start, now) if start <= now else None
-    leases = [event for event in task.events if event.kind == "leased" and event.at >= start]
-    waits = [] if task.attempts or leases else [Wait(start, task.finished_at or now)]
-    for last in leases[-1:]:
-        end = now if is_buffered else task.last_attempt_at or last.at
-        dues = [
-            step.wake_at
-            for step in task.steps
-            if step.wake_at and leases[-2:][0].at < step.finished_at < last.at
-        ]
-        due = start if len(leases) == 1 else min([last.at, *dues])
-        waits.append(Wait(due, end, last.detail, is_buffered or end - last.at > last.at - due))
-        if (
-            not is_buffered
-            and leases[0].attempt == 1
-            and not any(one.finished_at < leases[0].at for one in task.steps)
-        ):
-            waits.append(Wait(start, leases[0].at, leases[0].detail))
-    return max((wait for wait in waits if wait.is_long), key=lambda wait: wait.end - wait.start, default=None)
-
-
-def explain_wait(task: Task, history: Sequence[Change], now: datetime) -> Iterator[str]:
-    """Yield the causes of a task's wait, from the time at which it was due until its last attempt or now."""
-    start = _find_due_time(task, history)
-    has_started = task.state != "scheduled" and task.attempts
-    end = (task.last_attempt_at if has_started else task.finished_at) or now
-    is_waiting = task.state == "scheduled"
-    if end - start < _MIN_WAIT and not is_waiting:
-        return
-    start = min(start, end)
-    lines = _explain_pauses(history, start, end, now)
-    if end - start >= _MIN_WAIT:
-        lines += _explain_backlogs(history, start, end, now) + _explain_limits(task, history, start, end, now)
-    yield from lines
-    if not is_waiting:
-        yield from _explain_own_waits(task, end - start)
-
-
-def _explain_pauses(history: Sequence[Change], start: datetime, end: datetime, now: datetime) -> list[str]:
-    lines = []
-    for pause, after in _pair(history, "paused", "resumed", "namespace_deleted"):
-        until = pause.get_time("until")
-        if after is not None and (until is None or after.at < until):
-            until, ending = after.at, f" It was resumed {after.describe(now)}." * (after.kind == "resumed")
-        else:
-            ending = f" The pause ended at {describe_time(until, now)}." if until and until <= now else ""
-        if pause.at <= end and (until is None or until > start):
-            lines.append(f"The namespace was paused {pause.describe(now)}.{ending}")
-    return lines[-_MAX_CITED:]
-
-
-def _explain_backlogs(history: Sequence[Change], start: datetime, end: datetime, now: datetime) -> list[str]:
-    # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
-    periods = [
-        (
-            row,
-            after and (after.get_time("since") or after.at),
-            f"tasks were overdue, and the namespace had {row.detail['cause']}",
+def explain_changes(task: Task, history: Sequence[Change]) -> str:
+    """Return the line about the latest change of a task, and about later creates with its unique key."""
+    changes = list_changes(task, history)
+    if task.state == "canceled" and changes and changes[-1].kind == "canceled":
+        changes.pop()  # The conclusion names its author.
+    sentences = [_describe_change(change) for change in changes[-1:]]
+    if replaced := find_replacement(task, history):
+        creates = format_count(replaced.tasks, "later create") if replaced.tasks else "A later create"
+        sentences.append(
+            f"{creates} with its unique key replaced it, most recently at {format_time(replaced.last_at)}."
         )
-        for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted")
-    ]
+        # An ID encodes the first due time.
+        first_at = to_datetime(parse_id(task.id)[0])
+        if abs(task.deliver_at - first_at) >= _MIN_DELAY:
+            sentences.append(
+                f"Its due time has moved by {format_duration(task.deliver_at - first_at)}, "
+                f"from {format_time(first_at)} to {format_time(task.deliver_at)}."
+            )
+    return to_line(*sentences, *_explain_skipped(task.id, history))
+
+
+def _describe_change(change: Change) -> str:
+    others = f", as one of {change.tasks:,} tasks" if change.tasks and change.tasks > 1 else ""
+    old = change.detail.get("deliver_at", {}).get("old")
+    moved = f" Before that, it was due at {format_time(datetime.fromisoformat(old))}." if old else ""
+    return f"It was {_VERBS[change.kind]} {change.describe()}{others}.{moved}"
+
+
+def _explain_skipped(task_id: str, history: Sequence[Change]) -> Iterator[str]:
+    for row in history:
+        if row.kind == "skipped" and row.task_id == task_id and row.tasks:
+            differs = any(one.get("same_payload") is False for one in row.detail.get("requests", ()))
+            yield (
+                f"{format_count(row.tasks, 'later create')} with its unique key "
+                f"{'was' if row.tasks == 1 else 'were'} skipped, most recently at {format_time(row.last_at)}."
+                + f" {'It' if row.tasks == 1 else 'At least one'} had different arguments."
+                * differs
+            )
+
+
+def explain_pause(history: Sequence[Change]) -> str:
+    """Return the line that names the author of the current pause."""
+    return next(
+        (f"The namespace was paused {row.describe()}." for row in history[::-1] if row.kind == "paused"), ""
+    )
+
+
+def explain_limit(task: Task, history: Sequence[Change]) -> str:
+    """Return a sentence about the latest change of the limits that block a task at present."""
+    if task.blocker_kind not in ("limit_key", "namespace"):
+        return ""
+    key = task.limit_key if task.blocker_kind == "limit_key" else ""
+    for row in reversed(history):
+        if row.kind == "namespace_deleted":
+            break
+        own = row.detail.get("limit_key", "")
+        for name in row.detail if row.kind == "limit_changed" else ():
+            if name != "limit_key" and (own == key if own else name.endswith("_per_key") == bool(key)):
+                return f"The setting {name} was changed {row.describe()}."
+    return ""
+
+
+def find_delay(task: Task, history: Sequence[Change], now: datetime) -> Period | None:
+    """Return the period from a task's due time until its last run started, unless that was short.
+
+    For a task that has not started, the period ends now or when it finished. Sleeps are no delay.
+    """
+    start = max(task.deliver_at, task.created_at)
+    changes = filter(None, [*list_changes(task, history), find_replacement(task, history)])
+    for change in sorted(changes, key=lambda one: one.last_at):
+        if change.kind == "redriven":
+            start = change.last_at
+        elif change.kind == "run_now":
+            start = min(start, change.last_at)
+        elif change.kind in ("rescheduled", "replaced"):
+            start = max(task.deliver_at, change.last_at)
+    if task.state == "scheduled":
+        start, end = max(start, task.next_attempt_at or start), now
+    else:
+        end = (task.last_attempt_at if task.attempts else task.finished_at) or now
+        start = max(
+            [start, *(step.wake_at for step in task.steps if step.wake_at and step.finished_at < end)]
+        )
+    return Period(start, end) if end - start >= _MIN_DELAY else None
+
+
+def explain_delay(task: Task, history: Sequence[Change], now: datetime) -> str:
+    """Return the line about the recorded cause that covers most of a task's delay."""
+    if (delay := find_delay(task, history, now)) is None:
+        return ""
+
+    def measure_overlap(period: Period) -> timedelta:
+        return min(period.end, delay.end) - max(period.start, delay.start)
+
+    periods = [*_list_stoppages(history, now), *_list_own_waits(task)]
+    if task.state == "scheduled":  # The conclusion has the current cause.
+        periods = [period for period in periods if period.end < now]
+    longest = max(periods, key=measure_overlap, default=None)
+    if longest and measure_overlap(longest) >= _MIN_SHARE * delay.length:
+        return longest.cause
+    if task.state != "scheduled" and task.after_batch:
+        return f"It could not start before batch {task.after_batch!r} had finished."
+    if task.state != "scheduled" and task.group:
+        return f"It could not start before the earlier tasks of group {task.group!r} had finished."
+    return ""
+
+
+def _list_stoppages(history: Sequence[Change], now: datetime) -> Iterator[Period]:
+    """Yield the backlogs, the outages, and the pauses that have ended."""
+    for row, after in _pair(history, "paused", "resumed", "namespace_deleted"):
+        if (end := min(filter(None, (row.get_time("until"), after and after.at)), default=now)) < now:
+            yield Period(row.at, end, f"The namespace was paused {row.describe()}, until {format_time(end)}.")
+    for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted"):
+        # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
+        start, end = row.get_time("since") or row.at, (after.get_time("since") or after.at) if after else now
+        until = f" until {format_time(end)}" if after else ""
+        yield Period(
+            start, end, f"From {format_time(start)}{until}, the namespace had {row.detail['cause']}."
+        )
     for row in history:
         if row.kind == "outage":
+            start = row.get_time("since") or row.at
             cause = "was down or had no leader for up to" if row.detail["is_restart"] else "had no leader for"
-            length = format_duration(row.at - (row.get_time("since") or row.at))
-            periods.append((row, row.at, f"the cluster {cause} {length}, so no tasks were delivered"))
-    lines = []
-    for row, until, text in sorted(periods, key=lambda period: period[0].at):
-        since = row.get_time("since") or row.at
-        if since < end and (until is None or until > start):
-            period = f"From {format_timestamp(since)} until {describe_time(until, now) or 'now'}"
-            lines.append(f"{period}, {text}.")
-    return lines[-2 * _MAX_CITED :]
+            length = format_duration(row.at - start)
+            yield Period(start, row.at, f"The cluster {cause} {length}, until {format_time(row.at)}.")
+
+
+def _list_own_waits(task: Task) -> Iterator[Period]:
+    """Yield the last snooze of a task, and the time that it spent in the buffer of its last worker."""
+    if (leased := find_latest_event(task, "leased")) is None or task.last_attempt_at is None:
+        return
+    length = format_duration(task.last_attempt_at - leased.at)
+    yield Period(
+        leased.at, task.last_attempt_at, f"It waited {length} in the buffer of busy worker {leased.detail}."
+    )
+    snoozed = find_latest_event(task, "snoozed")
+    if snoozed and all(step.finished_at != snoozed.at for step in task.steps):
+        yield Period(snoozed.at, leased.at, describe_snooze(snoozed))
 
 
 def _pair(history: Sequence[Change], kind: str, *endings: str) -> Iterator[tuple[Change, Change | None]]:
     """Yield each row of `kind` with the next row of that kind or of one of `endings`, if there is one."""
     rows = [row for row in history if row.kind == kind or row.kind in endings]
     return (pair for pair in zip(rows, [*rows[1:], None], strict=False) if pair[0].kind == kind)
-
-
-def _explain_limits(
-    task: Task, history: Sequence[Change], start: datetime, end: datetime, now: datetime
-) -> list[str]:
-    """Cite the changes that set the limits which applied during the wait, or changed them meanwhile."""
-    in_force: dict[tuple[str, str], tuple[datetime, str]] = {}
-    during = []
-    for row in history:
-        if row.kind == "namespace_deleted":
-            in_force.clear()
-        key = row.detail.get("limit_key", "")
-        if row.kind != "limit_changed" or row.at > end or key not in ("", task.limit_key):
-            continue
-        for name, values in row.detail.items():
-            if name == "limit_key" or (name.endswith("_per_key") and not task.limit_key):
-                continue
-            old, new = ("none" if values[side] is None else f"{values[side]:g}" for side in ("old", "new"))
-            owner = f"limit key {key!r}" if key else "the namespace"
-            line = (row.at, f"The {name} of {owner} was changed from {old} to {new} {row.describe(now)}.")
-            if row.at > start:
-                during.append(line)
-            elif values["new"] is None:
-                in_force.pop((key, name), None)
-            else:
-                in_force[key, name] = line
-    return [text for _, text in sorted(in_force.values()) + during[-_MAX_CITED:]]
-
-
-def _explain_own_waits(task: Task, waited: timedelta) -> Iterator[str]:
-    """Yield the causes of a past wait that follow from the task itself."""
-    length = format_duration(waited)
-    if task.attempts > 1 and not is_celery(task):
-        yield (
-            f"Its last attempt started {length} after the task became due. {task.attempts - 1} earlier "
-            f"{'attempt' if task.attempts == 2 else 'attempts'} failed, and each retry had a backoff."
-        )
-    sleeps = {step.finished_at for step in task.steps}
-    for event in [event for event in task.events if event.kind == "snoozed" and event.at not in sleeps][-1:]:
-        cause = f": {event.detail}" if event.detail else "."
-        yield f"Its consumer snoozed it at {format_timestamp(event.at)}{cause}"
-    for event in [event for event in task.events if event.kind == "leased"][-1:]:
-        if task.last_attempt_at and (buffered := task.last_attempt_at - event.at) >= _MIN_WAIT:
-            yield f"It waited {format_duration(buffered)} in the buffer of busy worker {event.detail}."
 
 
 def explain_missing(
@@ -315,46 +284,34 @@ def explain_missing(
         now: The current time.
     """
     removals = [row for row in history if row.kind in ("deleted", "purged", "removed_by_retention")]
-    known = [row for row in removals if row.lists(task_id)]
-    lines = ["The task does not exist."]
-    cited = known or removals[:_MAX_CITED]
-    for row in cited:
-        states = " or ".join(row.detail.get("states", ()))
-        if known:
-            lines = [
-                f"The task does not exist: it was {row.kind} {row.describe(now)}, while it was {states}."
-            ]
-        elif row.kind == "purged":
-            lines.append(
-                f"A purge {row.describe(now)} may have deleted it: the purge deleted {row.tasks:,} {states} "
-                f"tasks that were due from {row.detail['from']} to {row.detail['to']}."
-            )
-        else:
-            archive = row.detail["archive"]
-            lines.append(
-                f"Retention may have removed it: by {row.detail['last_at']}, it removed {row.tasks:,} "
-                f"finished {'task that was' if row.tasks == 1 else 'tasks that were'} due from "
-                f"{row.detail['from']} to {row.detail['to']}."
-                + (f" They were archived to {archive} first; query archived_tasks." if archive else "")
-            )
-    deletion = next((row for row in history if row.kind == "namespace_deleted"), None)
-    if deletion is not None:
-        lines.append(f"Its namespace was deleted {deletion.describe(now)}.")
+    if known := next((row for row in removals if row.lists(task_id)), None):
+        states = " or ".join(known.detail.get("states", ()))
+        lines = [f"The task does not exist: it was {known.kind} {known.describe()}, while it was {states}."]
+    else:
+        lines = ["The task does not exist.", *map(_describe_removal, removals[:_MAX_REMOVALS])]
+    if deletion := next((row for row in history if row.kind == "namespace_deleted"), None):
+        lines.append(f"Its namespace was deleted {deletion.describe()}.")
     elif namespace is None:
         lines.append("The namespace does not exist either. Check its name.")
     elif not removals:
         lines.append("No recorded deletion or purge covers it. Check the namespace and the ID.")
         if now - due_at > namespace.retention:
             lines.append(
-                f"It was due at {describe_time(due_at, now)}, so it may have been removed after the "
+                f"It was due at {format_time(due_at, now)}, so it may have been removed after the "
                 f"retention period of {format_duration(namespace.retention)}."
             )
-    is_archive_cited = any(row.detail.get("archive") for row in cited)
-    if namespace is not None and namespace.archive and not known and not is_archive_cited:
-        lines.append(f"Finished tasks are archived to {namespace.archive}; query archived_tasks.")
-    changes = [row for row in history if row.kind in _VERBS and row.lists(task_id)][-_MAX_CITED:]
-    return [
-        *lines,
-        *(_describe_task_change(row, now) for row in changes),
-        *_explain_duplicates(task_id, history, now),
-    ]
+    archives = [*(row.detail.get("archive") for row in removals), namespace and namespace.archive]
+    if not known and (archive := next(filter(None, archives), None)):
+        lines.append(f"Finished tasks were archived to {archive}; query archived_tasks.")
+    changes = [_describe_change(row) for row in history if row.kind in _VERBS and row.lists(task_id)]
+    lines.append(" ".join([*changes[-1:], *_explain_skipped(task_id, history)]))
+    return [to_line(line) for line in lines if line]
+
+
+def _describe_removal(row: Change) -> str:
+    due = f"due from {format_time(row.get_time('from'))} to {format_time(row.get_time('to'))}"
+    if row.kind == "removed_by_retention":
+        tasks = format_count(row.tasks or 0, "finished task")
+        return f"Retention may have removed it: by {format_time(row.last_at)}, it removed {tasks} {due}."
+    tasks = format_count(row.tasks or 0, f"{' or '.join(row.detail.get('states', ()))} task")
+    return f"A purge {row.describe()} may have deleted it: the purge deleted {tasks} {due}."

@@ -10,8 +10,10 @@ from typing import Final
 
 from z4sql.access.users import Grant
 from z4sql.client.model import ConnectedConsumer, Namespace, Task
-from z4sql.diagnostics.explanation import Explanation, explain, to_line
+from z4sql.diagnostics.explanation import Explanation, explain
 from z4sql.diagnostics.history import Change, explain_missing
+from z4sql.diagnostics.states import Situation
+from z4sql.diagnostics.wording import to_line
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.messages import namespace_message
 from z4sql.rpc.methods import LocalCall, require_open
@@ -27,10 +29,6 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.times import to_datetime
 
 _CATCH_UP_TIMEOUT_S: Final = 2.0
-_NO_LEADER: Final = (
-    "This peer cannot reach a leader, so its data may be out of date. Without a leader, the cluster delivers "
-    "no tasks. The table alerts names the unreachable peers."
-)
 
 
 class Explainer:
@@ -82,12 +80,12 @@ class Explainer:
                 explained += await asyncio.to_thread(
                     _explain_all, source, name, [key[1] for key in keys], found
                 )
-        for task, explanation in explained:
-            explanation.lines[:] = map(to_line, explanation.lines)
-            if not has_leader:
-                is_cause = task is not None and task.state == "scheduled"
-                explanation.lines.insert(0 if is_cause else len(explanation.lines), _NO_LEADER)
-        return explained
+        if has_leader:
+            return explained
+        return [
+            (task, text.warn_of_missing_leader(is_cause=task is not None and task.state == "scheduled"))
+            for task, text in explained
+        ]
 
 
 def _explain_all(
@@ -97,7 +95,7 @@ def _explain_all(
     try:
         namespace, stored = _read_namespace(source.reader, name)
     except InvalidTask as problem:
-        return [(None, Explanation([f"The namespace {problem.problem}."])) for _ in task_ids]
+        return [(None, Explanation([to_line(f"The namespace {problem.problem}.")])) for _ in task_ids]
     clock, now, consumers = source.clock, source.now, None
     if connected and not connected.is_truncated:
         rows = (row for row in connected.rows if row["namespace"] == name)
@@ -111,7 +109,7 @@ def _explain_all(
             due_us, sequence = parse_id(task_id)
         except InvalidTask as problem:
             explained.append(
-                (None, Explanation([f"This is not the ID of a z4 task: an ID {problem.problem}."]))
+                (None, Explanation([to_line(f"This is not the ID of a z4 task: an ID {problem.problem}.")]))
             )
             continue
         related = list(select_related(stored, due_us, sequence))
@@ -121,9 +119,8 @@ def _explain_all(
             lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
             explained.append((None, Explanation(lines)))
         else:
-            history, workers = _convert(related, clock), [consumer.name for consumer in consumers or ()]
-            evidence = source.collect(task, namespace, workers, history) if namespace else None
-            explained.append((task, explain(task, namespace, now, consumers, history, evidence=evidence)))
+            case = Situation(task, namespace, now, consumers, _convert(related, clock), source.collect(task))
+            explained.append((task, explain(case)))
     return explained
 
 

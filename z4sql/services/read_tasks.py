@@ -10,6 +10,7 @@ from typing import Final
 
 from grpc import StatusCode
 
+from z4sql.diagnostics.wording import format_time
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import FINGERPRINT
 from z4sql.proto.rpcs import Rpc
@@ -33,9 +34,8 @@ from z4sql.tasks.formats.model import (
 from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, State
 from z4sql.tasks.ordering.lanes import Lane
 from z4sql.tasks.reading.reader import TaskFilter, TaskReader
-from z4sql.tasks.tables.history import format_time_us
 from z4sql.tasks.tables.namespaces import NamespaceSettings
-from z4sql.times import format_rate
+from z4sql.times import format_rate, to_datetime
 
 MAX_PAYLOADS_PER_PAGE: Final = 64
 _LEADERLESS_WAIT_S: Final = 1.0
@@ -274,7 +274,7 @@ def _describe_group(
         return ""
     if not can_read(first.namespace):
         return f"another task comes first in {label}"
-    at = format_time_us(first.next_attempt_at_us)
+    at = format_time(to_datetime(first.next_attempt_at_us))
     namespace = "" if first.namespace == task.namespace else f" of {first.namespace}"
     return f"task {first.id}{namespace}, which is due at {at}, comes first in {label}"
 

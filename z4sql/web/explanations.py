@@ -6,7 +6,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from z4sql.access.users import EVERYTHING
-from z4sql.diagnostics.explanation import to_line
+from z4sql.diagnostics.wording import to_line
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import EXPLAIN, Guard
 from z4sql.services.explanations import Explainer

@@ -1,4 +1,4 @@
-"""Tests for z4t's tables, task explanations and input line parsing."""
+"""Tests for z4t's tables and input line parsing."""
 
 from __future__ import annotations
 
@@ -17,10 +17,8 @@ from z4sql.cli.cluster.status import print_status
 from z4sql.cli.tasks.bench import quantile
 from z4sql.cli.tasks.consume import legacy_task_json
 from z4sql.cli.tasks.produce import read_line
-from z4sql.client import ConnectedConsumer, Namespace, Task, TaskEvent
-from z4sql.diagnostics.explanation import explain
+from z4sql.client import Namespace, Task
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_STARTED
 
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
 HOUR = timedelta(hours=1)
@@ -49,142 +47,6 @@ NAMESPACE = Namespace(
     None,
     NOW - HOUR,
 )
-
-
-def event(kind: str, at: datetime, attempt: int = 0, detail: str = "") -> TaskEvent:
-    return TaskEvent(kind, at, attempt, detail)
-
-
-def message(task: Task, namespace: Namespace | None = NAMESPACE) -> str:
-    explanation = explain(task, namespace, NOW)
-    return "\n".join([*explanation.lines, explanation.remedy]).strip()
-
-
-def test_explain_reports_the_due_time_of_a_future_task() -> None:
-    assert message(TASK) == "The task is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
-
-
-def test_explain_reports_a_due_task_without_consumers() -> None:
-    due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
-    text = message(due)
-    assert (
-        "due since 2022-04-16T09:55:00Z (5 min ago), but has not been delivered: no consumer of 'emails'"
-        in text
-    )
-    just_due = replace(TASK, next_attempt_at=NOW)
-    assert "about to be delivered" in message(just_due)
-    ready = ConnectedConsumer("a", 0, 9, False)
-    assert "about to be delivered" in explain(just_due, NAMESPACE, NOW, [ready]).lines[0]
-    assert "has not been delivered: no consumer of 'emails'" in explain(just_due, NAMESPACE, NOW, []).lines[0]
-
-
-def test_explain_describes_the_consumers_of_a_due_task() -> None:
-    due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
-
-    def explain_with(*consumers: ConnectedConsumer) -> str:
-        (line,) = explain(due, NAMESPACE, NOW, consumers).lines
-        return line.partition("but has not been delivered: ")[2]
-
-    full = ConnectedConsumer("a", 8, 0, False)
-    leaving = ConnectedConsumer("b", 1, 5, True)
-    ready = ConnectedConsumer("c", 0, 9, False)
-    assert explain_with() == "no consumer of 'emails' is connected."
-    assert explain_with(full) == "1 consumer of 'emails' is connected but all its slots are busy (8 leased)."
-    assert explain_with(full, leaving) == (
-        "2 consumers of 'emails' are connected but all their slots are busy (9 leased)."
-    )
-    assert explain_with(leaving) == "1 consumer of 'emails' is connected but draining."
-    assert explain_with(full, ready) == (
-        "2 consumers of 'emails' are connected (1 with free capacity), and earlier tasks are delivered first."
-    )
-
-
-def test_explain_reports_a_paused_namespace_with_the_remedy() -> None:
-    due = replace(TASK, next_attempt_at=NOW - timedelta(minutes=5))
-    paused = replace(NAMESPACE, paused=True)
-    assert message(due, paused).startswith(
-        "The namespace 'emails' is paused"
-    ) and "namespace resume emails" in message(due, paused)
-    assert "until 2022-04-16T11:00:00Z (in 1 h)" in message(due, replace(paused, paused_until=NOW + HOUR))
-    assert "paused" not in message(due, replace(paused, paused_until=NOW - HOUR))
-
-
-def test_explain_reports_the_error_of_the_previous_attempt() -> None:
-    failed = replace(
-        TASK,
-        attempts=2,
-        last_error="OSError: no route",
-        next_attempt_at=NOW + timedelta(seconds=20),
-        events=(event("nacked", NOW - timedelta(seconds=10), 2, "OSError: no route"),),
-    )
-    text = message(failed)
-    assert "retried at 2022-04-16T10:00:20Z (in 20 s)" in text
-    assert "Attempt 2 of at most 5 failed, at 2022-04-16T09:59:50Z (10 s ago): OSError: no route" in text
-
-
-def test_explain_names_the_consumer_whose_lease_expired() -> None:
-    failed = replace(
-        TASK,
-        attempts=1,
-        events=(
-            event("leased", NOW - HOUR, 1, "worker-7"),
-            event("lease_expired", NOW - timedelta(minutes=1), 1),
-        ),
-    )
-    assert "the lease expired before its consumer (worker-7)" in message(failed)
-
-
-def test_explain_reports_the_lease_owner_and_expiry() -> None:
-    leased = replace(
-        TASK,
-        state="leased",
-        attempts=1,
-        lease_owner="worker-7",
-        lease_until=NOW + timedelta(minutes=4),
-        last_attempt_at=NOW - timedelta(minutes=1),
-    )
-    text = message(leased)
-    assert "leased by 'worker-7' until 2022-04-16T10:04:00Z (in 4 min): attempt 1 of at most 5" in text
-    assert "will be redelivered" in message(replace(leased, lease_until=NOW - timedelta(seconds=1)))
-
-
-def test_explain_describes_each_final_state() -> None:
-    done = replace(
-        TASK,
-        state="done",
-        attempts=1,
-        deliver_at=NOW - HOUR,
-        last_attempt_at=NOW - HOUR + timedelta(milliseconds=2),
-        finished_at=NOW - HOUR + timedelta(seconds=1),
-        events=(event("leased", NOW - HOUR, 1, "worker-7"),),
-    )
-    assert "delivered to 'worker-7' at 2022-04-16T09:00:00.002Z, 2 ms after it was due" in message(done)
-    dead = replace(TASK, state="dead", attempts=5, finished_at=NOW - HOUR, last_error="boom")
-    assert "(5 of 5 used)" in message(dead) and "Last error: boom" in message(dead)
-    assert "permanent failure in attempt 2 of 5" in message(replace(dead, attempts=2))
-    assert "The task was canceled at" in message(replace(TASK, state="canceled", finished_at=NOW))
-    expired = replace(TASK, state="expired", expire_at=NOW - HOUR, finished_at=NOW - HOUR)
-    assert "The task expired" in message(expired)
-
-
-def test_explain_warns_when_a_task_expires_before_it_is_due() -> None:
-    assert "It expires before that" in message(replace(TASK, expire_at=NOW + HOUR))
-    assert "It expires at" in message(replace(TASK, expire_at=NOW + 5 * HOUR))
-
-
-@pytest.mark.parametrize(
-    ("changes", "conclusion"),
-    [
-        ({"expire_at": NOW + HOUR}, "The task will not run"),
-        ({"progress": CELERY_STARTED}, "only with acks_late"),
-        ({"metadata": {"task": "job", "priority": "0"}}, "only if the Django option MAX_ATTEMPTS exceeds 1"),
-        ({"blocked_by": "a limit"}, "only if it can be delivered"),
-        ({"state": "leased", "attempts": 5, "lease_until": NOW}, "becomes dead"),
-    ],
-)
-def test_explain_promises_no_retry_that_may_not_happen(changes: dict[str, object], conclusion: str) -> None:
-    failed = replace(TASK, attempts=1, last_error="the attempt timed out after 1 s")
-    assert conclusion in message(replace(failed, **changes)).splitlines()[0]
 
 
 def test_table_columns_align_with_wide_and_combining_characters() -> None:

@@ -62,7 +62,6 @@ from z4sql.tasks.ordering.gates import read_gates
 from z4sql.tasks.ordering.lanes import Lane, lanes_in, limit_key_lane, read_lane
 from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.reading.history_reader import HistoryReader
-from z4sql.tasks.reading.samples import TaskSampler
 from z4sql.tasks.tables.archives import Finish, finishes, read_archive_progress
 from z4sql.tasks.tables.counters import decoded_counts
 from z4sql.tasks.tables.holds import is_held, read_confirmed
@@ -80,6 +79,9 @@ from z4sql.tasks.tables.schedules import (
 from z4sql.tasks.tables.unique_keys import decode_holder
 from z4sql.tasks.transitions.table import get_id_key
 
+_ROWS_PER_STEP = 250
+_MAX_AROUND_BYTES = 16 << 20
+"""The size of the records after which `TaskReader.records_around` stops reading in one direction."""
 MAX_EXAMINED = 10_000
 """The maximum number of tasks that are examined for one page."""
 _MAX_FILTERED = 250
@@ -148,10 +150,6 @@ class TaskReader:
         """Return the history of offsets that converts monotonic cluster time to wall-clock time."""
         return read_clock(self._store)
 
-    def sampler(self) -> TaskSampler:
-        """Return a reader for bounded samples of tasks."""
-        return TaskSampler(self._store)
-
     def history(self) -> HistoryReader:
         """Return a reader for the history of changes."""
         return HistoryReader(self._store)
@@ -197,6 +195,25 @@ class TaskReader:
     def records_at(self, task_keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the encoded record for each task key, or None for a task that does not exist."""
         return self._store.get_many([TASK + task_key for task_key in task_keys])
+
+    def records_around(self, task_key: bytes, limit: int) -> list[tuple[bytes, bytes]]:
+        """Return the keys and records of up to ``limit`` tasks of a namespace on each side of a key.
+
+        The result is shorter if the records are large or many tasks were deleted. Call this in a thread.
+        """
+        start, rows = TASK + task_key[:-SUFFIX_BYTES], list[tuple[bytes, bytes]]()
+        for backwards in (True, False):
+            lo, hi = (start, TASK + task_key) if backwards else (TASK + task_key, start + b"\xff")
+            size_bytes = 0
+            for left in range(limit, 0, -_ROWS_PER_STEP):
+                step, _ = self._store.read_first(lo, hi, min(left, _ROWS_PER_STEP), backwards=backwards)
+                rows += [(key[1:], record) for key, record in step]
+                size_bytes += sum(len(record) for _, record in step)
+                if len(step) < _ROWS_PER_STEP or size_bytes > _MAX_AROUND_BYTES:
+                    break
+                lo, hi = (lo, step[-1][0]) if backwards else (step[-1][0] + b"\0", hi)
+                time.sleep(0)  # Release the GIL to the event loop.
+        return rows
 
     def fill_step(self, task_keys: Sequence[bytes], max_items: int) -> list[int]:
         """Return the number of items of each leading task that fits a step.

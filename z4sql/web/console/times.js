@@ -83,7 +83,7 @@ export const toInputBound = (text) =>
 // Rewrite the timestamps and relative times in a server message for the user's time zone and clock.
 export const localizeTimestamps = (text, now = Date.now()) =>
   text.replace(
-    /(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)( \([^()]*\))?/g,
+    /(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?Z)( \((?:now|in \d[^()]*|\d[^()]* ago)\))?/g,
     (_, at, relative) => `${formatTime(Date.parse(at))}${relative ? ` (${formatRelative(Date.parse(at), now)})` : ""}`,
   );
 export const formatCount = (n) => Number(n).toLocaleString("en-US");

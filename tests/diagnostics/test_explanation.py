@@ -1,0 +1,175 @@
+"""Tests the sentences of explanations and their length."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from itertools import product
+from typing import Any
+
+import pytest
+
+from tests.cli.base.test_output import HOUR, NOW, TASK
+from tests.diagnostics.brevity import MAX_LINES, check_brevity
+from z4sql.client import ConnectedConsumer, Failure, Namespace, TaskEvent
+from z4sql.diagnostics.evidence import Evidence, OpenLease, SameCause
+from z4sql.diagnostics.explanation import explain
+from z4sql.diagnostics.history import Change
+from z4sql.diagnostics.states import Situation
+from z4sql.proto.failures import CELERY_STARTED
+
+pytestmark = pytest.mark.fast
+
+SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
+NAMESPACE = Namespace("emails", 5 * MINUTE, 5, SECOND, MINUTE, 2.0, 24 * HOUR, False, None, NOW - HOUR)
+PAUSED = replace(NAMESPACE, paused=True)
+FAILURE = Failure(
+    "f" * 16, "OSError", "OSError: down", "", "", "a:1", "b:2/v2", 3, 1, NOW - HOUR, NOW - MINUTE
+)
+TIMEOUT = replace(
+    FAILURE, fingerprint="e" * 16, error_type="Timeout", error="the attempt timed out after 1 s"
+)
+DUE: dict[str, Any] = {"deliver_at": NOW - HOUR, "next_attempt_at": NOW - 5 * MINUTE}
+LEASED: dict[str, Any] = {
+    "state": "leased",
+    "attempts": 1,
+    "lease_owner": "b:2",
+    "lease_until": NOW + 4 * MINUTE,
+    "last_attempt_at": NOW - MINUTE,
+}
+FINISHED: dict[str, Any] = {
+    "deliver_at": NOW - HOUR,
+    "next_attempt_at": None,
+    "finished_at": NOW - MINUTE / 7,
+}
+
+
+def fail(*failures: Failure) -> dict[str, Any]:
+    last = failures[-1]
+    return {"failures": failures, "error_fingerprint": last.fingerprint, "last_error": last.error}
+
+
+def describe(changes: dict[str, Any], namespace: Namespace = NAMESPACE, **circumstances: Any) -> str:
+    lines, remedy = explain(Situation(replace(TASK, **changes), namespace, NOW, **circumstances))
+    return check_brevity("\n".join([*lines, remedy]).strip())
+
+
+def test_future_task_takes_one_line() -> None:
+    assert describe({}) == "The task is not due yet: it will be due at 2022-04-16T13:00:00Z (in 3 h)."
+
+
+def test_ordinary_success_takes_one_line_and_a_late_one_has_one_measure_of_its_delay() -> None:
+    done = FINISHED | {"state": "done", "attempts": 1, "worker_name": "b:2", "last_attempt_at": NOW - MINUTE}
+    start = "The task completed at 2022-04-16T09:59:51Z (8.6 s ago). "
+    assert describe(done | {"deliver_at": NOW - MINUTE}) == start + "It took 51.4 s on b:2."
+    late = "Attempt 2 started 59 min after the task became due, and took 51.4 s on b:2."
+    assert describe(done | {"attempts": 2}) == start + late
+
+
+@pytest.mark.parametrize(
+    ("consumers", "cause"),
+    [
+        ([], "no consumer of 'emails' is connected.\nStart a worker."),
+        ([(8, 0, False)], "1 consumer of 'emails' is connected but all its slots are busy (8 leased)."),
+        ([(8, 0, False), (1, 5, True)], "are connected but all their slots are busy (9 leased)."),
+        ([(1, 5, True)], "1 consumer of 'emails' is connected but draining."),
+        ([(8, 0, False), (0, 9, False)], "(1 with free capacity), and earlier tasks are delivered first."),
+    ],
+)
+def test_due_task_is_explained_by_its_consumers(consumers: list[tuple[int, int, bool]], cause: str) -> None:
+    text = describe(DUE, consumers=[ConnectedConsumer("a", *one) for one in consumers])
+    assert text.startswith("The task has been due since 2022-04-16T09:55:00Z (5 min ago), but has not")
+    assert text.endswith(cause)
+
+
+def test_task_that_has_just_become_due_is_about_to_be_delivered_only_if_it_has_a_consumer() -> None:
+    assert "about to be" in describe(
+        {"next_attempt_at": NOW}, consumers=[ConnectedConsumer("a", 0, 9, False)]
+    )
+    text = describe({"next_attempt_at": NOW, "namespace": "shop.old"}, consumers=[])
+    assert "no consumer of 'shop.old'" in text and "`aliases`" in text
+
+
+def test_paused_namespace_has_a_remedy_unless_the_pause_ends() -> None:
+    assert describe(DUE, PAUSED).startswith("The namespace 'emails' is paused")
+    assert "namespace resume emails" in describe(DUE, PAUSED)
+    text = describe(DUE, replace(PAUSED, paused_until=NOW + HOUR))
+    assert "until 2022-04-16T11:00:00Z (in 1 h)" in text and "resume" not in text
+    assert "paused" not in describe(DUE, replace(PAUSED, paused_until=NOW - HOUR))
+
+
+def test_last_error_names_only_the_worker_and_the_place_of_the_last_attempt() -> None:
+    traceback = '  File "/srv/shop/mail.py", line 9, in send\n    connect()\n'
+    assert describe(fail(FAILURE) | {"attempts": 3, "traceback": traceback}).splitlines() == [
+        "The task will be retried at 2022-04-16T13:00:00Z (in 3 h), after 3 attempts.",
+        "Last error, at 2022-04-16T09:59:00Z on b:2/v2, in send of mail.py: OSError: down",
+    ]
+
+
+def test_missing_worker_may_have_crashed_unless_it_polls() -> None:
+    assert "may have crashed. The lease expires at 2022-04-16T10:04:00Z" in describe(LEASED, consumers=[])
+    assert "crashed" not in describe(LEASED, consumers=[], evidence=Evidence(OpenLease(is_polled=True)))
+    assert "will be redelivered" in describe(LEASED | {"lease_until": NOW - SECOND})
+
+
+def test_death_is_explained_by_the_limit_that_applied_then() -> None:
+    dead = FINISHED | fail(FAILURE) | {"state": "dead", "attempts": 2}
+    assert "permanent failure in attempt 2" in describe(dead)
+    assert "attempt 2 was interrupted" in describe(dead | fail(TIMEOUT))
+    raised = Change("emails", NOW, "settings_changed", "ada", detail={"max_attempts": {"old": 2, "new": 5}})
+    assert "no attempts left (2 of 2 used)" in describe(dead, history=[raised])
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_warned"),
+    [
+        (fail(FAILURE), False),
+        (fail(TIMEOUT), True),
+        (fail(replace(TIMEOUT, error_type="WorkerLost"), FAILURE), True),
+        (fail(replace(FAILURE, error_type="TimeLimitExceeded")), True),
+        (
+            {"state": "canceled", "events": [TaskEvent(one, NOW, 1, "") for one in ("leased", "canceled")]},
+            True,
+        ),
+    ],
+)
+def test_redrive_has_a_warning_if_an_attempt_was_interrupted(
+    changes: dict[str, Any], is_warned: bool
+) -> None:
+    remedy = describe(FINISHED | {"state": "dead", "attempts": 5} | changes).splitlines()[-1]
+    assert "z4t dead redrive emails" in remedy and ("may already have had its effect" in remedy) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("changes", "conclusion"),
+    [
+        ({"expire_at": NOW + HOUR}, "The task will not run"),
+        ({"expire_at": NOW + 5 * HOUR}, "It expires at"),
+        ({"progress": CELERY_STARTED}, "only with acks_late"),
+        ({"metadata": {"task": "job", "priority": "0"}}, "only if the Django option MAX_ATTEMPTS exceeds 1"),
+        ({"blocked_by": "a limit"}, "only if it can be delivered"),
+        ({"state": "leased", "attempts": 5, "lease_until": NOW}, "becomes dead"),
+    ],
+)
+def test_conclusion_promises_no_retry_that_may_not_happen(changes: dict[str, Any], conclusion: str) -> None:
+    assert conclusion in describe(fail(TIMEOUT) | {"attempts": 1} | changes).splitlines()[0]
+
+
+def test_explanation_has_at_most_seven_lines_when_every_topic_has_something_to_say() -> None:
+    origin = {
+        "created_by": "ada",
+        "producer_host": "web",
+        "producer_process": "a[1]",
+        "producer_release": "1",
+    }
+    other = replace(TASK, id=TASK.id[:-1] + "1", **DUE, **fail(FAILURE))
+    change = Change("emails", NOW - HOUR, "redriven", "ada", "10.0.0.1:1", "ticket 7", TASK.id, 9)
+    history = [change, change._replace(kind="paused"), change._replace(kind="skipped")]
+    states = [{}, DUE, DUE | {"blocker_kind": "group", "blocked_by": "another task comes first"}, LEASED]
+    states += [FINISHED | {"state": state} for state in ("done", "dead", "canceled", "expired")]
+    evidence = Evidence(same_cause=SameCause(9, NOW, is_complete=False), blocker=other, parent=other)
+    for state, namespace in product(states, (NAMESPACE, PAUSED)):
+        task = replace(TASK, **fail(FAILURE, TIMEOUT) | origin | {"attempts": 3} | state)
+        explanation = explain(Situation(task, namespace, NOW, [], history, evidence))
+        for lines, remedy in (explanation, explanation.warn_of_missing_leader(is_cause=True)):
+            assert len(lines) + bool(remedy) <= MAX_LINES and task.last_error in str(lines)

@@ -1,0 +1,28 @@
+"""Formats the counts and times in explanations and alerts."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import Final
+
+from z4sql.times import format_relative, format_timestamp
+
+_BREAKS: Final = re.compile(r"[\s\0-\x1f\x7f-\x9f\ud800-\udfff]+")
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return a phrase such as ``1 task`` or ``2,000 tasks``."""
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def format_time(at: datetime | None, now: datetime | None = None) -> str:
+    """Format `at` to the second, followed by its distance from `now` if that is given. None becomes ""."""
+    if at is None:
+        return ""
+    return format_timestamp(at.replace(microsecond=0)) + (f" ({format_relative(at, now)})" if now else "")
+
+
+def to_line(*texts: str) -> str:
+    """Join `texts` without line breaks and control characters, with which an error could forge output."""
+    return _BREAKS.sub(" ", " ".join(texts)).strip()

@@ -203,9 +203,12 @@ class CommandBuilder:
             any_by_clock |= by_clock
             any_lanes = any_lanes or in_lane
             if task.unique_key:
-                on_existing = task.on_existing.upper() or "SKIP"
-                unique = pb.UniqueTask(on_existing=on_existing, period_us=task.unique_for_ms * 1_000)
-                command.unique_tasks[len(records)].CopyFrom(unique)
+                unique = command.unique_tasks[len(records)]  # The access adds an entry with the defaults.
+                if task.on_existing or task.unique_for_ms:
+                    on_existing = task.on_existing.upper() or "SKIP"
+                    unique.CopyFrom(
+                        pb.UniqueTask(on_existing=on_existing, period_us=task.unique_for_ms * 1_000)
+                    )
             if (request_id or batch_ids) and not by_clock:
                 delays[len(records)] = prefix + encode_delay(task)
             if len(task.payload) > MAX_PAYLOAD_INLINE_BYTES:

@@ -111,6 +111,7 @@ _plans: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 # Use plain integers, because looking up an enum member would dominate the hot paths below.
 _LEASED_EVENT, _ACKED_EVENT = EventKind.LEASED.value, EventKind.ACKED.value
+_UNIQUE_KEY: Final = int(Extra.UNIQUE_KEY)
 _PRIORITY: Final = Extra.PRIORITY.value
 STATE_NAMES = tuple(state.name.lower() for state in State)
 FINISHED = frozenset({State.DONE, State.DEAD, State.CANCELED, State.EXPIRED})
@@ -428,6 +429,18 @@ def has_in_extras(record: bytes, text: bytes) -> bool:
     start = HEADER_BYTES + sum(_LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET))
     start += ORIGIN_BYTES if flags & FLAG_MOVED else 0
     return record.find(text, start, start + EXTRAS_LENGTH_BYTES + extras_length(record, start)) >= 0
+
+
+def read_unique_key(record: bytes) -> bytes:
+    """Return the unique key of an encoded record that has one. This is faster than decoding a `Record`."""
+    at = HEADER_BYTES + sum(_LENGTHS.unpack_from(record, REQUEST_FIELDS_OFFSET)) + EXTRAS_LENGTH_BYTES
+    if record[FLAGS_AT] & FLAG_MOVED:
+        at += ORIGIN_BYTES
+    while True:
+        kind, length = EXTRA.unpack_from(record, at)
+        at += EXTRA.size + length
+        if kind == _UNIQUE_KEY:
+            return record[at - length : at]
 
 
 def read_wait_times(record: bytes) -> tuple[int, bool, int]:

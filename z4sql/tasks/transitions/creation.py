@@ -12,11 +12,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import QuotaExceeded, known_kind
 from z4sql.tasks.formats.keys import SEQUENCE, SUFFIX_BYTES, TIME_BYTES, count_by_namespace, decode_suffix
-from z4sql.tasks.formats.record import Record
+from z4sql.tasks.formats.record import Record, read_unique_key
 from z4sql.tasks.formats.results import (
     BATCH_CONFLICT_ITEM,
     CREATED,
@@ -127,7 +126,7 @@ class _SeparateCreates:
         """The request ID, scope and fingerprint of each task that a client sent as a batch of one."""
         self._counts: Counter[bytes] = Counter()
         self._plain: dict[bytes, bytes] = {}
-        """The new tasks that are stored together at the end, because no later task can look them up."""
+        """The new tasks that are stored together, at the end or before a later task looks one up."""
 
     def apply(self, task_keys: list[bytes], records: list[bytes]) -> bytes:
         """Create the tasks, and return the result of the command."""
@@ -139,8 +138,7 @@ class _SeparateCreates:
             except QuotaExceeded as violation:
                 # No request ID was stored, so the request may be sent again later.
                 parts.append(exceeded.encode_item(violation))
-        has_offset = bool(self._create.clock_us)
-        self._tables.tasks.add_plain([*self._plain], [*self._plain.values()], has_clock_offset=has_offset)
+        self._store_plain()
         count_new_tasks(self._tables, self._counts, self._command.stamp_us)
         return b"".join(parts) + exceeded.encode_list()
 
@@ -182,12 +180,17 @@ class _SeparateCreates:
         self._counts[key[:-SUFFIX_BYTES]] += 1
         if self._has_quotas:
             self._tables.quotas.count(key, 1, task_size(record))
-        if self._orders or self._unique_tasks:
-            self._tables.tasks.add([key], [record], [self._orders[position] if self._orders else b""])
+        if self._orders:
+            self._tables.tasks.add([key], [record], [self._orders[position]])
         else:
             self._plain[key] = record
         if position in self._payloads:
             self._tables.tasks.put_large_payload(key, self._payloads[position])
+
+    def _store_plain(self) -> None:
+        has_offset = bool(self._create.clock_us)
+        self._tables.tasks.add_plain([*self._plain], [*self._plain.values()], has_clock_offset=has_offset)
+        self._plain.clear()
 
     def _check_quotas(self, ns_prefix: bytes, record: bytes, tasks: int, size_bytes: int) -> None:
         if self._has_quotas:
@@ -206,11 +209,15 @@ class _SeparateCreates:
             QuotaExceeded: If the new or the replacing task does not fit into a quota.
         """
         tables, requested = self._tables, self._unique_tasks[position]
-        ns_prefix, name = key[:-SUFFIX_BYTES], Record(record).extras[Extra.UNIQUE_KEY]
+        ns_prefix, name = key[:-SUFFIX_BYTES], read_unique_key(record)
         on_existing = known_kind(OnExisting, requested.on_existing)
-        holder = key_holder(tables, ns_prefix, name)
+        holder = None
+        if tables.unique_keys.find_latest(ns_prefix, name) is not None:
+            self._store_plain()  # An earlier task of this command may be the holder.
+            holder = key_holder(tables, ns_prefix, name)
         if holder is None or (on_existing is OnExisting.REPLACE and not holder.waits):
-            self._check_quotas(ns_prefix, record, 1, task_size(record))
+            if self._has_quotas:
+                self._check_quotas(ns_prefix, record, 1, task_size(record))
             outcome, suffix = _CREATED, key[-SUFFIX_BYTES:]
         else:
             outcome, suffix = ItemOutcome.KNOWN, holder.id_key[-SUFFIX_BYTES:]

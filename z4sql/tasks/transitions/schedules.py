@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from z4sql.proto.failures import ReasonKind
-from z4sql.proto.fields import AUTOMATIC_PREFIX, Extra
+from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import (
     SEQUENCE,
@@ -17,7 +17,7 @@ from z4sql.tasks.formats.keys import (
     format_id,
     namespace_prefix,
 )
-from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Record
+from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Record, read_unique_key
 from z4sql.tasks.formats.results import CREATED, CreateOutcome, ItemOutcome, created_count, item_outcomes
 from z4sql.tasks.tables.quotas import task_size
 from z4sql.tasks.transitions.changes import change_task
@@ -74,7 +74,7 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     """
     if not create.unique_tasks:
         return ""
-    name = Record(create.records[0]).extras[Extra.UNIQUE_KEY]
+    name = read_unique_key(create.records[0])
     holder = key_holder(tables, create.task_keys[0][:-TIME_BYTES], name)
     if holder is None or holder.record is None or not holder.waits:
         return ""
@@ -106,7 +106,7 @@ def _list_outcomes(
             at_us, sequence = decode_suffix(task_key[-TIME_BYTES:] + SEQUENCE.pack(first + position))
             yield outcome(kind="created", at_us=at_us, task_id=format_id(at_us, sequence))
         elif items[position] == ItemOutcome.KNOWN:
-            name = Record(create.records[position]).extras[Extra.UNIQUE_KEY]
+            name = read_unique_key(create.records[position])
             if holder := tables.unique_keys.holder(task_key[:-TIME_BYTES], name, tables.now.monotonic_us):
                 task_id = format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
                 cause = "waiting" if holder.waits else "running"

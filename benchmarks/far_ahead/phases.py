@@ -36,7 +36,7 @@ _PACED_CALLERS: Final = 16
 _LIGHT_PER_SECOND: Final = 10
 _SOON_MS: Final = 1_000
 _SEARCH_PAUSE_S: Final = 5.0
-_QUIET_S: Final = 3.0
+_MAX_QUIET_S: Final = 25
 _MAX_INDEX_S: Final = 1_800.0
 _MAX_START_S: Final = 1_800.0
 _SAMPLE_S: Final = 30.0
@@ -116,14 +116,17 @@ class Run:
         """Search immediately after the load, and again when background work such as indexing has ended."""
         started_s = searched_s = time.monotonic()
         first_s, first_day_s = await self._search()
-        while not await is_idle(self._system.list_servers().values(), _QUIET_S):
+        # z4 pauses between the steps of indexing, for longer if the steps are large.
+        quiet_s, min_quiet_s = 0, min(2 + self._plan.tasks // 20_000, _MAX_QUIET_S)
+        while quiet_s < min_quiet_s:
+            quiet_s = quiet_s + 1 if await is_idle(self._system.list_servers().values(), 1) else 0
             if time.monotonic() - started_s > _MAX_INDEX_S:
                 self._print("search", f"the servers are still busy after {_MAX_INDEX_S:.0f} s")
                 break
             if time.monotonic() - searched_s > 4 * _SAMPLE_S:
                 self._print("search", f"finding a customer takes {(await self._search())[0]:.1f} s")
                 searched_s = time.monotonic()
-        idle_s = time.monotonic() - started_s - _QUIET_S
+        idle_s = time.monotonic() - started_s - quiet_s
         found_s, day_s = zip(*[await self._search() for _ in range(5)], strict=True)
         return {
             "First search for a customer, ms": first_s * 1_000,

@@ -5,8 +5,9 @@ A payload has one of three forms:
 - A Celery message, as `z4sql.contrib.celery.envelopes` stores it. Only its own ``args`` and ``kwargs`` are
   arguments. The envelope and the tasks that a chain or chord embeds are not.
 - A JSON object with only the members ``args`` and ``kwargs``, as the Django backend stores it.
-- Any other JSON document. The members of an object are named arguments, as in a typed task. The tags of
-  `z4sql.client.serialization.tags` are not a part of them.
+- Any other JSON document. The members of an object are named arguments, as in a typed task.
+
+The tags of `z4sql.client.serialization.tags` are not a part of the arguments.
 
 Payloads are untrusted, so reading one never raises an error and never unpickles data. It takes time in
 proportion to the payload's size.
@@ -121,15 +122,14 @@ def read_arguments(payload: bytes, *, can_decompress: bool = True) -> TaskArgume
             arguments.covers_payload = False
             body = _read_body(document, len(payload)) if can_decompress else document.get("body")
             _add_celery_arguments(arguments, document["headers"], body)
-        elif len(document) == 2 and _is_call(document.get("args"), document.get("kwargs")):
-            arguments.add(document["args"])
-            arguments.add(document["kwargs"])
-        elif _TAG_MARKERS.search(payload):
-            untagged = {name: _omit_tags(value) for name, value in document.items()}
-            arguments.covers_payload &= untagged == document
-            arguments.add(untagged)
         else:
-            arguments.add(document)
+            if _TAG_MARKERS.search(payload):
+                untagged = {name: _omit_tags(value) for name, value in document.items()}
+                arguments.covers_payload &= untagged == document
+                document = untagged
+            is_call = len(document) == 2 and _is_call(document.get("args"), document.get("kwargs"))
+            for part in (document["args"], document["kwargs"]) if is_call else (document,):
+                arguments.add(part)
     except (ValueError, RecursionError):
         return None
     return arguments
@@ -181,7 +181,8 @@ def _omit_tags(value: Any) -> Any:
     if type(value) is not dict:
         return zoned[1] if type(value) is str and (zoned := ZONE_TAG.fullmatch(value)) else value
     if value.keys() == {CLASS_TAG, VALUE_TAG}:
-        return _omit_tags(value[VALUE_TAG])
+        is_clock = value[CLASS_TAG] in ("datetime", "time") and type(value[VALUE_TAG]) is str
+        return value[VALUE_TAG].partition("[")[0] if is_clock else _omit_tags(value[VALUE_TAG])
     return {name: _omit_tags(member) for name, member in value.items() if name not in (CLASS_TAG, UNSET_TAG)}
 
 

@@ -53,6 +53,17 @@ async def test_waiting_reports_that_no_worker_serves_the_function(
     waiting.cancel()
 
 
+def test_timeout_of_wait_explains_why_the_task_was_postponed(cluster: TestCluster, client: Client) -> None:
+    app = App("postponed", cluster.address)
+    with app.client:
+        handle = app.task(name="run")(lambda: None).enqueue()
+        with client.consume(handle.namespace, limit=1) as deliveries:
+            next(iter(deliveries)).snooze(delay=3600, reason="the bank is closed")
+        client.get(handle.namespace, handle.id, linearizable=True)
+        with pytest.raises(WaitTimeout, match="postponed it: the bank is closed"):
+            handle.wait(0.1)
+
+
 async def test_documented_test_with_a_real_server_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     guide = (Path(__file__).parents[2] / "docs/how-to/test-your-application.md").read_text()
     examples: dict[str, Any] = {}

@@ -130,7 +130,7 @@ def test_error_omits_the_attribute_names_of_an_object_without_fields() -> None:
 
     with pytest.raises(ValueChanged) as raised:
         check_equal(Bag(()), Bag([]))
-    assert raised.value.describe("value", True).startswith("value[*] would arrive as list.")
+    assert raised.value.describe("value", True) == "value[*] would arrive as list"
 
 
 def test_steps_and_failures_of_middleware_are_protected() -> None:

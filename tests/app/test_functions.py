@@ -16,7 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
-from z4sql.app import App, EnqueueOptions
+from z4sql.app import App, EnqueueOptions, TaskPolicy
 from z4sql.client import Attempt, NewTask, PreconditionFailed, TaskFailed, current_attempt
 from z4sql.client.serialization.serializer import Serializer
 
@@ -80,7 +80,7 @@ def test_option_passed_as_an_argument_is_rejected_with_the_function_and_the_reme
     @app.task
     def greet(name: str) -> None: ...
 
-    with pytest.raises(TypeError, match=r"greet\(name\).*'delay'.*`using`"):
+    with pytest.raises(TypeError, match=r"greet\(name\).*'delay'.*using\(delay="):
         greet.prepare("Ada", delay=3)
 
 
@@ -184,6 +184,35 @@ def test_mistakes_with_the_decorator_are_rejected_at_import_time() -> None:
     assert not app.functions
     app.task(Mailer().send)
     app.task(name="partial", attempt_timeout=None)(partial(typed))
+
+
+@pytest.mark.parametrize("option", [*sorted(TaskPolicy.__optional_keys__), "name", "process"])
+def test_option_of_the_wrong_type_is_rejected_at_import_time(option: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=f"^{option}: must be"):
+        App("shop").task(**{option: b"3"})
+
+
+@pytest.mark.parametrize(
+    ("option", "value"),
+    [
+        *(("max_attempts", value) for value in ("3", 3.0, True, None, 0)),
+        ("max_concurrency", -1),
+        ("rate_limit", 0),
+        ("max_backoff", timedelta(days=8)),
+        ("overlap", "never"),
+    ],
+)
+def test_invalid_option_is_rejected_at_import_time(option: str, value: object) -> None:
+    with pytest.raises((TypeError, ValueError), match=f"^{option}: must be"):
+        App("shop").task(**{option: value})
+
+
+def test_other_mismatch_of_arguments_does_not_mention_options() -> None:
+    function = App("shop").task(name="wait")(lambda delay, count: None)
+    for kwargs in ({}, {"delay": 1}, {"delay": 1, "cuont": 1}):
+        with pytest.raises(TypeError) as raised:
+            function.prepare(**kwargs)
+        assert "using" not in str(raised.value)
 
 
 def test_unresolvable_annotation_is_reported_with_the_name_of_its_function() -> None:

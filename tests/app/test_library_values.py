@@ -5,8 +5,8 @@ import re
 import subprocess
 import sys
 from base64 import b64encode
-from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Mapping, Sequence
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -26,6 +26,7 @@ import pytest
 import pytz
 import sqlalchemy
 from asyncpg.pgproto.pgproto import UUID as DriverUUID  # noqa: N811 - a class
+from dateutil.tz import gettz
 from django.db.models import TextChoices
 from django.utils.datastructures import MultiValueDict
 from django.utils.functional import lazystr
@@ -81,7 +82,7 @@ class Point(NamedTuple):
 
 
 class Event(TypedDict):
-    id: UUID
+    plan: Plan
     count: int
 
 
@@ -110,6 +111,9 @@ def fetch_row() -> Any:
         (timedelta, pd.Timedelta(hours=1), timedelta(hours=1)),
         (tuple[int, str], fetch_row(), (7, "Ada")),
         (dict[str, Any], fetch_row()._mapping, {"id": 7, "name": "Ada"}),
+        (Any, [DRIVER_ID, Point(1.0, 2.0), pd.Timedelta(hours=1)], [ID, (1.0, 2.0), timedelta(hours=1)]),
+        (Any, [pd.Timestamp(LOCAL_NOON), pendulum.instance(LOCAL_NOON).replace(fold=0)], [LOCAL_NOON] * 2),
+        (Any, pytz.timezone("Europe/Berlin").localize(datetime(2027, 3, 27, 12)), LOCAL_NOON),
         (dict, {"subject": lazystr("Welcome")}, {"subject": "Welcome"}),
     ],
     ids=lambda item: type(item).__name__,
@@ -136,6 +140,10 @@ class StructUser(msgspec.Struct):
         (datetime, pd.Timestamp("2027-01-01T00:00:00.000000001")),
         (timedelta, pd.Timedelta(1)),
         (datetime, pd.NaT),
+        *(
+            (Any, value)
+            for value in (pd.Timestamp(1), pd.Timedelta(1), pd.NaT, NOON.replace(tzinfo=gettz("CET")))
+        ),
         (dict, MultiValueDict({"a": ["1", "2"]})),
         (Any, MultiValueDict({"a": ["1", "2"]})),
         (dict[str, str], QueryParams("a=1&a=2")),
@@ -184,9 +192,10 @@ ARGUMENTS = [
     Case(HttpUrl, HttpUrl("https://example.com/hook")),
     Case(bytes, b"text"),
     Case(Any, SafeString("<p>")),
-    Case(str, ID, "allows UUID", UUID),
-    Case(Any, NOON, "as datetime", datetime),
-    Case(dict, {"id": ID, "count": 1}, "as UUID alone in a TypedDict", Event),
+    Case(str, ID, "as UUID", UUID),
+    Case(Any, NOON),
+    Case(dict, {"id": ID, "count": 1}),
+    Case(dict, {"plan": Plan.FREE, "count": 1}, "as Plan alone in a TypedDict", Event),
     Case(bytes, b"\x89PNG", "Base64Bytes", Base64Bytes),
 ]
 RESULTS = [
@@ -196,8 +205,8 @@ RESULTS = [
     Case(Any, {"mean": pd.Series([1, 2]).mean()}),
     Case(Point, Point(1.0, 2.0)),
     Case(dict, None, "allows None", dict | None),
-    Case(Any, (2, "sent"), "as tuple", tuple),
-    Case(Any, Decimal("19.90"), "as Decimal", Decimal),
+    Case(Any, (2, "sent")),
+    Case(Any, Decimal("19.90")),
     Case(Any, {7: "sent"}, "keys() would arrive as str. Annotate it as int", dict[int, str]),
     Case(Any, math.inf, "as float", float),
     Case(Any, httpx.Response(200), "unsupported type Response"),
@@ -221,6 +230,53 @@ def test_value_that_celery_accepts_works_or_needs_the_annotation_that_the_error_
         annotation = case.remedy
     transfer(use, annotation, b64encode(value) if annotation is Base64Bytes else value, seen)
     assert seen[-1] == value or str(seen[-1]) == value or tuple(seen[-1]) == value
+
+
+class Rows:
+    """Like Django's ``QuerySet``, this is iterable, but not a sequence."""
+
+    def __iter__(self) -> Iterator[int]:
+        return iter([1, 2])
+
+
+@pytest.mark.parametrize("use", USES[:3])
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        *((annotation, value) for annotation in (Any, list[int]) for value in (Rows(), np.array([1, 2]))),
+        (list[float], np.array([1.5, 2.5])),
+        (Any, np.int64(1)),
+        *((Any, value) for value in ({1}, b"a", bytearray(b"a"), Path("a"), Plan.FREE, deque([1]), range(2))),
+        (Any, type("Tags", (frozenset,), {})("a")),
+        (str, DRIVER_ID),
+        (set[int], [1, 1]),
+    ],
+    ids=lambda item: type(item).__name__,
+)
+def test_remedy_in_the_error_works(use: str, annotation: Any, value: Any) -> None:
+    with pytest.raises(REJECTIONS) as raised:
+        transfer(use, annotation, value, [])
+    if named := re.search(r"Annotate it as (\w+)", str(raised.value)):
+        annotation = next(kind for kind in reversed(type(value).__mro__) if kind.__name__ == named[1])
+    else:
+        raised.match(r"list\(\.\.\.\)|tolist\(\)")
+        value = value.tolist() if "tolist" in str(raised.value) else list(value)
+    transfer(use, annotation, value, seen := [])
+    assert seen[-1] == value
+
+
+class Table(BaseModel):
+    """Like a table of SQLModel, this skips validation."""
+
+    at: datetime | None
+
+    def __init__(self, **fields: Any) -> None:
+        self.__setstate__(self.model_construct(**fields).__getstate__())
+
+
+def test_error_does_not_advise_the_annotation_that_a_field_has() -> None:
+    with pytest.raises(TypeError, match=r"argument\.at is not restored by its class. Pass an ID"):
+        transfer("argument", Table, Table(at=NOON), [])
 
 
 def test_step_with_an_unsupported_return_type_is_rejected_by_name() -> None:

@@ -75,7 +75,6 @@ OLD_ATTRIBUTES = [
             for read, names in OLD_ATTRIBUTES
             for name in names
         ),
-        (lambda: Snooze(60), "positional"),
         (lambda: Worker(lifespan=lambda: nullcontext(1)), r"lifespan: cannot call .*\(worker\)"),
         (lambda: asyncio.run(await_run_worker()), "use await app.run_worker_async"),
         (lambda: capture_async(await_sleep).run(), "use await sleep_async"),

@@ -7,7 +7,7 @@ import os
 import re
 import traceback
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -55,6 +55,7 @@ from tests.app.values import (
     Times,
     snapshot,
 )
+from tests.cli.runner import run_cli
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.arguments import format_argument_values, format_arguments
@@ -119,10 +120,37 @@ JSON = st.recursive(
     lambda inner: st.lists(inner, max_size=2) | st.dictionaries(TEXTS, inner, max_size=2),
     max_leaves=4,
 )
+OFFSETS = st.builds(
+    timezone,
+    st.timedeltas(timedelta(hours=-23), timedelta(hours=23)).map(
+        lambda one: one // timedelta(seconds=1) * timedelta(seconds=1)
+    ),
+)
+STANDARD = st.recursive(
+    st.one_of(
+        JSON,
+        TIMES,
+        st.datetimes(timezones=ZONES | OFFSETS),
+        st.dates(),
+        st.times(timezones=ZONES | OFFSETS),
+        st.timedeltas(),
+        st.decimals() | st.sampled_from(["1.0E+3", "-0.00", "-NaN7", "sNaN", "1E-4000"]).map(Decimal),
+        st.uuids(),
+    ),
+    lambda inner: (
+        st.lists(inner, max_size=2)
+        | st.tuples(inner, inner)
+        | st.just(())
+        | st.dictionaries(TEXTS, inner, max_size=2)
+    ),
+    max_leaves=5,
+)
+"""The values that need no annotation."""
 OUTCOMES = st.one_of(st.builds(kind, by=TEXTS) | st.builds(kind) for kind in (Approved, Rejected))
 KEYS_BY_TYPE = {int: st.integers(), str: TEXTS, UUID: st.uuids(), date: st.dates(), Color: st.just(Color.RED)}
 SUPPORTED = KEYS_BY_TYPE | {
-    Any: JSON,
+    Any: STANDARD,
+    dict: st.dictionaries(TEXTS, STANDARD, max_size=2),
     None: st.none(),
     bool: st.booleans(),
     float: st.floats(),
@@ -191,6 +219,52 @@ def test_receiver_gets_an_equal_value_or_none(data: st.DataObject, is_doubtful: 
             assert snapshot(received) == expected or (is_converted and received == value)
 
 
+@given(value=STANDARD, position=st.integers(0, 5), encrypts=st.booleans())
+def test_standard_type_needs_no_annotation(value: Any, position: int, encrypts: bool) -> None:
+    annotation, value = [
+        (Any, value),
+        (list, [value]),
+        (tuple, (value,)),
+        (dict | None, {"z4_class": value}),
+        (Mapping[str, Any], {"z4_class": "Paid", "z4_value": value}),
+        (Box[Any], Box(value)),
+    ][position]
+    for use in USES[:3]:
+        transfer(use, annotation, value, seen := [], encrypts=encrypts)
+        assert seen and all(snapshot(received) == snapshot(value) for received in seen)
+
+
+@pytest.mark.parametrize("zone", [None, UTC, BERLIN])
+@pytest.mark.parametrize("value", [REPEATED, SKIPPED, SKIPPED.replace(day=1), time(9)])
+def test_fold_arrives_without_an_annotation(value: datetime | time, zone: Any) -> None:
+    serializer, sent = build(Any), [value.replace(tzinfo=zone, fold=fold) for fold in (0, 1)]
+    received = serializer.load_result(serializer.encode_result(sent))
+    assert list(map(repr, received)) == list(map(repr, sent))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        REPEATED,
+        SKIPPED.replace(tzinfo=UTC),
+        date.min,
+        time(9, 0, 1, 500),
+        timedelta(400, 1),
+        Decimal("9.90"),
+        uuid4(),
+        (1, ("a",)),
+    ],
+    ids=lambda value: type(value).__name__,
+)
+def test_wrapper_is_searched_like_an_annotated_value_and_survives_adding_the_annotation(value: Any) -> None:
+    wrapped, annotated = (build(kind).encode_arguments((value,), {}) for kind in (Any, type(value)))
+    for show in (format_arguments, format_argument_values):
+        assert show(wrapped) == show(annotated) and "z4_" not in show(wrapped)
+    assert snapshot(build(type(value)).decode_arguments(wrapped).args) == snapshot((value,))
+    variadic = Serializer(lambda *args, **kwargs: None).encode_arguments((value,), {"key": value})
+    assert format_argument_values(variadic) == format_argument_values(annotated)
+
+
 class Upload(BaseModel):
     content: Base64Bytes
     url: AnyUrl
@@ -255,6 +329,17 @@ def test_common_value_arrives_unchanged(use: str, annotation: Any, value: Any) -
     ("annotation", "value", "stored"),
     [
         (datetime, REPEATED, "2027-10-31T02:15:00+01:00[Europe/Berlin]"),
+        (
+            Any,
+            REPEATED,
+            {"z4_class": "datetime", "z4_value": "2027-10-31T02:15:00+01:00[Europe/Berlin][fold=1]"},
+        ),
+        (
+            Any,
+            (Decimal("9.90"),),
+            {"z4_class": "tuple", "z4_value": [{"z4_class": "Decimal", "z4_value": "9.90"}]},
+        ),
+        (Moment | dict, {"at": REPEATED}, {"at": "2027-10-31T02:15:00+01:00[Europe/Berlin]"}),
         (Paid | Declined, Declined("x"), {"z4_class": "Declined", "charge": "x"}),
         (Color | Light, Light.RED, {"z4_class": "Light", "z4_value": "red"}),
         (Rejected | None, Rejected(), {"by": "", "z4_unset": ["by"]}),
@@ -281,7 +366,7 @@ def test_value_is_one_json_document_with_its_tags(annotation: Any, value: Any, s
         (Color, "red", Color.RED),
         (dict[UUID, int], {UUID(int=1).hex: 1}, {UUID(int=1): 1}),
         (datetime, "2027-01-01T00:00:00.000Z", datetime(2027, 1, 1, tzinfo=UTC)),
-        (Iterable[int], partial(iter, [1, 2]), [1, 2]),
+        (Iterable[int], (1, 2), [1, 2]),
         (list[str], {"a": 1}.keys(), ["a"]),
         (Line, Line(Color.RED, 1), Line("red", 1.0)),
         (Refund, {"order": 7}, Refund(7)),
@@ -289,7 +374,7 @@ def test_value_is_one_json_document_with_its_tags(annotation: Any, value: Any, s
     ],
 )
 def test_annotation_can_ask_for_a_conversion(annotation: Any, value: Any, expected: Any) -> None:
-    transfer("argument", annotation, value() if callable(value) else value, seen := [])
+    transfer("argument", annotation, value, seen := [])
     assert snapshot(seen[0]) == snapshot(expected)
 
 
@@ -324,7 +409,12 @@ class StoredRejection(Rejected):
     [
         (Any, lambda: {"sesame": Paid("sesame")}, r"\[.*\] would arrive as dict. Annotate it as Paid"),
         (Any, lambda: [object()], r"\[.\] has the unsupported type object. Use"),
-        (Any, itertools.count, "iterator.*Pass a list"),
+        (Any, itertools.count, "iterator.*Call list"),
+        (Iterable[int], itertools.count, "iterator.*Call list"),
+        (Any, lambda: {"z4_class": "UUID", "z4_value": "sesame"}, "mistaken for z4's wrapper"),
+        (list, lambda: [({"z4_value": [], "z4_class": "tuple"},)], r"\[.\]\[.\] would be mistaken"),
+        (Any, lambda: Decimal("1E+9999"), "annotation"),
+        (Any, lambda: ({1},), r"\[.\] would arrive as list. Annotate it as set"),
         (Any, lambda: ["sesame\ud800"], "surrogate"),
         (Any, lambda: [10**5000], "digits"),
         (bytes, lambda: b"sesame\xff", "Base64Bytes"),
@@ -340,7 +430,7 @@ class StoredRejection(Rejected):
         (Light, lambda: Color.RED, "from Color to Light"),
         (UUID | str, lambda: str(UUID(int=1)), "would arrive as UUID"),
         (Rejected | dict, lambda: Rejected().model_dump(), "would arrive as Rejected"),
-        (Any, lambda: type("DriverId", (UUID,), {})(int=1), "Annotate it as UUID alone"),
+        (str, lambda: type("DriverId", (UUID,), {})(int=1), "annotation|Annotate it as UUID alone"),
         (Base64Bytes, lambda: b"sesame!!!!AA", "pass base64"),
         (Line, lambda: Line("a", 2**60 + 1), r"\.price would arrive as float"),
         (Text, lambda: {"at": "", "sesame": 1}, "is not a field"),
@@ -352,7 +442,7 @@ class StoredRejection(Rejected):
         (list[Account], lambda: [Account(api_key="sesame")], r"\.api_key has exclude=True"),
         (Rejected, lambda: StoredRejection(password_hash="sesame"), "would arrive as Rejected"),
         (Line, build_line_with_attribute, "different Line"),
-        (Lazy, lambda: Lazy(items=[1]), r"\.items is an iterator"),
+        (Lazy, lambda: Lazy(items=[1]), r" is an iterator"),
         (list[list[int] | list[str]], lambda: [iter("ab")], r"\[.\] is an iterator"),
         (Annotated[str, AfterValidator(lambda text: text + "!")], lambda: "sesame", "different str"),
     ],
@@ -369,20 +459,28 @@ def test_error_names_the_part_that_would_change_but_no_content(
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "cause"),
+    ("annotation", "value", "cause", "encrypt"),
     [
-        (dict, None, "allows None"),
-        (Any, object(), "unsupported type"),
-        (str, "x" * 70_000, "at most 65536 bytes"),
-        (Any, {"z4_not_stored": ""}, "reserved"),
+        (dict, None, "allows None", []),
+        (Any, object(), "unsupported type", []),
+        (str, "x" * 70_000, "at most 65536 bytes", []),
+        (Any, {"z4_not_stored": ""}, "reserved", []),
+        (Any, {"sesame": {"sesame"}}, "would arrive as list", ["return"]),
     ],
-    ids=["invalid", "unsupported", "large", "reserved"],
+    ids=["invalid", "unsupported", "large", "reserved", "encrypted"],
 )
 async def test_task_is_done_although_its_result_cannot_be_stored(
-    cluster: TestCluster, caplog: pytest.LogCaptureFixture, annotation: Any, value: Any, cause: str
+    cluster: TestCluster,
+    caplog: pytest.LogCaptureFixture,
+    annotation: Any,
+    value: Any,
+    cause: str,
+    encrypt: list[str],
 ) -> None:
-    app, runs = App(uuid4().hex, cluster.address), []
-    send = app.task(name="send")(annotate(lambda: runs.append(1) or value, **{"return": annotation}))
+    app, runs = App(uuid4().hex, cluster.address, encryption_keys=KEYS), []
+    send = app.task(name="send", encrypt=encrypt)(
+        annotate(lambda: runs.append(1) or value, **{"return": annotation})
+    )
     with app.client:
         handle = send.enqueue()
         async with working(app):
@@ -393,7 +491,11 @@ async def test_task_is_done_although_its_result_cannot_be_stored(
             )
         task = handle.get()
     assert (task.state, runs, logged[0].levelname) == ("done", [1], "ERROR")
-    assert cause in json.loads(task.result)["z4_not_stored"]
+    assert cause in json.loads(task.result)["z4_not_stored"] and b"sesame" not in task.result
+    with pytest.raises(ValueError, match=cause):
+        cluster.client.wait(task.namespace, task.id)
+    waited = run_cli("z4t", "-t", cluster.address, "task", "wait", task.namespace, task.id)
+    assert (waited.returncode, waited.stdout) == (1, "") and cause in waited.stderr
 
 
 class Session(BaseModel):
@@ -472,16 +574,50 @@ class Approval(BaseModel):
         (Quote, {"value": {"total": "1", "z4_unset": []}}),
         (Quote, {"value": {"total": 1, "z4_unset": "total"}}),
         (Quote, {"value": {"total": 1, "new": 1, "z4_unset": ["new"]}}),
+        *(
+            (annotation, {"value": [{"z4_class": name, "z4_value": content}]})
+            for annotation in (Any, list, list[int] | list)
+            for name, content in [
+                ("Decimal", "1e99999999"),
+                ("Decimal", "9" * 500_000),
+                ("Decimal", "nine"),
+                ("Decimal", [0, [1], 2]),
+                ("UUID", 7),
+                ("tuple", "ab"),
+                ("tuple", reduce(lambda one, _: [{"z4_class": "tuple", "z4_value": one}], range(400), [])),
+                ("timedelta", "P9999999999999D"),
+                ("datetime", "2027-01-01T00:00:00Z[/etc/passwd]"),
+                ("datetime", "9999-12-31T23:59:59Z[Europe/Berlin]"),
+                ("time", "09:00[../../etc/passwd]"),
+                ("time", "[" * 500_000),
+            ]
+        ),
+        (str, {"value": {"z4_class": "UUID", "z4_value": str(UUID(int=1))}}),
+        (Lazy, {"value": {"items": [1]}}),
         (datetime, {"value": "2027-01-01T00:00:00Z[../../etc/passwd]"}),
         (datetime, {"value": "2027-01-01T00:00:00Z[/etc/passwd]"}),
         (datetime, {"value": "2027-01-01T00:00:00Z[Mars/Olympus]"}),
     ],
+    ids=lambda item: str(item)[:60],
 )
 def test_stored_data_selects_only_what_the_annotation_allows_at_its_position(
     annotation: Any, members: Any
 ) -> None:
     with pytest.raises(ValueError, match="'value'"):
         build(annotation).decode_arguments(json.dumps(members).encode())
+
+
+@pytest.mark.parametrize("name", ["Paid", "set", "os.system", "decimal.Decimal", ["UUID"], None])
+def test_wrapper_selects_only_from_the_closed_list(name: Any) -> None:
+    stored = {"z4_class": name, "z4_value": "1"}
+    assert build(Any).load_result(json.dumps(stored).encode()) == stored
+
+
+def test_advice_about_lambdas_is_given_only_for_steps() -> None:
+    for use in USES[:3]:
+        with pytest.raises(REJECTIONS) as raised:
+            transfer(use, Any, {1}, [])
+        assert ("lambda" in str(raised.value)) == (use == "step")
 
 
 def test_omitted_parameter_is_neither_converted_nor_passed() -> None:

@@ -1,10 +1,21 @@
 """Tests with the arguments, results and steps that earlier releases have stored."""
 
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Iterator
+from typing import Any
 from uuid import uuid4
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from tests.app.test_deploys import working
+from tests.app.test_round_trip import KEYS, annotate, draw_types
+from tests.app.values import snapshot
+from tests.system.releases import ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import NewTask, current_attempt
@@ -14,6 +25,52 @@ pytestmark = pytest.mark.system
 
 NOTED, ENCRYPTED = b'[1]\ntypes:["tuple"]', b"z4enc:1:old:bm9uY2U=:Y2lwaGVy"
 """A value with a note of release 0.5.0, and one that release 0.4.0 has encrypted."""
+OLD_SENDER = """
+import pickle, sys
+from z4sql.app import App
+from z4sql.versions import RELEASE
+
+assert RELEASE == "0.6.0"
+while sys.stdin.buffer.peek():
+    annotation, value, keys, encrypt = pickle.load(sys.stdin.buffer)
+    def echo(value): ...
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    function = App("shop", encryption_keys=keys).task(encrypt=encrypt)(echo)
+    try:
+        payload, result = function.prepare(value).task.payload, function._serializer.encode_result(value)
+        stored = payload, result, function._serializer.load_result(result)
+    except (TypeError, ValueError):
+        stored = None
+    pickle.dump(stored, sys.stdout.buffer)
+    sys.stdout.flush()
+"""
+
+
+@pytest.fixture(scope="module")
+def old_sender(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    variables = os.environ | {"PYTHONPATH": f"{source_of('0.6.0', tmp_path_factory.mktemp('old'))}:{ROOT}"}
+    command = [sys.executable, "-P", "-c", OLD_SENDER]
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield process
+
+
+@given(data=st.data(), encrypt=st.sampled_from([[], ["value"]]))
+def test_value_that_0_6_0_accepts_is_read_and_stored_as_by_0_6_0(
+    old_sender: Any, data: st.DataObject, encrypt: list[str]
+) -> None:
+    """Both releases can therefore run a task until its code starts to use a type without an annotation."""
+    annotation, values = data.draw(draw_types(is_doubtful=True))
+    pickle.dump((annotation, value := data.draw(values), KEYS, encrypt), old_sender.stdin)
+    old_sender.stdin.flush()
+    if stored := pickle.load(old_sender.stdout):
+        payload, result, loaded = stored
+        echo = annotate(lambda value: None, value=annotation, **{"return": annotation})
+        function = App("shop", encryption_keys=KEYS).task(name="echo", encrypt=encrypt)(echo)
+        arguments = function._invoker.decode_arguments(NewTask(function.namespace, payload=payload)).args
+        assert snapshot([*arguments, function._invoker.serializer.load_result(result)]) == snapshot(
+            [loaded] * 2
+        )
+        assert function._invoker.serializer.encode_result(value) == result
 
 
 async def test_worker_leaves_a_task_with_an_obsolete_value_intact(cluster: TestCluster) -> None:

@@ -86,6 +86,8 @@ def test_every_command_has_a_one_line_usage_and_reports_an_unknown_flag_first(
     [
         ("schedule create x --evry 1h", "unknown flag '--evry', did you mean '--every'"),
         ("schedule create x --evry=1h", "unknown flag '--evry', did you mean '--every'"),
+        ("schedule create x --no-every", "unknown flag '--no-every'; see"),
+        ("schedule unpause x", "unknown command 'unpause'; see"),
         ("schedule create x", "--cron --every is required"),
         ("schedule create x --every --payload a", "--every: needs a value"),
         ("--every 1h schedule create x", "'--every' must come after the command"),
@@ -94,6 +96,10 @@ def test_every_command_has_a_one_line_usage_and_reports_an_unknown_flag_first(
 )
 def test_usage_error_names_the_first_mistake(line: str, message: str) -> None:
     assert message in report_error(z4t.make_parser(), line.split())
+
+
+def test_worker_does_not_suggest_reload_for_preload() -> None:
+    assert "unknown flag '--preload'; see" in report_error(build_parser(), ["shop:app", "--preload"])
 
 
 @pytest.mark.parametrize(

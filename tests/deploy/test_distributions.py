@@ -37,7 +37,7 @@ package = importlib.import_module(sys.argv[1])
 if package.__name__ == "z4sql.client":
     for module in pkgutil.walk_packages(package.__path__, "z4sql.client."):
         # These two import pydantic, and are imported when a typed task or a step first needs them.
-        if not module.name.endswith(("serialization.codec", "serialization.tags")):
+        if not module.name.endswith(("serialization.codec", "serialization.tags", "serialization.wrappers")):
             importlib.import_module(module.name)
 files = {name: getattr(module, "__file__", None) for name, module in sys.modules.items()}
 added = {name: file for name, file in files.items() if file and name not in preloaded}

@@ -18,7 +18,7 @@ from contextlib import (
 )
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
@@ -29,10 +29,9 @@ from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
 from z4sql.app.injection import QueuedCall
 from z4sql.app.invocation import Invoker
-from z4sql.app.policies import DURATION_OPTIONS, SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy
+from z4sql.app.policies import SCHEDULE_OPTIONS, PolicyReconciler, TaskPolicy, parse_policy
 from z4sql.client import AccessDenied, Client, NewTask, Task, Tls, TokenFile, Z4Error
 from z4sql.client.connections.http_connection import run_blocking
-from z4sql.client.model import to_timedelta
 from z4sql.client.runtime.hook_checks import (
     check_manager_factory,
     check_middleware,
@@ -216,19 +215,19 @@ class App:
             The `TaskFunction`, or a decorator that returns it.
 
         Raises:
-            TypeError: An option or a name in `encrypt` or `injected` is unknown, a duration has the wrong
+            TypeError: An option or a name in `encrypt` or `injected` is unknown, an option has the wrong
                 type, the function is a generator or an unbound method, or it has both a schedule and required
                 parameters.
-            ValueError: Another function has the same name.
+            ValueError: An option is out of range, or another function has the same name.
         """
-        for option in DURATION_OPTIONS.intersection(options):
-            if options[option] is not None:
-                options[option] = to_timedelta(options[option], option)
-        policy = cast(TaskPolicy, options)
-        if unknown := policy.keys() - TaskPolicy.__optional_keys__:
+        if unknown := options.keys() - TaskPolicy.__optional_keys__:
             others = "name", "aliases", "process", "encrypt", "injected", "on_dead"
             known = ", ".join(sorted({*others, *TaskPolicy.__optional_keys__}))
             raise TypeError(f"unknown option {min(unknown)!r} for @app.task; the options are {known}")
+        policy = parse_policy(options)
+        for option, value, kind in (("name", name, str), ("process", process, bool)):
+            if not isinstance(value, kind):
+                raise TypeError(f"{option}: must be {kind.__name__}, got {value!r}")
 
         def register(function: Callable[..., Any]) -> TaskFunction[..., Any, Any]:
             if not name and not hasattr(function, "__name__"):

@@ -145,6 +145,8 @@ class _Wait:
                 await connection.call(Rpc.GET_TASK, request, pb.Task, self._call_timeout_s)
             )
             status = f"{task.state}: {task.blocked_by}" if task.blocked_by else task.state
+            if snooze := next((one for one in task.events[-1:] if one.kind == "snoozed"), None):
+                status += f". Its last attempt postponed it: {snooze.detail or 'no reason was given'}"
             namespaces = AsyncNamespaces(connection, self._call_timeout_s)
             is_unserved = task.state == "scheduled" and not await namespaces.consumers(task.namespace)
         if is_unserved:

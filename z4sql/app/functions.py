@@ -322,7 +322,7 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         return replace(prepared, task=replace(task, metadata={**task.metadata, **find_origin(task.metadata)}))
 
     def _prepare(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> PreparedTask[ResultT]:
-        payload = self._invoker.serializer.encode_arguments(args, kwargs)
+        payload = self._invoker.serializer.encode_arguments(args, kwargs, EnqueueOptions.__optional_keys__)
         task = NewTask(self.namespace, payload=payload, **self._options)
         if self.encrypted:
             task = replace(task, payload=self._app.keyring.seal(task, payload, self.encrypted))

@@ -27,7 +27,7 @@ from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
 from datetime import timedelta
-from typing import Any, Final, TypedDict, get_args, get_type_hints
+from typing import Any, Final, TypedDict, cast, get_args, get_type_hints
 
 from z4sql.client import (
     Client,
@@ -39,8 +39,9 @@ from z4sql.client import (
     Z4Error,
     change_reason,
 )
+from z4sql.client.model import to_timedelta
 from z4sql.client.runtime.origins import build_worker_name
-from z4sql.proto.fields import HOLD_KEY, CatchUp, Overlap
+from z4sql.proto.fields import HOLD_KEY, SETTINGS, CatchUp, Overlap
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
@@ -124,9 +125,7 @@ class TaskPolicy(TypedDict, total=False):
 SCHEDULE_OPTIONS: Final = frozenset(
     {"cron", "every", "time_zone", "jitter", "overlap", "catch_up", "catch_up_within", "expire_after"}
 )
-DURATION_OPTIONS: Final = frozenset(
-    name for name, kind in get_type_hints(TaskPolicy).items() if timedelta in get_args(kind)
-)
+_OPTION_TYPES: Final = get_type_hints(TaskPolicy)
 _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
     "max_attempts": 20,
     "min_backoff": timedelta(seconds=1),
@@ -142,6 +141,36 @@ _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
     "burst_per_key": None,
     "dead_retention": timedelta(days=14),
 }
+
+
+def parse_policy(options: Mapping[str, Any]) -> TaskPolicy:
+    """Return `options` with each duration as a timedelta. Only a peer can parse a cron expression or a rate.
+
+    Raises:
+        TypeError: An option has the wrong type.
+        ValueError: An option is out of range.
+    """
+    policy, ranges = dict(options), {row.attribute: row for row in SETTINGS}
+    for name, value in options.items():
+        allowed = get_args(_OPTION_TYPES[name]) or (_OPTION_TYPES[name],)
+        if value is None and _DEFAULT_SETTINGS.get(name) is None:
+            continue
+        if timedelta in allowed:
+            policy[name] = to_timedelta(value, name)
+        elif isinstance(allowed[0], str):
+            if value not in allowed:
+                raise ValueError(f"{name}: must be one of {', '.join(allowed)}, got {value!r}")
+        elif isinstance(value, bool) or not isinstance(
+            value, (*allowed, int) if float in allowed else allowed
+        ):
+            raise TypeError(f"{name}: must be {' or '.join(one.__name__ for one in allowed)}, got {value!r}")
+        if (row := ranges.get(name)) and not isinstance(value, str):
+            low, high = (row.to_attribute(bound) for bound in (max(row.minimum, 0), row.maximum))
+            if row.is_limit and value == row.unset:
+                raise ValueError(f"{name}: must be positive, got {value}; pass None for no limit")
+            if not low <= policy[name] <= high:
+                raise ValueError(f"{name}: must be between {low} and {high}, got {policy[name]}")
+    return cast("TaskPolicy", policy)
 
 
 def get_setting(policy: Mapping[str, Any], option: str) -> Any:

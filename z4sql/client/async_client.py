@@ -41,6 +41,7 @@ from z4sql.client.resources.namespaces import AsyncNamespaces
 from z4sql.client.resources.quotas import AsyncQuotas
 from z4sql.client.resources.schedules import AsyncSchedules
 from z4sql.client.runtime.origins import add_origin, build_worker_name, running_parent, warn_if_own_key
+from z4sql.client.serialization.results import check_stored
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_CHANGED_IDS, BulkChange, OnExisting, TaskState
 from z4sql.proto.rpcs import Rpc
@@ -306,6 +307,7 @@ class AsyncClient:
             WaitTimeout: The task did not finish within `timeout`.
             Unavailable: The cluster was unreachable for longer than the client's timeout. Wait again.
             NotFound: The task does not exist, for example because its retention has expired.
+            ValueError: The task is done, but the result of its typed or Django function could not be stored.
         """
         timeout_s = to_timeout_s(timeout)
         limit_s = time.monotonic() + max(timeout_s, 0.0) + WAIT_GRACE_S
@@ -336,6 +338,7 @@ class AsyncClient:
                     raise
                 raise WaitTimeout(f"timed out waiting for task {task_id or unique_key}: {error}") from error
             if task.state == "done":
+                check_stored(task.result)
                 return task.result
             if task.HasField("finished_at"):
                 raise TaskFailed(cast("TaskState", task.state), task.last_error)

@@ -190,14 +190,18 @@ class Retry(HandlerVerdict):
     """Raised by a handler to fail the current attempt and have the task retried.
 
     Args:
-        error: The text to store as the task's last error (default: a generic message).
+        error: The text to store as the task's last error (default: a generic message). A duration that
+            is the only argument is the delay, as in ``Retry(60)``.
         delay: The delay before the retry, as a timedelta or in seconds (default: the namespace's backoff).
 
     Raises:
         ValueError: `delay` is negative or longer than 366 days.
     """
 
-    def __init__(self, error: str = "", *, delay: timedelta | float | None = None) -> None:
+    def __init__(self, error: str | timedelta | float = "", delay: timedelta | float | None = None) -> None:
+        if delay is None and isinstance(error, timedelta | int | float):
+            delay = error
+            error = ""
         super().__init__(error or "the handler requested a retry")
         self.delay = validate_delay(delay)
         """The delay as a timedelta, or None for the default."""
@@ -214,7 +218,7 @@ class Snooze(HandlerVerdict):
         ValueError: `delay` is negative or longer than 366 days.
     """
 
-    def __init__(self, *, delay: timedelta | float | None = None, reason: str = "") -> None:
+    def __init__(self, delay: timedelta | float | None = None, reason: str = "") -> None:
         super().__init__(reason)
         self.delay = validate_delay(delay)
         """The delay as a timedelta, or None for the default."""

@@ -65,7 +65,7 @@ INCOMPATIBLE_PREFIX: Final = "waiting for a compatible worker: "
 """The start of the reason for a snooze of the kind ``incompatible``. It has the same readers."""
 
 CLASS_TAG: Final = "z4_class"
-"""The member of a typed task's JSON that selects a class of a union."""
+"""The member of a typed task's JSON that selects a class of a union, or a standard type."""
 VALUE_TAG: Final = "z4_value"
 """The member next to `CLASS_TAG` that holds the JSON of a class without named fields."""
 UNSET_TAG: Final = "z4_unset"

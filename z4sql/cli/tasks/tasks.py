@@ -396,7 +396,10 @@ def _wait(options: argparse.Namespace) -> None:
     references = _select_tasks(options)
     client = connect(options)
     for namespace, task_id in references:
-        result = client.wait(namespace, task_id, timeout=options.timeout_s)
+        try:
+            result = client.wait(namespace, task_id, timeout=options.timeout_s)
+        except ValueError as error:
+            raise CommandError(f"{task_id}: {error}") from None
         if options.output == "json":
             print_json({"id": task_id, **bytes_json("result", result)}, lines=True)
         elif result:

@@ -118,5 +118,7 @@ def format_value(action: argparse.Action) -> str:
 
 
 def _describe_unknown(kind: str, value: str, known: Iterable[str]) -> str:
-    matches = get_close_matches(value, known, n=1)
-    return f"unknown {kind} {value!r}" + (f", did you mean {matches[0]!r}" if matches else "")
+    match = next(iter(get_close_matches(value, known, n=1)), "")
+    # A prefix makes a different word, as in "preload" and "unpause", and the shorter one could do harm.
+    is_typo = not re.fullmatch(rf"-*\w[\w-]*{re.escape(match.lstrip('-'))}", value)
+    return f"unknown {kind} {value!r}" + (f", did you mean {match!r}" if match and is_typo else "")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -81,11 +82,13 @@ def map_keys(kind: Any) -> dict[str, str]:
 
 def walk(annotation: Any) -> Iterator[list[Any]]:
     """Yield the alternatives of `annotation`, and of the annotations of its items and fields."""
-    pending, seen = [annotation], {}
+    pending, seen = [annotation], defaultdict[str, list[Any]](list)
     while pending:
-        if id(annotation := pending.pop()) in seen:
+        # A generic recursive alias yields a new object at each level. Annotations may be unhashable.
+        annotation = pending.pop()
+        if annotation in (similar := seen[repr(annotation)]):
             continue
-        seen[id(annotation)] = annotation
+        similar.append(annotation)
         yield (kinds := list_alternatives(annotation))
         for kind in kinds:
             pending += get_args(kind)

@@ -7,38 +7,43 @@ import json
 import math
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
-from types import NoneType
-from typing import Any, Final
+from itertools import chain
+from types import NoneType, UnionType
+from typing import Any, Final, Union, get_args, get_origin
 
+import pydantic_core
 from pydantic import PydanticSchemaGenerationError, PydanticUserError, TypeAdapter, ValidationError
 
 from z4sql.client.serialization.annotations import get_class, is_record, list_alternatives, walk
 from z4sql.client.serialization.equality import (
+    IS_ITERATOR,
     Path,
+    TypeChanged,
     ValueChanged,
     check_conversion,
     check_equal,
+    dump_builtin,
     is_identical,
-    is_plain,
+    read_fields,
     to_json,
 )
 from z4sql.client.serialization.tags import (
     NEEDS_ENCRYPTION,
     UNSUPPORTED,
-    USE_SUPPORTED,
     TagReader,
     add_tags,
     get_adapter,
     may_have_tags,
     validate_built,
 )
+from z4sql.proto.fields import CLASS_TAG
 
 _SCALARS: Final = (str, int, float, bool, NoneType)
-_COLLECTIONS: Final = (Iterable, Sequence, list, tuple, set, frozenset)
-_USE_WRAPPER: Final = ". To annotate a lambda or a library's function, call it from your own function"
+_CLASS_MARKER: Final = CLASS_TAG.encode()
+_USE_SUPPORTED: Final = "Use a dataclass, a pydantic model or plain JSON values such as an ID"
 _NEEDS_JSON_LITERAL: Final = (
     "matches a Literal that JSON cannot express. Annotate its class, or use a StrEnum or an IntEnum"
 )
@@ -67,12 +72,12 @@ class Codec:
             is_unknown = isinstance(error, PydanticSchemaGenerationError)
             raise TypeError(
                 f"{name} has the unsupported type {inspect.formatannotation(annotation)}. "
-                + (USE_SUPPORTED if is_unknown else error.message)
+                + (_USE_SUPPORTED if is_unknown else error.message)
             ) from error
-        self._kinds = kinds = list_alternatives(annotation)
-        is_scalar = all(kind in _SCALARS for kind in kinds) and "Annotated" not in repr(annotation)
-        is_alias = type(annotation).__name__ == "TypeAliasType" or hasattr(annotation, "__supertype__")
-        self._scalars = _SCALARS if annotation is Any else kinds if is_scalar and not is_alias else ()
+        self._kinds = list_alternatives(annotation)
+        members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else (annotation,)
+        is_scalar = all(member in _SCALARS for member in members)
+        self._scalars = _SCALARS if annotation is Any else members if is_scalar else ()
 
     def is_plain_scalar(self, value: Any) -> bool:
         """Return True if `value` is valid and survives JSON unchanged, so that it needs no further check."""
@@ -93,28 +98,21 @@ class Codec:
         if self.is_plain_scalar(value) or self._is_own_json(value):
             return value
         try:
-            classes = list(map(get_class, self._kinds))
-            if isinstance(value, Iterator | tuple) and any(kind in _COLLECTIONS for kind in classes):
-                # pydantic retains a tuple for `Sequence`, but would load it as a list.
-                is_kept = isinstance(value, tuple) and (tuple in classes or type(value) is not tuple)
-                value = value if is_kept else list(value)
-            value = _resolve_lazy(value, ())
-            check = check_equal if self._has_class_or_mapping else check_conversion
-            check(value, valid := self._settle(self._adapter.validate_python(value)))
-            with suppress(ValueError):
-                return self._encode_valid(valid, by_alias=True)
-            # A model cannot read the key that it writes for a field with only a ``serialization_alias``.
-            return self._encode_valid(valid, by_alias=False)
+            return self._convert(value)
         except Exception as error:  # A validator may raise anything.
             raise self._explain(error, self._is_confidential, is_sender=True) from None
 
-    def decode(self, stored: Any, is_decrypted: bool = False) -> Any:
+    def decode(self, stored: Any, source: bytes, is_decrypted: bool = False) -> Any:
         """Return the value for JSON that another version of the code, or an attacker, may have written.
+
+        `source` is the document that contains `stored`.
 
         Raises:
             ValueError: The value is invalid, or loading it would drop a field or change a JSON type. The
                 message does not quote a value that `is_decrypted`.
         """
+        if self._annotation is Any and _CLASS_MARKER not in source:
+            return stored
         try:
             return stored if self.is_plain_scalar(stored) else self._load(stored)
         except Exception as error:  # A validator may raise anything.
@@ -126,19 +124,32 @@ class Codec:
 
     def check_storable(self) -> None:
         """Raise `TypeError` if the annotation names a class whose instances `encode` rejects."""
-        for kind in (get_class(kind) for kinds in walk(self._annotation) for kind in kinds):
+        for kind in chain(*self._unions):
             if hasattr(kind, "get_secret_value") and not self._is_confidential:
                 raise TypeError(f"{kind.__name__} {NEEDS_ENCRYPTION}")
         _check_schema(self._adapter.core_schema)
 
     def _is_own_json(self, value: Any) -> bool:
         """Return True if `value` loads from its own JSON. This is the fast path for containers."""
-        if self._annotation is Any:
-            return is_plain(value)
         with suppress(Exception):  # The slow path reports the error.
-            text = to_json(value)
-            return not may_have_tags(text) and is_identical(self._validate(text), value)
+            expected = dump_builtin(value)  # This rejects an iterator, which pydantic would consume.
+            # pydantic is faster, but also writes sets and bytes, which only an annotation would restore.
+            is_any = self._annotation is Any
+            text = pydantic_core.to_json(value, inf_nan_mode="null") if is_any else to_json(value)
+            return not may_have_tags(text) and dump_builtin(self._validate(text)) == expected
         return False
+
+    def _convert(self, value: Any) -> Any:
+        classes = list(map(get_class, self._kinds))
+        if type(value) is tuple and Sequence in classes and tuple not in classes:
+            value = list(value)  # pydantic retains a tuple for `Sequence`, but would load it as a list.
+        value = _resolve_lazy(value, ())
+        check = check_equal if self._has_class_or_mapping else check_conversion
+        check(value, valid := self._settle(self._adapter.validate_python(value)))
+        with suppress(ValueError):
+            return self._encode_valid(valid, by_alias=True)
+        # A model cannot read the key that it writes for a field with only a ``serialization_alias``.
+        return self._encode_valid(valid, by_alias=False)
 
     def _encode_valid(self, valid: Any, *, by_alias: bool) -> Any:
         try:
@@ -173,7 +184,7 @@ class Codec:
 
     def _load(self, stored: Any) -> Any:
         if self._annotation is Any:
-            return stored
+            return TagReader().read(stored, self._kinds)[1]
         text, plain, reader = json.dumps(stored).encode(), stored, TagReader()
         if may_have_tags(text):
             plain, built = reader.read(stored, self._kinds)
@@ -183,10 +194,7 @@ class Codec:
             loaded = self._settle(validate_built(self._adapter, built))
         if is_identical(loaded, plain):
             return loaded
-        # Dumping consumes the lazy iterables of a model.
-        is_consumed = self._is_lazy and "'type': 'model'" in self._schema_text
-        dumped = self._dump(self._validate(json.dumps(plain).encode()) if is_consumed else loaded)
-        if not is_identical(dumped, plain):
+        if not is_identical(dumped := self._dump(loaded), plain):
             selected = [(get_adapter(kind), part) for kind, part in reader.selected]
             self._check_differences(plain, dumped, [(self._adapter, plain), *selected])
         return loaded
@@ -195,6 +203,8 @@ class Codec:
         """Replace pydantic's iterators for `Iterable`, which can be read only once, with lists."""
         if not self._is_lazy:
             return value
+        if is_record(value):
+            self._settle(_resolve_lazy(read_fields(value), ()))  # The next step would consume its iterators.
         if type(value) is dict:
             return {key: self._settle(item) for key, item in value.items()}
         if type(value) in (list, tuple) or type(value).__name__ == "ValidatorIterator":
@@ -211,7 +221,7 @@ class Codec:
         dropped = Counter(path for path, _ in sent.elements()) - Counter(path for path, _ in kept.elements())
         fields = {path[-1]: path for path in dropped if path[-1] is not None}
         # The option ``extra`` reaches neither a model's __init__ nor a lazy iterable.
-        if fields and (self._is_lazy or "'custom_init': True" in self._schema_text):
+        if fields and (self._is_lazy or self._has_custom_init):
             raise ValueError(f"unknown field {'.'.join(filter(None, next(iter(fields.values()))))!r}")
         for error in _list_errors(parts, extra="forbid") if fields else ():
             is_unknown = error["type"] in ("extra_forbidden", "unexpected_keyword_argument")
@@ -223,27 +233,31 @@ class Codec:
                 raise ValueError(_describe_error(error))
 
     @cached_property
-    def _schema_text(self) -> str:
+    def _unions(self) -> list[list[Any]]:
+        """The classes that the annotation allows at each of its positions."""
         self.check_defined()
-        return repr(self._adapter.core_schema)
+        return [[*map(get_class, kinds)] for kinds in walk(self._annotation)]
 
     @cached_property
     def _has_class_or_mapping(self) -> bool:
         """True if a union allows a record and a mapping, so that converting a mapping would be a guess."""
-        unions = ([*map(get_class, kinds)] for kinds in walk(self._annotation))
         return any(
-            any(map(is_record, kinds)) and any(kind in _MAPPINGS for kind in kinds) for kinds in unions
+            any(map(is_record, kinds)) and any(kind in _MAPPINGS for kind in kinds) for kinds in self._unions
         )
 
     @cached_property
     def _is_lazy(self) -> bool:
-        return "'type': 'generator'" in self._schema_text
+        return any(Iterable in kinds or Generator in kinds for kinds in self._unions)
+
+    @cached_property
+    def _has_custom_init(self) -> bool:
+        return any(getattr(kind, "__pydantic_custom_init__", False) for kind in chain(*self._unions))
 
     def _explain(self, error: Exception, is_confidential: bool, *, is_sender: bool) -> ValueError:
         """Return the error for a rejected value. It has no cause, because pydantic's errors quote values."""
         if isinstance(error, ValueChanged):
-            needs_wrapper = self._annotation is Any and self._name == "value"
-            return ValueError(error.describe(self._name, is_confidential) + _USE_WRAPPER * needs_wrapper)
+            remedy = self._advise(error.value, error.path) if isinstance(error, TypeChanged) else ""
+            return ValueError(error.describe(self._name, is_confidential) + remedy)
         if is_confidential:
             return ValueError(
                 "it does not match its annotation; the details are omitted because the value is encrypted"
@@ -253,8 +267,23 @@ class Codec:
         first, remedy = error.errors()[0], ""
         if is_sender and first["type"].endswith("_type"):
             given = "None" if first["input"] is None else type(first["input"]).__name__
-            remedy = f", not {given}. Convert it, or use an annotation that allows {given}"
+            remedy = f", not {given}{self._advise(first['input'], ())}"
         return ValueError(_describe_error(first) + remedy)
+
+    def _advise(self, value: Any, path: Path) -> str:
+        """Return the remedy for a part of the wrong type. An annotation that it names has been tried."""
+        if value is None:
+            return ". Convert it, or use an annotation that allows None"
+        for kind in type(value).__mro__[:-1]:
+            with suppress(Exception):  # A validator may raise anything.
+                Codec(kind, self._name, self._is_confidential)._convert(value)
+                place = " in a TypedDict or a model" if path and path[-1].startswith(("['", '["')) else ""
+                return f". Annotate it as {kind.__name__} alone{place}, or convert it"
+        if hasattr(type(value), "tolist"):  # The items of a NumPy array are not Python's numbers.
+            return ". Convert it with tolist()"
+        # The items of a data frame or a mapping are only its keys.
+        is_listable = isinstance(value, Iterable) and not hasattr(type(value), "keys")
+        return ". Convert it with list(...)" if is_listable else f". {_USE_SUPPORTED}"
 
 
 def _resolve_lazy(value: Any, path: Path) -> Any:
@@ -265,7 +294,7 @@ def _resolve_lazy(value: Any, path: Path) -> Any:
         return type(value)(_resolve_lazy(item, (*path, f"[{index}]")) for index, item in enumerate(value))
     if isinstance(value, Iterator):
         # pydantic would consume it, and a union would give its second member only the remaining items.
-        raise ValueChanged(path, "is an iterator, which can be read only once. Pass a list")
+        raise ValueChanged(path, IS_ITERATOR)
     is_lazy = isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
     return text if is_lazy and value == (text := str(value)) else value
 

@@ -18,6 +18,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import cached_property
 from numbers import Number
+from types import NoneType
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -26,12 +27,16 @@ from z4sql.client.serialization.annotations import (
     get_field_options,
     is_record,
     is_root_model,
+    list_alternatives,
     map_keys,
     resolve_fields,
 )
 
 Path = tuple[str, ...]
 """The location of a part of a value, such as ``(".lines", "[0]")``."""
+IS_ITERATOR: Final = (
+    "is an iterator, which can be read only once. Call list(...), and annotate a field as a list"
+)
 _SEQUENCES: Final = (list, tuple, deque)
 _STANDARD: Final = frozenset(
     {
@@ -52,8 +57,6 @@ _STANDARD: Final = frozenset(
     }
 )
 """The types as which the instances of their subclasses may arrive."""
-_ANNOTATED_BASES: Final = (UUID, Decimal, datetime)
-"""The types whose subclasses from drivers are not valid annotations themselves."""
 _NANOSECONDS: Final = re.compile(r"[.,]\d{6}0*[1-9]")
 _encode_json: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 
@@ -69,6 +72,14 @@ class ValueChanged(ValueError):
         """Return a sentence about the value `name`. It omits the keys and indexes of a confidential value."""
         parts = ("[*]" if is_confidential and part[0] == "[" else part for part in self.path)
         return f"{name}{''.join(parts)} {self.problem}"
+
+
+class TypeChanged(ValueChanged):
+    """A part would arrive as another type. `Codec` finds the remedy by trying annotations with `value`."""
+
+    def __init__(self, path: Path, problem: str, value: object) -> None:
+        super().__init__(path, problem)
+        self.value = value
 
 
 def to_json(value: object) -> bytes:
@@ -87,26 +98,30 @@ def is_plain(value: Any) -> bool:
 def is_identical(value: Any, plain: Any) -> bool:
     """Return True if `value` is equal to the JSON value `plain`. This is much faster than `check_equal`."""
     try:
-        # Version 2 writes exact types in order, and does not depend on which objects are shared.
-        return marshal.dumps(value, 2) == marshal.dumps(plain, 2)
+        return dump_builtin(value) == dump_builtin(plain)
     except ValueError:
         return False
 
 
-def check_equal(before: Any, after: Any, path: Path = ()) -> None:
-    """Raise `ValueChanged` for the first part of `before` that is different in `after`."""
+def dump_builtin(value: Any) -> bytes:
+    """Return the exact types and content of `value`, or raise `ValueError` if a type is not built in."""
+    return marshal.dumps(value, 2)  # Later versions depend on which objects are shared.
+
+
+def check_equal(before: Any, after: Any, path: Path = (), declared: Any = None) -> None:
+    """Raise `ValueChanged` for the first difference. A field has the annotation `declared`."""
     if before is after:
         return
-    kind = type(after)
+    kind: Any = type(after)
     # pydantic validates neither defaults nor the fields of a dataclass, so ``price: float = 0`` has an int.
     if type(before) is int and kind in (float, Decimal) and before == after:
         return
     if isinstance(before, Iterator):
-        raise ValueChanged(path, "is an iterator, which can be read only once. Annotate it as a list")
+        raise ValueChanged(path, IS_ITERATOR)
     if type(before) is not kind and not (kind in _STANDARD and isinstance(before, kind)):
-        name = next((base for base in _ANNOTATED_BASES if isinstance(before, base)), type(before)).__name__
-        place = " in a TypedDict or a model" if path and path[-1].startswith(("['", '["')) else ""
-        raise ValueChanged(path, f"would arrive as {kind.__name__}. Annotate it as {name} alone{place}")
+        if [one for one in list_alternatives(declared) if one is not NoneType] == [type(before)]:
+            raise ValueChanged(path, "is not restored by its class. Pass an ID, or a plain pydantic model")
+        raise TypeChanged(path, f"would arrive as {kind.__name__}", before)
     if isinstance(before, datetime | time) and identify_zone(before) != identify_zone(after):
         remedy = "Use a fixed offset, or a datetime with ZoneInfo in an annotation that does not allow str"
         raise ValueChanged(path, f"would lose its time zone. {remedy}")
@@ -117,8 +132,9 @@ def check_equal(before: Any, after: Any, path: Path = ()) -> None:
         for element in before:
             check_equal(element, matches.get(_identify(element)), (*path, "[*]"))
     elif parts is not None and other_parts is not None and len(parts) == len(other_parts):
+        fields = resolve_fields(kind) if is_record(after) else {}
         for (label, part), (_, other) in zip(parts, other_parts, strict=True):
-            check_equal(part, other, (*path, label))
+            check_equal(part, other, (*path, label), fields.get(label[1:]))
     elif parts is not None or _identify(before) != _identify(after):
         raise ValueChanged(
             path,
@@ -149,11 +165,8 @@ def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
     elif not _is_same_scalar(given, valid):
         if type(given) is type(valid):
             raise ValueChanged(path, "would be changed by its annotation. For Base64Bytes, pass base64")
-        raise ValueChanged(
-            path,
-            f"may lose content in the conversion from {type(given).__name__} to {type(valid).__name__}. "
-            f"Convert it yourself, or annotate it as {type(given).__name__}",
-        )
+        conversion = f"from {type(given).__name__} to {type(valid).__name__}"
+        raise TypeChanged(path, f"may lose content in the conversion {conversion}", given)
 
 
 def identify_zone(value: datetime | time) -> Any:

@@ -74,8 +74,12 @@ class Serializer:
     def _is_plain_scalar(self, name: str, value: object) -> bool:
         return name in self._codecs and self._codecs[name].is_plain_scalar(value)
 
-    def encode_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
+    def encode_arguments(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], options: Collection[str] = ()
+    ) -> bytes:
         """Return the task payload for a function call. The worker fills in any omitted arguments.
+
+        `options` has the names of the task options, which a caller may mistake for parameters.
 
         Raises:
             TypeError: The arguments do not match the signature, or an argument is invalid or cannot be
@@ -85,7 +89,11 @@ class Serializer:
             bound = self._signature.bind(*args, **kwargs)
         except TypeError as error:
             call = f"{self._name}({', '.join(self._signature.parameters)})"
-            raise TypeError(f"cannot call {call}: {error}. Options such as delay belong in `using`") from None
+            misplaced = [
+                name for name in kwargs if name in options and name not in self._signature.parameters
+            ]
+            remedy = f". Pass the option as in using({misplaced[0]}=...).enqueue(...)" if misplaced else ""
+            raise TypeError(f"cannot call {call}: {error}{remedy}") from None
         members = {}
         for name, value in bound.arguments.items():
             if self._is_plain_scalar(name, value):
@@ -123,7 +131,7 @@ class Serializer:
                 continue
             try:
                 content = _remove_escape(value) if name in decrypted else value
-                bound.arguments[name] = self._get_codec(name).decode(content, name in decrypted)
+                bound.arguments[name] = self._get_codec(name).decode(content, payload, name in decrypted)
             except ValueError as error:
                 raise ValueError(f"invalid argument {name!r}: {error}") from None
         if not self._is_simple:
@@ -161,16 +169,24 @@ class Serializer:
             ) from None
 
     def encode_result(self, result: object) -> bytes:
-        """Return a result or the value of a step as JSON, or as empty bytes if it is None.
+        """Return a result as JSON, or as empty bytes if it is None.
 
         Raises:
             ValueError: The value does not match the return annotation, or cannot be stored unchanged.
         """
         return dump_value(self._codecs["return"].encode(result))
 
+    def encode_step(self, value: object) -> bytes:
+        """Return the value of a step like `encode_result`, whose error may then need further advice."""
+        try:
+            return self.encode_result(value)
+        except ValueError as error:
+            advice = ". To annotate a lambda or a library's function, call it from your own function"
+            raise ValueError(f"{error}{advice * (self._annotations['return'] is Any)}") from None
+
     def load_result(self, data: bytes) -> Any:
         """Return a result of `encode_result` as the function's return type, or raise `ValueError`."""
-        return self._codecs["return"].decode(parse_value(data))
+        return self._codecs["return"].decode(parse_value(data), data)
 
     def decode_result(self, data: bytes) -> Any:
         """Return the JSON result of a task as the function's return type.

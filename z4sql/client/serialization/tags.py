@@ -1,9 +1,10 @@
-"""Adds three facts that pydantic's JSON omits, and restores them.
+"""Adds four facts that pydantic's JSON omits, and restores them.
 
 - A datetime in a named zone ends with that name in square brackets, as in RFC 9557.
 - If a union has several of the application's classes, and no `Literal` field distinguishes them, the member
   ``z4_class`` names the class. The JSON of a class without named fields becomes the member ``z4_value``.
 - The member ``z4_unset`` lists the fields of a model that were not set.
+- A standard type without an annotation is stored in one of the `wrappers`.
 
 Tags are untrusted, so both directions follow the annotation. Text that resembles a tag is ordinary data at a
 position whose annotation allows no such tag. The reader creates the tagged parts first, so that the
@@ -13,13 +14,13 @@ validators of the enclosing classes check the objects that the task will receive
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from datetime import datetime
 from enum import Enum
 from functools import lru_cache
+from types import NoneType
 from typing import Any, Final, Literal, get_args, get_origin
-from zoneinfo import ZoneInfo
 
 from pydantic import AwareDatetime, FutureDatetime, PastDatetime, TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -36,18 +37,21 @@ from z4sql.client.serialization.annotations import (
 )
 from z4sql.client.serialization.equality import (
     Path,
+    TypeChanged,
     ValueChanged,
     identify_zone,
     label_field,
     read_fields,
     to_json,
 )
+from z4sql.client.serialization.wrappers import WRAPPED_TYPES, find_wrapped_type, move_to_zone, unwrap, wrap
 from z4sql.proto.fields import CLASS_TAG, UNSET_TAG, VALUE_TAG, ZONE_TAG
 
 NEEDS_ENCRYPTION: Final = "is a secret, which requires the task option encrypt"
 UNSUPPORTED: Final = "\0unsupported"
 """The JSON that stands for an object that pydantic cannot convert, until `add_tags` reports its path."""
-USE_SUPPORTED: Final = "Use a dataclass, a pydantic model or plain JSON values such as an ID"
+_UNTYPED: Final = (Any, object)
+"""The alternatives of a position without an annotation. The items of a plain container count as `object`."""
 _DATETIMES: Final = (datetime, AwareDatetime, FutureDatetime, PastDatetime)
 _may_have_zone: Final = re.compile(rb":\d\d(?:\.\d+Z|Z)?\[").search
 
@@ -71,8 +75,15 @@ def add_tags(value: Any, dumped: Any, kinds: list[Any], is_confidential: bool, p
         ValueChanged: A part of `value` is unsupported, or the application has chosen to hide it.
     """
     kind: Any = type(value)
-    if dumped == UNSUPPORTED and value != UNSUPPORTED:
-        raise ValueChanged(path, f"has the unsupported type {kind.__name__}. {USE_SUPPORTED}")
+    is_wrapped = isinstance(value, WRAPPED_TYPES) and _is_untyped(kinds)
+    if is_wrapped and not isinstance(value, tuple):
+        return wrap(value, dumped)
+    if dumped == UNSUPPORTED and not isinstance(value, str):
+        raise TypeChanged(path, f"has the unsupported type {kind.__name__}", value)
+    if _find_allowed_wrapper(dumped, kinds):
+        raise ValueChanged(
+            path, f"would be mistaken for z4's wrapper of a type. Rename its key {CLASS_TAG!r}"
+        )
     if hasattr(kind, "get_secret_value") and dumped == str(value):
         if not is_confidential:
             raise ValueChanged(path, NEEDS_ENCRYPTION)
@@ -86,13 +97,7 @@ def add_tags(value: Any, dumped: Any, kinds: list[Any], is_confidential: bool, p
     if is_root_model(value):
         dumped = add_tags(value.root, dumped, _expand_roots(kinds), is_confidential, path)
     elif type(dumped) in (list, dict):
-        for key, label, part in list(_pair(value, dumped)):
-            if type(part) is not type(dumped[key]) or type(part) in (list, dict):
-                inner = _list_inner(kinds, key, dumped)
-                dumped[key] = add_tags(part, dumped[key], inner, is_confidential, (*path, label))
-    if isinstance(value, Set) and type(dumped) is list:
-        # The order of a set depends on the process, but a repeated request must have the same payload.
-        dumped.sort(key=to_json)
+        _tag_members(value, dumped, kinds, is_confidential, path)
     has_fields = is_record(value) and not is_root_model(value) and type(dumped) is dict
     if own and has_fields:
         _check_excluded(value, path)
@@ -101,7 +106,17 @@ def add_tags(value: Any, dumped: Any, kinds: list[Any], is_confidential: bool, p
             dumped[UNSET_TAG] = unset
     if own and len(own) < len(rivals):
         return {CLASS_TAG: kind.__name__} | (dumped if has_fields else {VALUE_TAG: dumped})
-    return dumped
+    return wrap(value, dumped) if is_wrapped else dumped
+
+
+def _tag_members(value: Any, dumped: Any, kinds: list[Any], is_confidential: bool, path: Path) -> None:
+    for key, label, part in list(_pair(value, dumped)):
+        if type(part) is not type(dumped[key]) or type(part) in (list, dict):
+            inner = _list_inner(kinds, key, dumped)
+            dumped[key] = add_tags(part, dumped[key], inner, is_confidential, (*path, label))
+    if isinstance(value, Set) and type(dumped) is list:
+        # The order of a set depends on the process, but a repeated request must have the same payload.
+        dumped.sort(key=to_json)
 
 
 def _check_excluded(value: Any, path: Path) -> None:
@@ -146,12 +161,15 @@ class TagReader:
             Exception: A tag or a tagged part is invalid. A validator may raise anything.
         """
         if type(stored) is str and (zoned := ZONE_TAG.fullmatch(stored)) and _allows_zone(kinds):
-            return zoned[1], _move_to_zone(datetime.fromisoformat(zoned[1]), zoned[2])
+            return zoned[1], move_to_zone(datetime.fromisoformat(zoned[1]), zoned[2])
         if type(stored) is list:
             pairs = [self._read_member(stored, index, kinds) for index in range(len(stored))]
             return [plain for plain, _ in pairs], [built for _, built in pairs]
         if type(stored) is not dict:
             return stored, stored
+        if kind := _find_allowed_wrapper(stored, kinds):
+            plain, built = self.read(stored[VALUE_TAG], kinds if kind is tuple else [])
+            return plain, unwrap(kind, built)
         if CLASS_TAG in stored and (classes := _list_classes(kinds, None)):
             return self._read_class(dict(stored), classes)
         if UNSET_TAG in stored and (classes := _list_classes(kinds, stored)):
@@ -208,14 +226,15 @@ def get_adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)
 
 
-def _move_to_zone(value: datetime, name: str) -> datetime:
-    """Return the same instant in the zone `name`. `astimezone` alone would change a time that clocks skip."""
-    try:
-        zone = ZoneInfo(name)
-    except (KeyError, OSError):
-        raise ValueError(f"unknown time zone {name!r}; install or upgrade tzdata") from None
-    readings = (value.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
-    return next((one for one in readings if one.utcoffset() == value.utcoffset()), value.astimezone(zone))
+def _is_untyped(kinds: list[Any]) -> bool:
+    """Return True if no alternative could restore a value from pydantic's JSON, so it needs a wrapper."""
+    return any(kind in _UNTYPED for kind in kinds) and all(kind in (*_UNTYPED, NoneType) for kind in kinds)
+
+
+def _find_allowed_wrapper(stored: Any, kinds: list[Any]) -> type | None:
+    """Return the type of a wrapper if `kinds` allows it. A deploy may have added that type's annotation."""
+    wrapped = find_wrapped_type(stored)
+    return wrapped if wrapped and any(get_class(kind) in (*_UNTYPED, wrapped) for kind in kinds) else None
 
 
 def _allows_zone(kinds: list[Any]) -> bool:
@@ -266,15 +285,17 @@ def _list_inner(kinds: list[Any], key: str | int, dumped: Any) -> list[Any]:
     found = []
     for kind in _select(_expand_roots(kinds), dumped):
         origin, arguments = get_class(kind), get_args(kind)
-        if origin is Any or not isinstance(origin, type):
-            hints = [Any] if origin is Any else []
+        if origin in _UNTYPED or not isinstance(origin, type):
+            hints = [origin] if origin in _UNTYPED else []
         elif fields := resolve_fields(origin):
             names = dict(enumerate(getattr(origin, "_fields", ()))) if type(key) is int else map_keys(origin)
             hints = [bind_type_variables(fields[names[key]], kind)] if key in names else []  # type: ignore[index]
         elif issubclass(origin, Mapping) == (type(key) is int):
             hints = []
-        elif origin is tuple and type(key) is int and ... not in arguments:
+        elif origin is tuple and type(key) is int and arguments and ... not in arguments:
             hints = list(arguments[key : key + 1])
+        elif not arguments and issubclass(origin, Iterable) and not issubclass(origin, str | bytes):
+            hints = [object]
         else:
             hints = list(arguments[1:2] if type(key) is str else arguments[:1])
         found += [one for hint in hints for one in list_alternatives(hint) if one not in found]

@@ -397,7 +397,7 @@ class StepRunner:
         self._check_active()
         cipher = self._attempt.step_cipher
         try:
-            value = serializer.load_result(data := serializer.encode_result(returned))
+            value = serializer.load_result(data := serializer.encode_step(returned))
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             # Only the serializer of an encrypted step never quotes the value.
             problem = (

@@ -158,6 +158,24 @@ def test_components_import_only_components_listed_before_them() -> None:
         earlier.add(name)
 
 
+def test_parts_of_the_state_machine_import_only_the_parts_that_precede_them() -> None:
+    parts = [
+        "_pb",
+        "errors",
+        "formats",
+        "tables",
+        "ordering",
+        "transitions",
+        "commands",
+        "reading",
+        "machine",
+    ]
+    for path in MODULES:
+        if (module := name_module(path)).startswith("z4sql.tasks."):
+            used = {name.split(".")[2] for name in imports(path) if name.startswith("z4sql.tasks.")}
+            assert used <= set(parts[: parts.index(module.split(".")[2]) + 1]), module
+
+
 def test_raftcore_exports_the_same_names_at_run_time_as_for_type_checkers() -> None:
     declared = {name for name in imports(ROOT / "raftcore" / "__init__.py") if name.startswith(PACKAGES)}
     assert sorted(name.rpartition(".")[2] for name in declared) == sorted(raftcore.__all__)

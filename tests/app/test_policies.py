@@ -262,7 +262,10 @@ def test_z4t_warns_exactly_if_the_next_start_undoes_a_change(
         settings = {one.name: [row.read(one) for row in SETTINGS] for one in client.namespaces.list()}
         return settings, [(one.name, one.cron, one.paused) for one in client.schedules.list()]
 
-    flags = [f"--{row.attribute.replace('_', '-')} 3{'s' * bool(row.unit)}" for row in SETTINGS]
+    flags = [
+        f"--{row.attribute.replace('_', '-')} {'true' if row.is_boolean else 3}{'s' * bool(row.unit)}"
+        for row in SETTINGS
+    ]
     names = ("a.some", "a.ful", "a.former", "a.removed", "a.separate", "a.*", "a.so*", "a*", "b*")
     commands = [
         *(f"namespace set a.full {flag}" for flag in flags),

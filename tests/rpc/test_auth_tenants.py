@@ -37,6 +37,7 @@ ROLES = {
     "producer": 'roles = ["produce"]\nnamespaces = ["a_*"]',
     "consumer": 'roles = ["consume"]\nnamespaces = ["a_*"]',
     "team": 'roles = ["operate"]\nnamespaces = ["a_*"]',
+    "owner": 'roles = ["operate"]\nnamespaces = ["owned"]',
     "reader": 'roles = ["read"]',
     "victim": 'roles = ["read"]',
 }
@@ -456,3 +457,16 @@ def test_deleted_namespaces_free_their_metric_labels_on_every_peer(peers: list[P
         wait_for(lambda peer=peer: get_labels(peer).isdisjoint(names), "freed labels")
         succeed(peer, "Collection/CreateTask", "root", {"namespace": "z_late"})
         assert "z_late" in get_labels(peer)
+
+
+def test_hook_cannot_be_used_to_write_to_another_namespace(peers: list[PeerProcess]) -> None:
+    for peer in peers:
+        code, error = call(
+            peer, "/z4.Admin/UpdateNamespace", "owner", {"namespace": "owned", "on_dead": True}
+        )
+        assert code is grpc.StatusCode.PERMISSION_DENIED and "owned.on_dead" in error
+        succeed(peer, "Admin/UpdateNamespace", "owner", {"namespace": "owned", "on_dead": False})
+        for name in ("a_hooked", "a_hooked*"):
+            assert succeed(peer, "Admin/UpdateNamespace", "team", {"namespace": name, "on_dead": True})[
+                "on_dead"
+            ]

@@ -482,6 +482,7 @@ class Namespace:
         rate_limit_per_key: The default rate limit of each limit key, or None for no limit.
         attempt_timeout: The time after which an attempt fails, or None if there is no timeout.
         max_snoozes: How often a task may be snoozed or released before that counts as a failed attempt.
+        on_dead: Whether each task that becomes dead creates a task in the namespace ``NAME.on_dead``.
         archive: The location to which ``z4 archive`` writes finished tasks, or an empty string.
         archived_until: All tasks that finished before this time are archived. It is None if none are yet.
         dead_retention: How long dead tasks are retained.
@@ -514,6 +515,7 @@ class Namespace:
     burst_per_key: int | None = None
     attempt_timeout: timedelta | None = None
     max_snoozes: int = 0
+    on_dead: bool = False
 
     def is_paused(self, at: datetime) -> bool:
         """Return True if delivery is paused at the timezone-aware time `at`."""

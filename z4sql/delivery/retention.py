@@ -44,7 +44,7 @@ from z4sql.tasks.ordering.gates import is_left_closed
 from z4sql.tasks.ordering.lanes import EXPIRING, LEVELS, find_next_lane_owner, lanes_in
 from z4sql.tasks.tables.archives import position_us, read_archive_progress
 from z4sql.tasks.tables.effects import Insertion
-from z4sql.tasks.tables.holds import is_held, read_confirmed
+from z4sql.tasks.tables.holds import read_holds
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.tasks.transitions.retirement import MAX_RETIRED, retire_outcome
 
@@ -567,6 +567,6 @@ class Retention:
         )
 
     def _has_held(self, name: str, task_keys: list[bytes]) -> bool:
-        confirmed = read_confirmed(self._context.store, namespace_prefix(name.encode()))
+        holds = read_holds(self._context.store, namespace_prefix(name.encode()))
         records = zip(task_keys, self._context.reader.records_at(task_keys), strict=True)
-        return any(data is not None and is_held(key, Record(data), confirmed) for key, data in records)
+        return any(data is not None and holds.protects(key, Record(data)) for key, data in records)

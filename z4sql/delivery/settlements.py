@@ -15,8 +15,11 @@ from z4sql.delivery.context import (
 )
 from z4sql.delivery.fair_queue import FairQueue
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.record import read_header
+from z4sql.tasks.formats.weights import weigh_record
 from z4sql.tasks.transitions.settlement import (
     FAILING_KINDS,
+    FATAL_KINDS,
     SettleKind,
     Settlement,
     SettleOutcome,
@@ -27,6 +30,8 @@ COST_PER_COMMAND: Final = 500
 """The cost at which a command is full. The unit is the cost of an ack without a result."""
 _DETAILED_COST: Final = 3
 """The cost of an item whose record must be decoded. A failure or a step doubles it."""
+_HOOK_COST: Final = 6
+"""The cost of creating the task of an ``on_dead`` hook, without the bytes that it copies."""
 _BYTES_PER_COST: Final = 2_048
 _TRACEBACK_BYTES_PER_COST: Final = 256
 MAX_COMMANDS_IN_FLIGHT: Final = 3
@@ -74,7 +79,9 @@ class SettlementBatcher:
         ``weight_bytes`` is the weight of the record that the change rewrites.
         """
         cost = weight_bytes // _BYTES_PER_COST + (
-            1 if item.kind is _ACK and not item.result else _estimate_cost(item)
+            1
+            if item.kind is _ACK and not item.result
+            else _estimate_cost(item) + self._estimate_hook_cost(item)
         )
         self._cost_since_bulk += cost
         if self._next_cost >= COST_PER_COMMAND or self._backlog:
@@ -86,6 +93,17 @@ class SettlementBatcher:
                 self._scheduled = False
         if not self._scheduled:
             self._schedule()
+
+    def _estimate_hook_cost(self, item: Settlement) -> int:
+        """Return the cost of the task that an item creates for an ``on_dead`` hook, or 0 if there is none."""
+        context = self._context
+        if item.kind not in FATAL_KINDS or not context.settings(decode_namespace(item.task_key)).on_dead:
+            return 0
+        (record,) = context.reader.records_at([item.task_key])
+        if record is None:
+            return 0
+        copied_bytes = weigh_record(record, with_failures=False) + read_header(record).payload_length
+        return _HOOK_COST + copied_bytes // _BYTES_PER_COST
 
     def defer(self, task_key: bytes, submit: Callable[[], None]) -> None:
         """Queue bulk work for a task. ``submit`` is called when it is the task's turn, and may call `add`."""

@@ -318,7 +318,7 @@ def format_json_list(items: Iterable[Mapping[str, object]]) -> str | None:
 
 @dataclass(frozen=True)
 class Setting(Field):
-    """A numeric setting of a namespace. `z4sql.tasks.tables.namespaces.NamespaceSettings` holds its default.
+    """A setting of a namespace. `z4sql.tasks.tables.namespaces.NamespaceSettings` holds its default.
 
     Attributes:
         minimum: The smallest value that a request may contain.
@@ -337,6 +337,11 @@ class Setting(Field):
     unset: int | None = field(default=None, kw_only=True)
     is_limit: bool = field(default=False, kw_only=True)
     stored_name: str = field(default="", kw_only=True)
+
+    @property
+    def is_boolean(self) -> bool:
+        """True for a setting that is on or off. Its range is from False to True."""
+        return self.maximum is True
 
     @property
     def is_rate(self) -> bool:
@@ -374,5 +379,7 @@ SETTINGS: Final = (
     Setting("max_snoozes",
             "Number of snoozes and releases of a task after which each one counts as an attempt",
             0, 1_000_000_000),
+    Setting("on_dead", "Whether each task that becomes dead creates a task in the namespace NAME.on_dead",
+            False, True, "tinyint(1)", since=8),
 )  # fmt: skip
-"""The numeric settings of a namespace. Add new settings at the end. Pausing is a separate operation."""
+"""The settings of a namespace. Add new settings at the end. Pausing is a separate operation."""

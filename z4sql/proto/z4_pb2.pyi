@@ -921,7 +921,7 @@ class ListNamespacesResponse(_message.Message):
     def __init__(self, namespaces: _Optional[_Iterable[_Union[Namespace, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
 
 class Namespace(_message.Message):
-    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "due_tasks", "dead_retention_seconds", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until", "attempt_timeout_ms", "max_snoozes")
+    __slots__ = ("id", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "paused", "paused_until", "created_at", "tasks", "due_since", "due_tasks", "dead_retention_seconds", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "archive", "archived_until", "attempt_timeout_ms", "max_snoozes", "on_dead")
     class TasksEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -955,6 +955,7 @@ class Namespace(_message.Message):
     ARCHIVED_UNTIL_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
+    ON_DEAD_FIELD_NUMBER: _ClassVar[int]
     id: str
     ack_deadline_seconds: int
     max_attempts: int
@@ -981,10 +982,11 @@ class Namespace(_message.Message):
     archived_until: _timestamp_pb2.Timestamp
     attempt_timeout_ms: int
     max_snoozes: int
-    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_tasks: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
+    on_dead: bool
+    def __init__(self, id: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., created_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., tasks: _Optional[_Mapping[str, int]] = ..., due_since: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., due_tasks: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., archive: _Optional[str] = ..., archived_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ..., on_dead: _Optional[bool] = ...) -> None: ...
 
 class UpdateNamespaceRequest(_message.Message):
-    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "attempt_timeout_ms", "max_snoozes")
+    __slots__ = ("request_id", "namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "rate_limit_text", "rate_limit_per_key_text", "attempt_timeout_ms", "max_snoozes", "on_dead")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -1006,6 +1008,7 @@ class UpdateNamespaceRequest(_message.Message):
     RATE_LIMIT_PER_KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
+    ON_DEAD_FIELD_NUMBER: _ClassVar[int]
     request_id: str
     namespace: str
     ack_deadline_seconds: int
@@ -1027,7 +1030,8 @@ class UpdateNamespaceRequest(_message.Message):
     rate_limit_per_key_text: str
     attempt_timeout_ms: int
     max_snoozes: int
-    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
+    on_dead: bool
+    def __init__(self, request_id: _Optional[str] = ..., namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., rate_limit_text: _Optional[str] = ..., rate_limit_per_key_text: _Optional[str] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ..., on_dead: _Optional[bool] = ...) -> None: ...
 
 class SetLimitRequest(_message.Message):
     __slots__ = ("namespace", "limit_key", "max_concurrency", "rate_limit", "burst", "rate_limit_text")
@@ -1878,14 +1882,16 @@ class SetArchiveRequest(_message.Message):
     def __init__(self, archive: _Optional[_Union[Archive, _Mapping]] = ...) -> None: ...
 
 class ReadFinishedRequest(_message.Message):
-    __slots__ = ("namespace", "after", "page_size")
+    __slots__ = ("namespace", "after", "page_size", "may_omit_plain_done")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     AFTER_FIELD_NUMBER: _ClassVar[int]
     PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
+    MAY_OMIT_PLAIN_DONE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     after: bytes
     page_size: int
-    def __init__(self, namespace: _Optional[str] = ..., after: _Optional[bytes] = ..., page_size: _Optional[int] = ...) -> None: ...
+    may_omit_plain_done: bool
+    def __init__(self, namespace: _Optional[str] = ..., after: _Optional[bytes] = ..., page_size: _Optional[int] = ..., may_omit_plain_done: _Optional[bool] = ...) -> None: ...
 
 class ConfirmFinishedRequest(_message.Message):
     __slots__ = ("namespace", "after")

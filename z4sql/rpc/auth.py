@@ -23,6 +23,8 @@ from raftcore.kv.shard import MAX_KEY_BYTES
 from z4sql.access.access_log import AccessLog
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import EVERYTHING, PEER, Grant, User, UserRole, UserStore
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS, Declaration, Idempotency, Rpc
 from z4sql.rpc.errors import CallError
@@ -129,9 +131,16 @@ def _read_all(request: Message, readers: Iterable[Callable[[Message], list[str]]
     return [name for read in readers for name in read(request)]
 
 
+def _read_updated_namespaces(data: bytes) -> list[str]:
+    """Return the names in an UpdateNamespaceRequest. A pattern already covers the namespaces of its hooks."""
+    request = parse(pb.UpdateNamespaceRequest, data)
+    has_hook = request.on_dead and not request.namespace.endswith(_ALL)
+    return [request.namespace, request.namespace + HOOK_SUFFIX] if has_hook else [request.namespace]
+
+
 _SCOPES: Final = {
     declaration.path: _compile_scope(declaration) for declaration in (*_DECLARATIONS.values(), _UNDECLARED)
-}
+} | {Rpc.UPDATE_NAMESPACE.value: _read_updated_namespaces}
 
 
 class _Call(NamedTuple):

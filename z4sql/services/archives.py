@@ -17,12 +17,14 @@ from z4sql.rpc.errors import CallError, invalid, namespace_not_found
 from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import encode_history, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
-from z4sql.rpc.paging import page_limit
+from z4sql.rpc.paging import MAX_PAGE_SIZE, page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.archives import SET, check_archive, position_us
+from z4sql.tasks.tables.holds import is_plain_done
 from z4sql.urls import strip_credentials
 
 _PAGE_SIZE: Final = 500
@@ -97,28 +99,32 @@ class Archives:
         their event history, but their creator, worker and failures are added.
         """
         limit = page_limit(request.page_size, _PAGE_SIZE)
+        max_examined = MAX_PAGE_SIZE if request.may_omit_plain_done else limit
         reader = require_open(self._state.reader())
-        found, end = reader.finishes(request.namespace, request.after, limit)
+        found, end = reader.finishes(request.namespace, request.after, max_examined)
         if end is not None and reader.has_finishes_after(request.namespace, end):
             # Tasks that finished in the newest command wait for a later one, which may never come.
             with suppress(CallError):
                 commands = LifecycleCommands(self._builder)
                 await self._forwarding.execute(lambda: commands.retire((), ()), time_left_s(context))
             reader = require_open(self._state.reader())
-            found, end = reader.finishes(request.namespace, request.after, limit)
+            found, end = reader.finishes(request.namespace, request.after, max_examined)
         clock, after, day = reader.clock(), request.after, None
-        parts: list[bytes] = []
+        tasks: list[bytes] = []
         async for item in TimeSliced(found):
+            if request.may_omit_plain_done and is_plain_done(Record(item.record)):
+                after = item.position
+                continue
             task_day = clock.to_wall_clock(position_us(item.position)) // _DAY_US
-            if day is not None and task_day != day:
+            if len(tasks) == limit or (day is not None and task_day != day):
                 end = None
                 break
             task = encode_task(Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
             task += encode_history(item.record, clock)
-            parts += (_TASKS_TAG, varint(len(task)), task)
+            tasks.append(b"".join((_TASKS_TAG, varint(len(task)), task)))
             after, day = item.position, task_day
         rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)
-        return b"".join((*parts, rest.SerializeToString()))
+        return b"".join((*tasks, rest.SerializeToString()))
 
     async def confirm(self, request: pb.ConfirmFinishedRequest, context: Context) -> Empty:
         build_command = partial(self._builder.confirm_finished, request.namespace, request.after)

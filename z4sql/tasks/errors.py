@@ -82,9 +82,8 @@ class TaskHeld(TaskError):
     def __str__(self) -> str:
         return (
             f"cannot delete task {self.args[0]} before a worker has reported its end, because its Celery "
-            "result would stay PENDING, or its on_dead hook might not run. Cancel the unfinished tasks, and "
-            "retry when a worker of the queue has run for a few seconds. To delete it anyway, use force "
-            "(z4t: --force)"
+            "result would stay PENDING. Cancel the unfinished tasks, and retry when a worker of the queue "
+            "has run for a few seconds. To delete it anyway, use force (z4t: --force)"
         )
 
 

@@ -168,6 +168,8 @@ def _format_pair(row: Field, source: Task | Namespace) -> tuple[str, str]:
         return label, _format_seconds(value)
     if isinstance(value, bytes):
         return label, _format_content(value)
+    if isinstance(value, bool):
+        return label, str(value).lower()
     return label, "" if value is None else str(value)
 
 

@@ -193,6 +193,8 @@ def _add_settings(parser: argparse.ArgumentParser, settings: Iterable[Setting], 
         removal = f"; 'none' {none} (default: unchanged)"
         if row.is_rate:
             add_field_flag(parser, row, _parse_rate, "RATE", f", or a rate such as '100 per minute'{removal}")
+        elif row.is_boolean:
+            add_field_flag(parser, row, _parse_boolean, "true|false", " (default: unchanged)")
         elif row.unset is not None and not row.unit:
             add_field_flag(parser, row, parse_optional_count, "N", removal)
         else:
@@ -200,6 +202,12 @@ def _add_settings(parser: argparse.ArgumentParser, settings: Iterable[Setting], 
             add_field_flag(
                 parser, row, float if row.column_type == "double" else count, "N", " (default: unchanged)"
             )
+
+
+def _parse_boolean(text: str) -> bool:
+    if text.lower() not in ("true", "false"):
+        raise argparse.ArgumentTypeError(f"must be true or false, got {text!r}")
+    return text.lower() == "true"
 
 
 def _parse_rate(text: str) -> float | None:

@@ -260,9 +260,7 @@ def _add_redrive(commands: Commands, example: str) -> None:
 
 def add_force_flag(parser: argparse.ArgumentParser) -> None:
     """Add ``--force`` to a command that deletes tasks."""
-    parser.add_argument(
-        "--force", action="store_true", help="also delete tasks that await a Celery result or an on_dead hook"
-    )
+    parser.add_argument("--force", action="store_true", help="also delete tasks that await a Celery result")
 
 
 def _add_list_flags(parser: argparse.ArgumentParser) -> None:

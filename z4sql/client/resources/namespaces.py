@@ -101,6 +101,7 @@ class AsyncNamespaces:
         max_concurrency_per_key: int | EllipsisType | None = ...,
         rate_limit_per_key: float | str | EllipsisType | None = ...,
         burst_per_key: int | EllipsisType | None = ...,
+        on_dead: bool | EllipsisType = ...,
     ) -> Namespace:
         """Change the given settings of a namespace, and create the namespace if it does not exist.
 
@@ -129,6 +130,8 @@ class AsyncNamespaces:
             max_concurrency_per_key: The default concurrency limit of each limit key.
             rate_limit_per_key: The default rate limit of each limit key.
             burst_per_key: The default burst size of each limit key.
+            on_dead: Whether each task that becomes dead creates a task in the namespace ``NAME.on_dead``,
+                with its payload, its metadata and its error (initially False).
 
         Returns:
             The namespace after the change.
@@ -338,6 +341,8 @@ def _encode_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
             value = row.unset
         elif row.unit:
             value = encode_duration(row, value)
+        elif row.is_boolean and not isinstance(value, bool):
+            raise TypeError(f"{name}: must be True or False, got {value!r}")
         elif value is None:
             raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
         elif row.unset == -1:

@@ -63,7 +63,8 @@ class EndingMonitor:
         position = _read_position(cluster, namespace)
         if position and namespace not in self._confirmed:
             self._confirm(cluster, namespace, position)  # It may be from before the cluster's upgrade.
-        if not _read_page(cluster, namespace, position, 1).tasks:
+        # The position must also pass the tasks that need no report, or each check would examine them again.
+        if not _read_page(cluster, namespace, position, 1, may_omit=False).tasks:
             return
         try:
             cluster.set_key(_LOCK + namespace, b"", _LOCK_MS, expected_version=0)
@@ -153,8 +154,12 @@ def _read_position(cluster: Cluster, namespace: str) -> bytes:
     return position if any(position) else b""
 
 
-def _read_page(cluster: Cluster, namespace: str, after: bytes, size: int) -> pb.ReadFinishedResponse:
-    request = pb.ReadFinishedRequest(namespace=namespace, after=after, page_size=size)
+def _read_page(
+    cluster: Cluster, namespace: str, after: bytes, size: int, *, may_omit: bool = True
+) -> pb.ReadFinishedResponse:
+    request = pb.ReadFinishedRequest(
+        namespace=namespace, after=after, page_size=size, may_omit_plain_done=may_omit
+    )
     try:
         return cluster.call(Rpc.READ_FINISHED, request, pb.ReadFinishedResponse)
     except NotFound:

@@ -673,7 +673,7 @@ class RegisterMember(_message.Message):
     def __init__(self, name: _Optional[str] = ..., peer_address: _Optional[str] = ..., service_address: _Optional[str] = ..., sql_address: _Optional[str] = ..., metrics_address: _Optional[str] = ..., version: _Optional[str] = ...) -> None: ...
 
 class SetNamespace(_message.Message):
-    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets", "attempt_timeout_ms", "max_snoozes")
+    __slots__ = ("namespace", "ack_deadline_seconds", "max_attempts", "min_backoff_ms", "max_backoff_ms", "backoff_multiplier", "retention_seconds", "dead_retention_seconds", "paused", "paused_until_us", "max_concurrency", "rate_limit", "max_concurrency_per_key", "rate_limit_per_key", "burst", "burst_per_key", "targets", "attempt_timeout_ms", "max_snoozes", "on_dead")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     ACK_DEADLINE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
@@ -693,6 +693,7 @@ class SetNamespace(_message.Message):
     TARGETS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_SNOOZES_FIELD_NUMBER: _ClassVar[int]
+    ON_DEAD_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     ack_deadline_seconds: int
     max_attempts: int
@@ -712,7 +713,8 @@ class SetNamespace(_message.Message):
     targets: _containers.RepeatedScalarFieldContainer[str]
     attempt_timeout_ms: int
     max_snoozes: int
-    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ...) -> None: ...
+    on_dead: bool
+    def __init__(self, namespace: _Optional[str] = ..., ack_deadline_seconds: _Optional[int] = ..., max_attempts: _Optional[int] = ..., min_backoff_ms: _Optional[int] = ..., max_backoff_ms: _Optional[int] = ..., backoff_multiplier: _Optional[float] = ..., retention_seconds: _Optional[int] = ..., dead_retention_seconds: _Optional[int] = ..., paused: _Optional[bool] = ..., paused_until_us: _Optional[int] = ..., max_concurrency: _Optional[int] = ..., rate_limit: _Optional[float] = ..., max_concurrency_per_key: _Optional[int] = ..., rate_limit_per_key: _Optional[float] = ..., burst: _Optional[int] = ..., burst_per_key: _Optional[int] = ..., targets: _Optional[_Iterable[str]] = ..., attempt_timeout_ms: _Optional[int] = ..., max_snoozes: _Optional[int] = ..., on_dead: _Optional[bool] = ...) -> None: ...
 
 class DeleteNamespace(_message.Message):
     __slots__ = ("namespace",)

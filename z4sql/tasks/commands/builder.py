@@ -20,6 +20,7 @@ from raftcore import Membership, ShardId, encode_membership
 from z4sql.proto.fields import (
     MAX_METADATA_PAIRS,
 )
+from z4sql.proto.hooks import find_hook_problem
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.creation import CreateCommand
 from z4sql.tasks.commands.fingerprints import (
@@ -256,6 +257,8 @@ class CommandBuilder:
         validate_request_id(request_id)
         validate_new_namespace(namespace, may_be_pattern=True)
         check_change(change)
+        if change.get("on_dead") and (problem := find_hook_problem(namespace)):
+            raise InvalidTask("on_dead", problem)
         scope = compute_scope([namespace_prefix(namespace.encode())])
         command = pb.SetNamespace(namespace=namespace, **change)  # type: ignore[arg-type]  # by name
         requested = command.SerializeToString(deterministic=True) if request_id else b""

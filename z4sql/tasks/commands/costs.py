@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import TIME_BYTES
+from z4sql.tasks.transitions.settlement import FATAL_KINDS
 
 BULK_STEP_ITEMS: Final = 200
 """The number of tasks or namespaces in one command of bulk work, for which ordinary writes may wait."""
@@ -43,9 +44,7 @@ def estimate_cost_us(data: bytes) -> int:
         case "lease":
             items = len(command.lease.task_keys)
         case "settle":
-            items = len(command.settle.task_keys) + 2 * (
-                len(command.settle.failures) + len(command.settle.steps)
-            )
+            items = _count_settled_items(command.settle)
         case "retire":
             items = len(command.retire.forget) + len(command.retire.expire)
         case "record_changes":
@@ -61,6 +60,12 @@ def estimate_cost_us(data: bytes) -> int:
         case _:
             return _UNKNOWN_US
     return _COMMAND_US + items * _CHANGED_TASK_US
+
+
+def _count_settled_items(settle: pb.Settle) -> int:
+    """Count a Settle command in units of one ack. The leader limits the bytes that its hooks copy."""
+    deaths = sum(map(settle.kinds.count, FATAL_KINDS))
+    return len(settle.task_keys) + 2 * (len(settle.failures) + len(settle.steps) + deaths)
 
 
 def _estimate_create_us(create: pb.CreateTasks) -> int:

@@ -40,7 +40,7 @@ from z4sql.tasks.formats.record import NONE, STATE_AT, Record, State
 from z4sql.tasks.formats.weights import fill_step, read_records
 from z4sql.tasks.ordering.lanes import LEVELS, uses_wall_clock
 from z4sql.tasks.ordering.queues import is_waiting_task_due
-from z4sql.tasks.tables.holds import is_held, read_confirmed
+from z4sql.tasks.tables.holds import Holds, read_holds
 
 _VALUE: Final = struct.Struct("<Qq")
 _MAX_TIMESTAMP_US: Final = (1 << 63) - 1
@@ -103,7 +103,7 @@ class DueReader:
 
         All earlier entries have been deleted, and skipping their tombstones makes the scan faster.
         """
-        self._first_held: dict[tuple[bytes, bool], tuple[bytes, bytes]] = {}
+        self._first_held: dict[tuple[bytes, bool], tuple[bytes, Holds]] = {}
         """The first key that `scan_finished` has skipped as held, and the confirmed position at that time."""
         self._examined_to: dict[tuple[bytes, bool], bytes] = {}
         """The key at which the next `scan_finished` call resumes.
@@ -311,8 +311,8 @@ class DueReader:
             The keys of the selected tasks, and True if more tasks may remain to be examined.
         """
         start = FINISH + namespace_prefix(namespace)
-        scan, confirmed = (namespace, dead), read_confirmed(self._store, namespace_prefix(namespace))
-        if scan in self._first_held and self._first_held[scan][1] != confirmed:
+        scan, holds = (namespace, dead), read_holds(self._store, namespace_prefix(namespace))
+        if scan in self._first_held and self._first_held[scan][1] != holds:
             self._examined_to[scan] = min(self._examined_to.get(scan, start), self._first_held.pop(scan)[0])
         lo, hi = self._examined_to.get(scan, start), start + time_bytes(until_us)
         keys = [key for key, _, _ in self._items((lo, hi), limit, None)] if lo < hi else []
@@ -324,8 +324,8 @@ class DueReader:
         for position, record in enumerate(islice(records, len(counts))):
             if record is None or (record[STATE_AT] == State.DEAD) != dead:
                 continue
-            if skips_held and is_held(task_keys[position], Record(record), confirmed):
-                self._first_held.setdefault(scan, (keys[position], confirmed))
+            if skips_held and holds.protects(task_keys[position], Record(record)):
+                self._first_held.setdefault(scan, (keys[position], holds))
             else:
                 selected.append(position)
         self._examined_to[scan] = keys[selected[0]] if selected else keys[len(counts) - 1] + b"\0"

@@ -64,7 +64,7 @@ from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.tables.archives import Finish, finishes, read_archive_progress
 from z4sql.tasks.tables.counters import decoded_counts
-from z4sql.tasks.tables.holds import is_held, read_confirmed
+from z4sql.tasks.tables.holds import read_holds
 from z4sql.tasks.tables.namespaces import NamespaceSettings, decode_settings
 from z4sql.tasks.tables.quotas import Quota, quotas_covering, quotas_in
 from z4sql.tasks.tables.schedules import (
@@ -509,13 +509,13 @@ class TaskReader:
         Raises:
             TaskHeld: If one of the tasks is held.
         """
-        confirmed, size = read_confirmed(self._store, from_key[: 1 + from_key[0]]), 0
+        holds, size = read_holds(self._store, from_key[: 1 + from_key[0]]), 0
         with closing(self._store.scan(TASK + from_key, TASK + to_key)) as scan:
             for count, (key, data) in enumerate(scan):
                 if count == limit or size >= PAGE_BYTES:
                     return key[1:]
                 size += len(data)
-                if is_held(key, Record(data), confirmed):
+                if holds.protects(key, Record(data)):
                     raise TaskHeld(Task.from_record(key[1:], data, b"", self.clock()).id)
         return to_key
 

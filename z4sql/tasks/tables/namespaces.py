@@ -12,6 +12,7 @@ from typing import Final
 
 from raftcore import Batch, Store
 from z4sql.proto.fields import SETTINGS
+from z4sql.proto.hooks import find_hook_problem
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import NAMESPACE
@@ -58,6 +59,8 @@ class NamespaceSettings:
     """The time after which an attempt fails, or 0 if there is no timeout."""
     max_snoozes: int = 1_000
     """How many times a task may be snoozed or released. After that, doing so counts as a failed attempt."""
+    on_dead: bool = False
+    """Whether a task that becomes dead creates a task for its hook. See `z4sql.tasks.transitions.hooks`."""
 
     @property
     def effective_dead_retention_seconds(self) -> int:
@@ -253,6 +256,15 @@ def namespaces_in(store: Store) -> Iterator[bytes]:
         yield key[1:]
 
 
+def _can_have_hook(name: bytes) -> bool:
+    return not find_hook_problem(name[1:].decode())
+
+
+def _restrict(name: bytes, settings: NamespaceSettings) -> NamespaceSettings:
+    """Turn ``on_dead`` off if a pattern has set it for a namespace that cannot have a hook."""
+    return replace(settings, on_dead=False) if settings.on_dead and not _can_have_hook(name) else settings
+
+
 class NamespaceTable:
     """The state machine's table of namespace settings, including changes that are not written yet.
 
@@ -287,15 +299,22 @@ class NamespaceTable:
     def __contains__(self, name: bytes) -> bool:
         return name in self._known
 
+    def get_settings(self, name: bytes) -> NamespaceSettings | None:
+        """Return the settings of a namespace or a pattern, or None if it does not exist."""
+        if name in self._unwritten:
+            return self._unwritten[name]
+        value = self._store.get(NAMESPACE + name)
+        return None if value is None else decode_settings(value)
+
     def ensure_exist(self, batch: Batch, names: Set[bytes], stamp_us: int) -> None:
         """Create each namespace in ``names`` that does not exist yet."""
         # Building and encoding the settings is most of the work, and a batch can create 1,000 namespaces.
-        by_pattern: dict[bytes | None, tuple[NamespaceSettings, bytes]] = {}
+        by_pattern: dict[tuple[bytes | None, bool], tuple[NamespaceSettings, bytes]] = {}
         for name in sorted(names - self._known):
-            if (pattern := self._find_pattern(name)) not in by_pattern:
+            if (kind := (self._find_pattern(name), _can_have_hook(name))) not in by_pattern:
                 settings = self._new(name, stamp_us)
-                by_pattern[pattern] = settings, encode_settings(settings)
-            self._put(batch, name, *by_pattern[pattern])
+                by_pattern[kind] = settings, encode_settings(settings)
+            self._put(batch, name, *by_pattern[kind])
 
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
         """Return the initial settings of a new namespace.
@@ -303,8 +322,8 @@ class NamespaceTable:
         The settings are copied from the longest matching wildcard pattern. If none matches, the defaults
         apply.
         """
-        settings = self._settings(pattern) if (pattern := self._find_pattern(name)) else None
-        return replace(settings or NamespaceSettings(), created_at_us=stamp_us)
+        settings = self.get_settings(pattern) if (pattern := self._find_pattern(name)) else None
+        return _restrict(name, replace(settings or NamespaceSettings(), created_at_us=stamp_us))
 
     def _find_pattern(self, name: bytes) -> bytes | None:
         for size in sorted(self._pattern_sizes, reverse=True):
@@ -336,12 +355,15 @@ class NamespaceTable:
             names = [namespace for namespace in targets if namespace == name or namespace in self._known]
         else:
             names = [name, *match_namespaces(name, self._known)]
-        before = {one: self._settings(one) or self._new(one, now.monotonic_us) for one in names}
-        changed = {one: merge_settings(settings, change, now.clock_us) for one, settings in before.items()}
+        before = {one: self.get_settings(one) or self._new(one, now.monotonic_us) for one in names}
+        changed = {
+            one: _restrict(one, merge_settings(settings, change, now.clock_us))
+            for one, settings in before.items()
+        }
         for namespace, settings in changed.items():
             self._put(batch, namespace, settings)
             self._record_change(namespace, before[namespace], settings, change)
-        return self._settings(name) or NamespaceSettings()
+        return self.get_settings(name) or NamespaceSettings()
 
     def _record_change(
         self, name: bytes, before: NamespaceSettings, after: NamespaceSettings, fields: Collection[str]
@@ -373,12 +395,6 @@ class NamespaceTable:
         self._known.add(name)
         if name.endswith(_ANY_BYTES):
             self._pattern_sizes.add(name[0])
-
-    def _settings(self, name: bytes) -> NamespaceSettings | None:
-        if name in self._unwritten:
-            return self._unwritten[name]
-        value = self._store.get(NAMESPACE + name)
-        return None if value is None else decode_settings(value)
 
     def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings, encoded: bytes = b"") -> None:
         batch.put(NAMESPACE + name, encoded or encode_settings(settings))

@@ -39,6 +39,7 @@ from z4sql.tasks.formats.record import (
     decode_token,
 )
 from z4sql.tasks.formats.steps import add_step
+from z4sql.tasks.transitions.hooks import create_hook_task
 from z4sql.tasks.transitions.quotas import has_space
 from z4sql.tasks.transitions.state import Tables
 
@@ -73,9 +74,9 @@ class SettleKind(IntEnum):
     """The lease continues, and only `Settlement.started_us` is recorded."""
 
 
-FAILING_KINDS: Final = frozenset(
-    {SettleKind.NACK, SettleKind.DEAD, SettleKind.LEASE_EXPIRED, SettleKind.LEASE_EXPIRED_DEAD}
-)
+FATAL_KINDS: Final = frozenset({SettleKind.DEAD, SettleKind.LEASE_EXPIRED_DEAD})
+"""The kinds that make a task dead. No other command does so."""
+FAILING_KINDS: Final = FATAL_KINDS | {SettleKind.NACK, SettleKind.LEASE_EXPIRED}
 
 
 class Settlement(NamedTuple):
@@ -212,6 +213,8 @@ def _settle_item(tables: Tables, command: pb.Settle, position: int, record: Reco
     _record_end(record, end)
     tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
     tables.tasks.put(task_key, record)
+    if record.state == State.DEAD:
+        create_hook_task(tables, task_key, record)
     return SettleOutcome.DONE
 
 

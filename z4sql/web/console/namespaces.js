@@ -170,7 +170,7 @@ export async function namespaceListView({ query }) {
 }
 
 // Each entry is [field, label, hint]. Optional settings have a fourth element, the value that removes the limit.
-// The server parses the settings for which that value is a string.
+// The server parses the settings for which that value is a string. If it is false, the setting is a checkbox.
 const SETTINGS = [
   ["maxAttempts", "Max attempts", "before a task is marked dead"],
   ["ackDeadlineSeconds", "Lease duration", "seconds; a consumer can override it"],
@@ -187,9 +187,15 @@ const SETTINGS = [
   ["maxConcurrencyPerKey", "Max concurrency per key", "running tasks per limit key", -1],
   ["rateLimitPerKeyText", "Rate limit per key", "such as 100 per minute", ""],
   ["burstPerKey", "Burst per key", "tasks of a limit key that may start together", 0],
+  ["onDead", "On dead", "each dead task creates a task in NAME.on_dead", false],
 ];
 const settingValues = (fields, settings) =>
   Object.fromEntries(fields.map(([name, , , unsetValue]) => [name, settings[name] ?? unsetValue]));
+// Only changed fields are sent. That preserves concurrent changes to the others, and also works during an upgrade.
+const findChanges = (settings, values) => {
+  const before = settingValues(SETTINGS, settings);
+  return Object.fromEntries(Object.entries(values).filter(([field, value]) => value !== before[field]));
+};
 const formatLimits = (running, rate, burst) =>
   [
     running !== undefined && (running ? `${formatCount(running)} concurrent` : "paused (concurrency 0)"),
@@ -201,6 +207,7 @@ const formatLimits = (running, rate, burst) =>
 const readSettings = (form, fields) =>
   Object.fromEntries(
     fields.map(([field, , , unsetValue]) => {
+      if (unsetValue === false) return [field, form.has(field)];
       const text = form.get(field).trim();
       return [field, text === "" ? unsetValue : unsetValue === "" ? text : Number(text)];
     }),
@@ -236,14 +243,16 @@ const settingFields = (fields, now, declared = new Set()) =>
         "label",
         {},
         h("span", {}, title),
-        h("input", {
-          name: field,
-          type: unsetValue === "" ? "text" : "number",
-          step: "any",
-          required: unsetValue === undefined,
-          placeholder: unsetValue !== undefined && (field.startsWith("burst") ? "none" : "no limit"),
-          value: now[field] ?? (unsetValue === undefined ? 0 : ""),
-        }),
+        unsetValue === false
+          ? h("input", { name: field, type: "checkbox", checked: now[field] })
+          : h("input", {
+              name: field,
+              type: unsetValue === "" ? "text" : "number",
+              step: "any",
+              required: unsetValue === undefined,
+              placeholder: unsetValue !== undefined && (field.startsWith("burst") ? "none" : "no limit"),
+              value: now[field] ?? (unsetValue === undefined ? 0 : ""),
+            }),
         h("span", { class: "muted" }, unit),
         declared.has(toOption(field)) &&
           h("span", { class: "warn" }, `The code declares ${toOption(field)}, so the next deploy will undo a change.`),
@@ -264,16 +273,12 @@ async function showSettingsDialog(name, settings) {
     title: `Settings for ${name}`,
     submitLabel: "Save",
     body: [fields, reasonField()],
-    // Send only the edited fields, so that concurrent changes to the others are preserved.
-    run: (form) => {
-      const before = settingValues(SETTINGS, settings),
-        changed = Object.entries(readSettings(form, SETTINGS)).filter(([field, value]) => value !== before[field]);
-      return call("Admin/UpdateNamespace", {
+    run: (form) =>
+      call("Admin/UpdateNamespace", {
         namespace: name,
-        ...Object.fromEntries(changed),
+        ...findChanges(settings, readSettings(form, SETTINGS)),
         reason: form.get("reason"),
-      });
-    },
+      }),
   });
 }
 
@@ -446,7 +451,8 @@ export async function namespaceView({ names: [name] }, context) {
     runAction(
       () => showSettingsDialog(name, settings),
       "Saved",
-      () => call("Admin/UpdateNamespace", { namespace: name, ...settingValues(SETTINGS, settings) }),
+      (saved) =>
+        call("Admin/UpdateNamespace", { namespace: name, ...findChanges(saved, settingValues(SETTINGS, settings)) }),
     );
   const resume = () =>
     runAction(

@@ -1,0 +1,43 @@
+"""Creates the task of a namespace's ``on_dead`` hook, in the command that makes a task dead."""
+
+from __future__ import annotations
+
+import json
+
+from z4sql.proto.fields import Extra
+from z4sql.proto.hooks import HOOK_SUFFIX, build_hook_metadata
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, format_id, namespace_prefix
+from z4sql.tasks.formats.record import Record, metadata_json, new_record
+from z4sql.tasks.transitions.creation import count_new_tasks
+from z4sql.tasks.transitions.state import Tables
+from z4sql.tasks.transitions.table import get_id_key
+
+
+def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
+    """Create the hook's task for a task that has just become dead, if its namespace has ``on_dead``.
+
+    The new task counts toward quotas, but they never reject it. Otherwise, a full quota would lose the hook.
+    """
+    settings = tables.namespaces.get_settings(task_key[:-SUFFIX_BYTES])
+    if settings is None or not settings.on_dead:
+        return
+    namespace, (now_us, clock_us) = task_key[1:-SUFFIX_BYTES].decode(), tables.now
+    metadata = build_hook_metadata(
+        namespace,
+        format_id(*decode_suffix(get_id_key(task_key, dead)[-SUFFIX_BYTES:])),
+        json.loads(dead.metadata),
+        dead.extras.get(Extra.UNIQUE_KEY, b"").decode(),
+        dead.last_error.decode(errors="replace"),
+    )
+    payload, text = tables.tasks.read_payload(task_key, dead), metadata_json(metadata)
+    data = new_record(
+        created_at_us=now_us, due_us=now_us, metadata_text=text, payload=payload, request_id=b""
+    )
+    ns_prefix = namespace_prefix((namespace + HOOK_SUFFIX).encode())
+    key = ns_prefix + encode_suffix(clock_us, tables.sequences.take(1))
+    tables.tasks.add([key], [data], [b""])
+    if dead.has_external_payload:
+        tables.tasks.put_large_payload(key, payload)
+        tables.tasks.unwritten_bytes += len(payload)
+    tables.quotas.count(key, 1, len(text) + len(payload))
+    count_new_tasks(tables, {ns_prefix: 1}, now_us)

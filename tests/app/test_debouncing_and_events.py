@@ -131,12 +131,9 @@ async def test_calls_during_a_run_are_debounced_and_run_after_it(
         assert search.code.on_page_saved(7, 3).id == second.id != first.id
         assert "group" in second.get().blocked_by
         search.may_finish.set()
-        if fails:
-            await until(lambda: first.get().last_error)
-            assert search.code.on_page_saved(7, 3).id == second.id
-            cluster.clock.advance(days=1)
         await second.wait_async(HANG_TIMEOUT_S)
-    assert search.lines == (indexing(1, 1, 3) if fails else indexing(1, 3))
+    assert search.lines == indexing(1, 3)
+    assert first.get().state == ("canceled" if fails else "done")
 
 
 async def test_call_replaces_a_task_that_waits_for_its_retry(cluster: TestCluster, search: Guide) -> None:

@@ -5,9 +5,9 @@ injects, such as a crash. The invariants are:
 
 - I1 *No task is lost.* Every task whose creation was confirmed is on every peer at the end. Every finished
   task has a reason for its state. A done task was acked, and a dead task used up its attempts or was marked
-  dead by a consumer. A canceled task had a cancel request, and an expired task has an `expire_at` in the
-  past. If the cluster confirmed a request to ack a task, cancel it or mark it dead, the task's final state
-  matches that request.
+  dead by a consumer. A canceled task had a cancel request or was replaced during its last attempt, and an
+  expired task has an `expire_at` in the past. If the cluster confirmed a request to ack a task, cancel it or
+  mark it dead, the task's final state matches that request.
 - I2 *No task is fabricated.* Every delivered or stored task was requested by a client, with the same content.
 - I3 *A request ID creates one task*, regardless of how often it was sent and which peer responded.
 - I4 *A lease ends only once.* A lease is invalid once the cluster has confirmed a request to ack, nack or
@@ -85,8 +85,6 @@ from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 DISCONNECT_DETAIL = "the consumer disconnected before acknowledging the task"
 """The event detail that the cluster records when it releases a disconnected consumer's lease."""
-_DISCONNECTED = (DISCONNECT_DETAIL, "the consumer left without an answer")
-"""That detail in cluster versions 4 and 3."""
 TIMED_OUT = "the attempt timed out"
 """The start of the event detail that the cluster records for an attempt timeout."""
 _ENDS = {LeaseAction.ACK: "done", LeaseAction.DEAD: "dead"}
@@ -222,12 +220,29 @@ class _Ledger:
             case "dead":
                 return LeaseAction.DEAD in actions or final.attempts >= self._history.max_attempts
             case "canceled":
-                return canceled
+                return canceled or self._was_replaced(final)
             case "expired":
                 tries = self._requests.get(final.request_id, [])
                 return any((one.expire_at_us or NEVER_US) <= self._ending.ended_us for one in tries)
             case _:
                 return True
+
+    def _was_replaced(self, final: Final) -> bool:
+        """Return True if a newer task took the key of `final`, whose attempt then ended without success."""
+        if not any(
+            step.kind in {"nacked", "released", "lease_expired", "snoozed"} for step in final.steps[-2:]
+        ):
+            return False
+        return any(
+            later.unique_key == final.unique_key and later is not final and self._replaces(later, final)
+            for later in self._one_peer.values()
+            if later.unique_key and later.steps
+        )
+
+    def _replaces(self, later: Final, former: Final) -> bool:
+        """Return True if a request to replace a task may have created `later` while `former` was leased."""
+        is_requested = any(one.on_existing == "replace" for one in self._requests[later.request_id])
+        return is_requested and former.was_leased(later.steps[0].at_us, self._applied_by_us(later))
 
     def check_fabrications(self) -> Iterator[str]:
         for delivery in self._history.deliveries:
@@ -374,7 +389,7 @@ class _Ledger:
             final is None
             or not final.has_all_events
             or any(
-                step.kind == "nacked" and step.attempt == former.attempt and step.detail in _DISCONNECTED
+                step.kind == "nacked" and step.attempt == former.attempt and step.detail == DISCONNECT_DETAIL
                 for step in final.steps
             )
         )
@@ -452,9 +467,9 @@ class _Ledger:
             yield f"{name} was released as undelivered, although it was delivered"
         elif kind == "acked" and LeaseAction.ACK not in requested_actions:
             yield f"{name} was recorded as acknowledged, but no consumer sent an ack"
-        elif kind == "nacked" and detail not in _DISCONNECTED and LeaseAction.NACK not in requested_actions:
+        elif kind == "nacked" and detail != DISCONNECT_DETAIL and LeaseAction.NACK not in requested_actions:
             yield f"{name} was recorded as nacked, but no consumer sent a nack"
-        elif kind == "nacked" and detail in _DISCONNECTED:
+        elif kind == "nacked" and detail == DISCONNECT_DETAIL:
             left = self._disconnects.get(delivery.consumer, NEVER_US) <= at_us + skew_us
             if not left and not self._history.had_fault(delivery.leased_us, at_us, self._limits.aftermath_us):
                 yield f"{name} was released, but its consumer had not disconnected"
@@ -592,8 +607,7 @@ class _Ledger:
             # The most recently created task holds the key.
             for former, later in pairwise(sorted(tasks, key=lambda one: one.steps[0].at_us)):
                 created_us, applied_us = later.steps[0].at_us, self._applied_by_us(later)
-                replaces = any(one.on_existing == "replace" for one in self._requests[later.request_id])
-                is_replacement = replaces and former.was_leased(created_us, applied_us)
+                is_replacement = self._replaces(later, former)
                 if former.finished_us > max(created_us + slack_us, applied_us) and not is_replacement:
                     yield f"I11: {later.task_id} was created while {former.task_id} held {key}"
 

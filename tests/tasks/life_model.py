@@ -178,6 +178,9 @@ class LifecycleModel:
             return ChangeProblem.WRONG_ETAG
         if task.state not in ALLOWED_STATES[kind]:
             return ChangeProblem.WRONG_STATE
+        due_us = {ChangeKind.RESCHEDULE: max(deliver_at_us, now_us), ChangeKind.RUN_NOW: now_us}.get(kind)
+        if due_us is not None and task.expire_at_us is not None and task.expire_at_us <= due_us:
+            return ChangeProblem.PAST_EXPIRY
         if kind is ChangeKind.REMOVE:
             del self.tasks[task.sequence]
         elif kind is ChangeKind.CANCEL:

@@ -145,7 +145,7 @@ class RandomLog:
 
     def _new_task(self) -> NewTask:
         task = NewTask(self._choose(*_NAMESPACES), {"n": "v" * self._random.randrange(3)}, self._payload())
-        task.metadata = self._sometimes(0.1, {"z4_hold": ""}, dict(task.metadata))
+        task.metadata = self._sometimes(0.15, {"z4_hold": self._choose("", "on_dead")}, dict(task.metadata))
         task.request_id = self._request_id()
         due_us = self._soon_us() + self._witness.clock.offset_us
         if self._random.random() < 0.5:
@@ -289,8 +289,10 @@ class RandomLog:
         change = SettingsChange()
         for part in self._sample(changes, 4):
             change |= part
-        name = self._choose(*_NAMESPACES, "shop.*", "shop.empty")
-        targets = self._sometimes(0.5, ["shop.b"], []) if name == "shop.*" else []
+        if self.log.cluster_version >= 8:
+            change["on_dead"] = self._choose(None, True, True, False)
+        name = self._choose(*_NAMESPACES, "shop.*", "shop.*", "shop.empty")
+        targets = self._sometimes(0.6, ["shop.b"], []) if name == "shop.*" else []
         return self._sign(self._build.set_namespace(name, change, self._request_id(), targets))
 
     def _set_limit(self) -> list[bytes]:

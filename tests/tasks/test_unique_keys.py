@@ -172,7 +172,9 @@ class World:
                 task_id = chance.choice(sorted(self.leases))
                 kind = chance.choice((SettleKind.ACK, SettleKind.NACK, SettleKind.DEAD))
                 self.settle(task_id, kind)
-                after = {SettleKind.ACK: State.DONE, SettleKind.NACK: State.SCHEDULED}
+                is_replaced = model.held.get(model.tasks[task_id].key, ("",))[0] != task_id
+                retried = State.CANCELED if is_replaced else State.SCHEDULED
+                after = {SettleKind.ACK: State.DONE, SettleKind.NACK: retried}
                 model.tasks[task_id].state = after.get(kind, State.DEAD)
             case "change" if model.tasks:
                 self.change_one(chance.choice(sorted(model.tasks)))

@@ -110,6 +110,7 @@ class CapturedTask:
         self.steps: list[Step] = []
         self._wake_at: datetime | None = None
         self._attempts = 0
+        self._is_replaced = False
         request = add_origin(options._to_request())
         self._origin = {**request.origin, **request.metadata}
         self._created_at = datetime.now(UTC)
@@ -266,6 +267,8 @@ class CapturedTask:
                 if action is Action.FAIL or self._attempts >= max_attempts:
                     self.state = "dead"
                     self._store.add_hook(self._to_task())
+        if self._is_replaced and self.state == "scheduled":
+            self.state = "canceled"
         if outcome.error is not None and action is not Action.SLEEP:
             raise outcome.error if error is None else error
 
@@ -410,6 +413,7 @@ class MemoryStore:
                 holder._reset(task)
                 self.tasks._write_count += 1
                 return holder
+            holder._is_replaced = holder.state == "leased"
         captured = CapturedTask(uuid.uuid4().hex, function, task, self)
         self._by_id[captured.id] = captured
         if task.unique_key:

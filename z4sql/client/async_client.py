@@ -450,6 +450,7 @@ class AsyncClient:
             The task after the change.
 
         Raises:
+            InvalidArgument: The task's ``expire_at`` has passed, or is not later than `deliver_at`.
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
             ValueError: `deliver_at` has no time zone.
@@ -476,6 +477,7 @@ class AsyncClient:
             The task after the change.
 
         Raises:
+            InvalidArgument: The task's ``expire_at`` has passed.
             NotFound: The task does not exist.
             PreconditionFailed: `etag` does not match, or the state of the task does not allow the change.
         """

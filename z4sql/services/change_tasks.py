@@ -552,6 +552,13 @@ class TaskChanges:
                     reason="WRONG_ETAG",
                     field="etag",
                 )
+            case ChangeProblem.PAST_EXPIRY:
+                return invalid(
+                    "expire_at",
+                    "the task would expire before it could run, so it was not changed. To set a later "
+                    'expire_at, create the task again with its unique key and on_existing="replace", or '
+                    "cancel it and create another one",
+                )
             case ChangeProblem.CONFLICT:
                 return request_id_reused()
             case _:

@@ -7,7 +7,7 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -315,6 +315,24 @@ def test_end_of_an_old_run_does_not_replace_the_state_of_a_later_one(shop: Shop,
         assert read_lines(errors) == ["TaskRevokedError"] * len(links)
         path.with_name("continue").touch()
         wait_until(shared_link, "SUCCESS NoneType")
+
+
+def test_worker_that_is_lost_after_sending_a_retry_does_not_revoke_the_task(
+    shop: Shop, tmp_path: Path
+) -> None:
+    """The retry replaces the running task, which z4 then cancels instead of delivering it again."""
+    errors = tmp_path / "errors"
+    signature = echo.s(1).on_error(tasks.record_error.s(str(errors)))
+    first = signature.apply_async(eta=datetime.now(UTC))
+    with shop.client.consume(shop.namespace, limit=1) as deliveries:
+        next(iter(deliveries))
+        signature.apply_async(task_id=first.id, retries=1, countdown=3600)
+    wait_for(
+        lambda: {task.state for task in shop.find_tasks(first)} == {"canceled", "scheduled"}, "the cancel"
+    )
+    with start_worker(shop, tmp_path / "log", "--pool=solo"):
+        wait_for_monitor(shop)
+        assert describe(first) == "PENDING NoneType" and not read_lines(errors)
 
 
 @on_each_backend

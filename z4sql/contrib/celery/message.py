@@ -15,7 +15,7 @@ from z4sql.contrib.celery.envelopes import Envelope, has_expired
 from z4sql.contrib.celery.failures import Failure
 from z4sql.contrib.celery.leases import Cancel, Lease, Leases, Settlement
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.failures import CELERY_RETRIED, ErrorKind, classify
+from z4sql.proto.failures import CELERY_RETRIED, ErrorKind, ReasonKind, classify
 
 LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
@@ -49,7 +49,9 @@ def needs_result(task: pb.Task) -> bool:
     if task.state == "dead":
         return kind is not ErrorKind.CELERY_RECORDED
     is_retried = kind is ErrorKind.CELERY_RETRIED and _is_canceled_by_worker(task)
-    return task.state in ("canceled", "expired") and not is_retried
+    # z4 itself cancels a task if its worker is lost after it has sent the retry.
+    is_replaced = any(event.cause == ReasonKind.REPLACED for event in task.events[-1:])
+    return task.state in ("canceled", "expired") and not (is_retried or is_replaced)
 
 
 def read_worker_revocation(task: pb.Task) -> str:

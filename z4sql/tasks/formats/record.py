@@ -47,6 +47,10 @@ Without this flag, next_attempt_at is in monotonic cluster time.
 """
 FLAG_EXTRAS: Final = 8
 """The flag for a record that contains optional fields (see `Extra`)."""
+FLAG_REPLACED: Final = 16
+"""The flag for a task whose unique key a newer task took while it was leased. It is never scheduled again,
+unless it is redriven.
+"""
 FLAG_LARGE_RESULT: Final = 32
 """The flag for a record that ends with a large task result."""
 FLAG_IN_BATCH: Final = 64

@@ -41,7 +41,7 @@ class OnExisting(IntEnum):
     REPLACE = 1
     """Replace the existing task and keep its ID, if that task is still scheduled.
 
-    Otherwise, create a second task, which takes over the unique key.
+    Otherwise, create a second task, which takes over the unique key. A running task is then not retried.
     """
     REFUSE = 2
     """Create no task, and return an error with the ID of the existing one."""

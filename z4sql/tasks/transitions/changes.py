@@ -26,6 +26,7 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
+    FLAG_REPLACED,
     NONE,
     Record,
     State,
@@ -34,6 +35,7 @@ from z4sql.tasks.formats.record import (
 from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.formats.steps import find_resume_us, read_steps, remove_steps
 from z4sql.tasks.tables.history import format_time_us
+from z4sql.tasks.tables.unique_keys import KeyHolder
 from z4sql.tasks.transitions.quotas import check_space
 from z4sql.tasks.transitions.retirement import key_holder
 from z4sql.tasks.transitions.state import Tables
@@ -124,6 +126,8 @@ class ChangeProblem(IntEnum):
     CONFLICT = 4
     """The request ID was already used for a different request."""
     UNIQUE_KEY_HELD = 5
+    PAST_EXPIRY = 6
+    """The task would reach its expire_at before it is due."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -264,6 +268,8 @@ def change_task(tables: Tables, command: pb.ChangeTask) -> bytes:
         and (holder := _find_conflicting_holder(tables, task_key, record)) is not None
     ):
         return change_result(ChangeResult(holder, ChangeProblem.UNIQUE_KEY_HELD))
+    if _would_expire(tables, record, kind, command.deliver_at_us):
+        return _rejection_result(ChangeProblem.PAST_EXPIRY)
     _check_change(tables, task_key, record, kind, force=command.force)
     if kind is ChangeKind.UPDATE:
         added_bytes = _added_bytes(record, command)
@@ -279,6 +285,15 @@ def change_task(tables: Tables, command: pb.ChangeTask) -> bytes:
     name = "purged" if kind is ChangeKind.REMOVE and tables.history.author.call else _HISTORY_KINDS[kind]
     tables.history.record_tasks(name, [task_key], [id_key], [record.was_state], detail=detail)
     return change_result(ChangeResult(changed, None))
+
+
+def _would_expire(tables: Tables, record: Record, kind: ChangeKind, deliver_at_us: int = 0) -> bool:
+    """Return True if a change sets the due time of a task that could then not run before its expire_at."""
+    return (
+        kind in (ChangeKind.RESCHEDULE, ChangeKind.RUN_NOW)
+        and NONE < record.expire_at_us <= max(deliver_at_us, tables.now.clock_us)
+        and tables.cluster_version >= 8
+    )
 
 
 def _list_updated_fields(update: pb.ChangeTask) -> list[str]:
@@ -325,7 +340,7 @@ def change_tasks(tables: Tables, command: pb.ChangeTasks) -> bytes:
         if selected and task_key[-SUFFIX_BYTES:] not in selected:
             continue
         record = Record(data)
-        if record.state not in states:
+        if record.state not in states or _would_expire(tables, record, kind):
             continue
         if kind is ChangeKind.REDRIVE and _find_conflicting_holder(tables, task_key, record) is not None:
             continue
@@ -400,6 +415,7 @@ def _change(
         case ChangeKind.REDRIVE:
             tables.tasks.retain_for_archive(task_key, record)
             record.attempts = 0
+            record.flags &= ~FLAG_REPLACED
             record.extras.pop(Extra.INTERRUPTIONS, None)
             count = len(read_steps(record)) if requested.discard_steps else 0
             detail = b"discarded its stored steps (%d)" % count if count else b""
@@ -433,6 +449,15 @@ def _find_conflicting_holder(tables: Tables, task_key: bytes, record: Record) ->
     if holder is None or not holder.is_unfinished or holder.id_key == get_id_key(task_key, record):
         return None
     return holder.id_key
+
+
+def replace_running(tables: Tables, holder: KeyHolder) -> None:
+    """Mark a leased task that loses its unique key, so that its current attempt is its last one."""
+    if tables.cluster_version >= 8:
+        assert holder.record is not None
+        record = Record(holder.record)
+        record.flags |= FLAG_REPLACED
+        tables.tasks.put(tables.tasks.resolve_key(holder.id_key), record)
 
 
 def replace_waiting(

@@ -29,7 +29,7 @@ from z4sql.tasks.tables.history import describe_duplicate
 from z4sql.tasks.tables.quotas import task_size
 from z4sql.tasks.tables.requests import command_key, task_request_key
 from z4sql.tasks.tables.unique_keys import KeyHolder, OnExisting
-from z4sql.tasks.transitions.changes import replace_waiting
+from z4sql.tasks.transitions.changes import replace_running, replace_waiting
 from z4sql.tasks.transitions.quotas import check_space, claim_records, has_space
 from z4sql.tasks.transitions.retirement import key_holder
 from z4sql.tasks.transitions.state import Tables
@@ -219,6 +219,8 @@ class _SeparateCreates:
             if self._has_quotas:
                 self._check_quotas(ns_prefix, record, 1, task_size(record))
             outcome, suffix = _CREATED, key[-SUFFIX_BYTES:]
+            if holder is not None and holder.is_unfinished:
+                replace_running(tables, holder)
         else:
             outcome, suffix = ItemOutcome.KNOWN, holder.id_key[-SUFFIX_BYTES:]
             if on_existing is OnExisting.SKIP:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
+from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport, ReasonKind
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import known_kind
@@ -28,6 +28,7 @@ from z4sql.tasks.formats.keys import (
 from z4sql.tasks.formats.record import (
     FLAG_EXTRAS,
     FLAG_IN_BATCH,
+    FLAG_REPLACED,
     FLAGS_AT,
     MAX_LAST_ERROR_BYTES,
     STATE_AT,
@@ -45,6 +46,8 @@ from z4sql.tasks.transitions.state import Tables
 
 _DEFAULT_EXPIRY_ERROR: Final = b"the lease ended without an answer"
 """The error for an expired lease if the command has none. It is replicated state and must not change."""
+_REPLACED_DETAIL: Final = b"a newer task has taken its unique key"
+"""The detail of the event that cancels a replaced task. It is replicated state and must not change."""
 _SCHEDULED, _LEASED, _DONE = int(State.SCHEDULED), int(State.LEASED), int(State.DONE)
 _PLAIN_END: Final = pb.AttemptEnd()
 
@@ -211,6 +214,9 @@ def _settle_item(tables: Tables, command: pb.Settle, position: int, record: Reco
     elif not _change_state(record, kind, stamp_us, at_us, error, cause=cause):
         return SettleOutcome.STALE
     _record_end(record, end)
+    if record.flags & FLAG_REPLACED and record.state == _SCHEDULED:
+        record.add_event(EventKind.CANCELED, stamp_us, _REPLACED_DETAIL, ReasonKind.REPLACED)
+        record.finish(State.CANCELED, stamp_us)
     tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
     tables.tasks.put(task_key, record)
     if record.state == State.DEAD:

@@ -19,11 +19,13 @@ from zoneinfo import ZoneInfo
 import pymysql
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.client.typescript_package import TYPESCRIPT
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.test_guides import try_execute
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
-from z4sql.client import NotFound, PreconditionFailed
+from z4sql.client import InvalidArgument, NotFound, PreconditionFailed
+from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -98,6 +100,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
     cluster: TestCluster, guide: Any
 ) -> None:
     search, customer = (block.code.split(";") for block in GUIDE.find_examples("sql"))
+    assert search[0] == FIND_TASKS.format(value="ada@example.com")
     starts_at = cluster.clock.now() + 300 * DAY
     guide.prepare_reminder(guide.Visit(2, "bob@example.com", starts_at)).enqueue()
 
@@ -148,6 +151,8 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
     for key, error in (("visit-2", PreconditionFailed), ("visit-3", NotFound)):
         with pytest.raises(error):
             client.cancel(namespace, unique_key=key)
+    with raises_api_error(InvalidArgument, "INVALID_FIELD", "expire_at"):
+        client.reschedule(namespace, deliver_at=now + 40 * DAY, unique_key="visit-1")
     assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):

@@ -8,7 +8,7 @@ import logging
 import re
 import threading
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, Type
 from z4sql.app import policies
 from z4sql.app.capture import CapturedTasks, MemoryStore
 from z4sql.app.cluster_store import ClusterStore
-from z4sql.app.dead_hooks import HOOK_SUFFIX, DeadHook, DeadTask, DeadTaskMonitor
+from z4sql.app.dead_hooks import DeadHook, DeadTask, warn_if_disabled
 from z4sql.app.encryption import Keyring
 from z4sql.app.enqueue_hooks import EnqueueHook, check_enqueue_hooks
 from z4sql.app.functions import TaskFunction, TaskStore
@@ -40,6 +40,7 @@ from z4sql.client.runtime.hook_checks import (
 )
 from z4sql.client.runtime.loops import call_in_thread, find_running_loop
 from z4sql.client.runtime.origins import Parent, declare_release, running_parent
+from z4sql.proto.hooks import HOOK_SUFFIX
 
 if TYPE_CHECKING:
     from z4sql.client import Worker
@@ -144,8 +145,8 @@ class App:
         self._aliases: dict[str, str] = {}
         self._invokers: dict[str, Invoker] = {}
         """The invoker of each namespace and alias."""
-        self._dead_hooks: dict[str, DeadHook] = {}
-        """The ``on_dead`` hooks, by the namespace of their function."""
+        self._hooked: set[str] = set()
+        """The namespaces and aliases of the functions that have an ``on_dead`` hook."""
         self.keyring = Keyring(encryption_keys or {})
         self._release = release
         declare_release(release)
@@ -208,7 +209,8 @@ class App:
             injected: The parameters that a decorator supplies, and that callers omit (default: none). A
                 parameter with a default need not be listed.
             on_dead: A function, which may be async, that receives a `DeadTask` after a task has become dead
-                (default: none). It runs at least once, as a task in the namespace ``APP.NAME.on_dead``.
+                (default: none). It runs at least once, as a task in the namespace ``APP.NAME.on_dead``
+                that has the dead task's metadata. A worker applies this option like a policy.
             **options: The retry policy, limits and schedule. See `TaskPolicy`.
 
         Returns:
@@ -251,7 +253,7 @@ class App:
             registered = self._register(invoker, names, policy, process)
             if hook is not None:
                 self._register(hook, hook_names, {}, process)
-                self._dead_hooks[namespace], registered._has_dead_hook = hook, True
+                self._hooked.update(names)
             return registered
 
         return register if function is None else register(function)
@@ -414,29 +416,21 @@ class App:
         reconciling = None if reconciler is None else asyncio.create_task(_keep_reconciling(reconciler))
         served = self._select(only)
         served |= {alias for alias, namespace in self._aliases.items() if namespace in served}
-        monitoring = None
         try:
-            if hooks := self._list_hooks(served):
-                monitor = DeadTaskMonitor(await self._cluster.connect(), self.name, hooks)
-                await monitor.check()
-                monitoring = asyncio.create_task(monitor.run())
+            if reconciler is None and self._hooked:
+                await call_in_thread(warn_if_disabled, self.client, sorted(self._hooked & served))
             with watch_unserved(self.client, f"{self.name}.", served):
                 await worker.run_async(signals=signals, dedicated_loop=dedicated_loop)
         finally:
-            for background in filter(None, (reconciling, monitoring)):
-                background.cancel()
+            if reconciling is not None:
+                reconciling.cancel()
             if reconciler is not None:
                 await call_in_thread(reconciler.stop)
 
     def _select(self, only: Sequence[str]) -> set[str]:
         """Return the namespaces of the functions that `only` names, and of their hooks."""
         selected = {f"{self.name}.{name}" for name in only} or {*self.functions}
-        return selected | {name + HOOK_SUFFIX for name in selected if name in self._dead_hooks}
-
-    def _list_hooks(self, namespaces: Collection[str]) -> dict[str, DeadHook]:
-        """Return the ``on_dead`` hook of each of the namespaces that has one."""
-        hooks = {name: self._dead_hooks.get(self._aliases.get(name, name)) for name in namespaces}
-        return {name: hook for name, hook in hooks.items() if hook is not None}
+        return selected | {name + HOOK_SUFFIX for name in selected if name in self._hooked}
 
     def _build_worker(
         self,
@@ -516,15 +510,17 @@ class App:
             The reconciler. If the application declares no policies, it does not need the roles for applying
             them, so the result is None if the cluster denies access.
         """
-        declared = {namespace: function.policy for namespace, function in self.functions.items()}
+        declared = {
+            namespace: {**function.policy, **({"on_dead": True} if namespace in self._hooked else {})}
+            for namespace, function in self.functions.items()
+        }
         # The request ID fixes the nonce, so that every worker declares the same sealed payload.
         payloads = {
             namespace: self.keyring.seal(NewTask(namespace, request_id="schedule"), b"{}", function.encrypted)
             for namespace, function in self.functions.items()
             if function.encrypted and SCHEDULE_OPTIONS.intersection(function.policy)
         }
-        held = self._dead_hooks.keys()
-        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases, payloads, held=held)
+        reconciler = PolicyReconciler(self.client, self.name, declared, self._aliases, payloads)
         try:
             reconciler.reconcile(force=True)
         except AccessDenied as error:

@@ -16,7 +16,7 @@ from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self
 
-from z4sql.app.dead_hooks import HOOK_SUFFIX, DeadHook
+from z4sql.app.dead_hooks import DeadHook
 from z4sql.app.functions import TaskFunction
 from z4sql.app.policies import get_setting
 from z4sql.client import (
@@ -33,9 +33,10 @@ from z4sql.client import (
 from z4sql.client.errors import invalid
 from z4sql.client.model import to_timedelta
 from z4sql.client.runtime.loops import call_in_thread, find_running_loop
-from z4sql.client.runtime.origins import add_origin, warn_if_own_key
+from z4sql.client.runtime.origins import add_origin, warn_if_own_key, without_origin
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import TaskState
+from z4sql.proto.hooks import HOOK_SUFFIX, build_hook_metadata
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -424,9 +425,12 @@ class MemoryStore:
 
     def add_hook(self, dead: Task) -> None:
         """Record the task that runs the ``on_dead`` hook of `dead`, if its function has one."""
-        if isinstance(hook := self.invokers.get(namespace := dead.namespace + HOOK_SUFFIX), DeadHook):
-            with self._lock:
-                self._add(self._functions[namespace], hook.build_task(dead))
+        if isinstance(self.invokers.get(name := dead.namespace + HOOK_SUFFIX), DeadHook):
+            metadata = build_hook_metadata(
+                dead.namespace, dead.id, dead.metadata, dead.unique_key, dead.last_error
+            )
+            with self._lock, without_origin():
+                self._add(self._functions[name], NewTask(name, payload=dead.payload, metadata=metadata))
 
     async def get(self, namespace: str, task_id: str) -> Task:
         """Return the current state of a task."""

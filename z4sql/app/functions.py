@@ -13,7 +13,7 @@ from typing import Any, Generic, ParamSpec, Protocol, Self, TypedDict, TypeVar, 
 from z4sql.app.encryption import Keyring, identify_call
 from z4sql.app.enqueue_hooks import EnqueueHook, apply_enqueue_hooks
 from z4sql.app.invocation import Invoker
-from z4sql.app.policies import HOOK_HOLD, TaskPolicy
+from z4sql.app.policies import TaskPolicy
 from z4sql.client import Conflict, NewTask, NotFound, Task
 from z4sql.client.connections.http_connection import run_blocking
 from z4sql.client.model import to_timedelta, to_timeout_s
@@ -239,7 +239,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
         self._function = function
         self._invoker = invoker
         self._options: EnqueueOptions = {}
-        self._has_dead_hook = False
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> CallT:
         """Return the result of calling the function, without creating a task."""
@@ -330,8 +329,6 @@ class TaskFunction(Generic[P, CallT, ResultT]):
             task = replace(task, scope=self._app.scope)
         if "metadata" in self._options and isinstance(task.metadata, Mapping):
             task = replace(task, metadata=dict(task.metadata))
-        if self._has_dead_hook:
-            task = replace(task, metadata={**task.metadata, **HOOK_HOLD})
         if self._app.on_enqueue:
             task = apply_enqueue_hooks(self._app.on_enqueue, task)
         return PreparedTask(self, task, self._store)

@@ -22,7 +22,7 @@ import json
 import logging
 import time
 import uuid
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
@@ -41,12 +41,10 @@ from z4sql.client import (
 )
 from z4sql.client.model import to_timedelta
 from z4sql.client.runtime.origins import build_worker_name
-from z4sql.proto.fields import HOLD_KEY, SETTINGS, CatchUp, Overlap
+from z4sql.proto.fields import SETTINGS, CatchUp, Overlap
 
 CHECK_INTERVAL_S = 15.0
 """How often a worker reports which policies its code declares, and checks whether it must apply them."""
-HOOK_HOLD: Final = {HOLD_KEY: "on_dead"}
-"""The metadata that protects a task from deletion until a worker has checked whether its hook must run."""
 _MISSED_CHECKS: Final = 4
 """The number of check intervals without a report after which a worker is assumed to have stopped."""
 _MAX_GENERATIONS: Final = 100
@@ -140,6 +138,7 @@ _DEFAULT_SETTINGS: Final[Mapping[str, Any]] = {
     "rate_limit_per_key": None,
     "burst_per_key": None,
     "dead_retention": timedelta(days=14),
+    "on_dead": False,
 }
 
 
@@ -231,28 +230,24 @@ class PolicyReconciler:
         self,
         client: Client,
         app_name: str,
-        policies: Mapping[str, TaskPolicy],
+        policies: Mapping[str, Mapping[str, Any]],
         aliases: Mapping[str, str] | None = None,
         payloads: Mapping[str, bytes] | None = None,
-        *,
-        held: Collection[str] = (),
     ) -> None:
         """Prepare to apply the policies.
 
         Args:
             client: The client that applies them.
             app_name: The name of the application.
-            policies: The declared policy of every function, by namespace.
+            policies: The `TaskPolicy` of every function, with ``on_dead`` if it has a hook, by namespace.
             aliases: The current namespace of each former namespace (default: none). A former namespace has
                 the settings of the current one, but no schedule.
             payloads: The payload of each schedule that needs one, by namespace (default: none).
-            held: The namespaces whose scheduled tasks need `HOOK_HOLD` (default: none).
         """
         self._client = client
         self._app_name = app_name
         self._aliases = aliases or {}
         self._payloads = payloads or {}
-        self._held = held
         self._policies: dict[str, Mapping[str, Any]] = {
             namespace: {_RECORDED_NAMES.get(name, name): value for name, value in policy.items()}
             for namespace, policy in policies.items()
@@ -264,7 +259,7 @@ class PolicyReconciler:
             # Declaring an empty schedule moves it, so that it does not run under both names during a deploy.
             self._declared[alias] = self._declared[namespace]
         text = json.dumps(
-            [self._policies, self._aliases, *sorted(self._payloads.items()), *sorted(held)],
+            [self._policies, self._aliases, *sorted(self._payloads.items())],
             sort_keys=True,
             default=str,
         )
@@ -491,7 +486,8 @@ class PolicyReconciler:
                 _log.warning(
                     "setting_kept namespace=%s setting=%s: it was changed by hand", namespace, setting
                 )
-            else:
+            elif name in self._declared[namespace] or _describe(before, name) != _describe(None, name):
+                # A needless reset would fail if the cluster is too old to have the setting.
                 settings[name] = get_setting(policy, name)
         if not settings:
             return {}
@@ -525,7 +521,7 @@ class PolicyReconciler:
                     _log.warning("schedule_deleted namespace=%s old=%s", namespace, old)
             return
         options["payload"] = self._payloads.get(namespace, b"")
-        metadata = {_OWNER_KEY: self._app_name} | (HOOK_HOLD if namespace in self._held else {})
+        metadata = {_OWNER_KEY: self._app_name}
         after = self._client.schedules.set(namespace, name=namespace, metadata=metadata, **options)
         new = _describe_schedule(after)
         if before is None:

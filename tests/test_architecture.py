@@ -56,7 +56,7 @@ LAYERS = {
     "contrib": "",
     "contrib.celery": "versions proto client contrib",
     "contrib.django": "proto client",
-    "app": "proto client",
+    "app": "versions proto client",
     "diagnostics": "raftcore arguments times proto access tasks client",
     "archive": "arguments urls proto client",
     "delivery": "raftcore proto tasks",

@@ -481,6 +481,8 @@ def _refuse_after_failure(name: str, failed_name: str, error: BaseException) -> 
 
 
 def _add_note(error: BaseException, note: str) -> None:
-    # The stored error of a group consists of its members.
+    # The stored error of a group consists of its members, or of only its verdict if it has one.
     with suppress(Exception):  # The exception may be immutable.
-        flatten_errors(error)[0].add_note(PublicText(note))
+        first, *others = flatten_errors(error)
+        for member in (first, *(one for one in others if isinstance(one, HandlerVerdict))):
+            member.add_note(PublicText(note))

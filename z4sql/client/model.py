@@ -713,9 +713,8 @@ def set_timestamp(timestamp: Timestamp, at: datetime, field_name: str) -> None:
         raise TypeError(f"{field_name}: must be a datetime, got {type(value).__name__}")
     if at.tzinfo is None:
         raise ValueError(f"{field_name}: must have a time zone, for example datetime.now(UTC)")
-    microseconds = (at - _EPOCH) // timedelta(microseconds=1)
-    timestamp.seconds, fraction = divmod(microseconds, 1_000_000)
-    timestamp.nanos = fraction * 1000
+    elapsed = at - _EPOCH
+    timestamp.seconds, timestamp.nanos = elapsed.days * 86_400 + elapsed.seconds, elapsed.microseconds * 1000
 
 
 def _get_optional_time(message: Message, field_name: str) -> datetime | None:

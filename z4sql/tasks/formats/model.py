@@ -96,7 +96,7 @@ class NewTask:
     scope: str = ""
     """The pattern of the namespaces that share the task's group and batches.
 
-    See `z4sql.tasks.ordering.lanes`.
+    See `z4sql.tasks.ordering.gates`.
     """
     origin: Mapping[str, str] = field(default_factory=dict)
     """Further metadata that is stored if it fits, and that is ignored when two requests are compared."""

@@ -352,10 +352,10 @@ class LaneTable:
         if burst is not None:
             lane.burst = burst or None
 
-    def delete_namespace(self, ns_prefix: bytes, max_count: int | None) -> bool:
+    def delete_namespace(self, ns_prefix: bytes, max_count: int) -> bool:
         """Delete the stored limit keys and batch counters of a namespace that has no tasks.
 
-        At most ``max_count`` of them are deleted. If ``max_count`` is None, there is no maximum.
+        At most ``max_count`` of them are deleted.
 
         Returns:
             True if all of them have been deleted.
@@ -366,7 +366,7 @@ class LaneTable:
             for lane in islice(lanes_in(self._cache.store, ns_prefix), max_count)
             if not lane.is_home
         }
-        is_complete = max_count is None or len(names) < max_count
+        is_complete = len(names) < max_count
         names |= {
             lane.name for lane in self._cache.changed if lane.ns_prefix == ns_prefix and not lane.is_home
         }

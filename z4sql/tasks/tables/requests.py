@@ -10,6 +10,7 @@ log entry. An ID that is older than the window is treated as unknown, even if it
 from __future__ import annotations
 
 import struct
+from collections.abc import Collection
 from heapq import merge
 from itertools import islice
 from typing import Final, NamedTuple
@@ -113,6 +114,10 @@ class RequestTable:
     def read(self, key: bytes) -> bytes | None:
         """Return the raw value of a key, even if it has expired, or None if there is none."""
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
+
+    def has_any(self, keys: Collection[bytes]) -> bool:
+        """Return True if one of the keys is stored, or has changed since the last write."""
+        return not self._unwritten.keys().isdisjoint(keys) or any(self._store.get_many([*keys]))
 
     def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
         """Set the value of a key without scheduling its expiry. None deletes the key."""

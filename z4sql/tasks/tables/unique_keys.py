@@ -11,7 +11,7 @@ period ends, the key remains and later expires like a request ID.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -119,6 +119,21 @@ class UniqueKeys:
         reservation.
         """
         self._requests.put(self._batch, UNIQUE + ns_prefix + name, _VALUE.pack(until_us - WINDOW_US, suffix))
+
+    def take_if_unused(self, claims: Sequence[tuple[bytes, bytes, int]]) -> bool:
+        """Assign several unique keys like `take`, unless one is repeated or stored. Return True on success.
+
+        Each claim consists of the storage key of a new task, its unique key, and the end of its reservation.
+        """
+        values = {
+            UNIQUE + id_key[:-SUFFIX_BYTES] + name: _VALUE.pack(until_us - WINDOW_US, id_key[-SUFFIX_BYTES:])
+            for id_key, name, until_us in claims
+        }
+        if len(values) < len(claims) or self._requests.has_any(values):
+            return False
+        for key, value in values.items():
+            self._requests.put(self._batch, key, value)
+        return True
 
     def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes) -> None:
         """Assign a unique key to a redriven task, without changing how long the key stays reserved."""

@@ -36,6 +36,7 @@ from z4sql.tasks.transitions.state import Tables
 
 # Looking up a member of an enumeration for each task would be a noticeable part of its cost.
 _CREATED: Final = ItemOutcome.CREATED
+_CREATED_BYTE: Final = bytes((_CREATED,))
 _MIXED: Final = int(CreateOutcome.MIXED)
 
 
@@ -47,14 +48,19 @@ def create_tasks(tables: Tables, command: pb.Command) -> bytes:
         return known.result if is_retry else encode_outcome(command, CreateOutcome.CONFLICT)
     create = command.create_tasks
     task_keys, records = create.task_keys[:], create.records[:]
-    first = tables.sequences.take(len(task_keys))
+    first, pack = tables.sequences.take(len(task_keys)), SEQUENCE.pack
+    keys = [task_key + pack(sequence) for sequence, task_key in enumerate(task_keys, first)]
     counts = count_by_namespace(task_keys, TIME_BYTES)
-    if _can_create_all(tables, create, records, counts):
-        _create_all(tables, create, task_keys, records, first)
+    if _can_create_all(tables, create, records, counts) and _take_unused_keys(tables, create, keys, records):
+        _create_all(tables, create, keys, records)
         count_new_tasks(tables, counts, command.stamp_us)
-        result = encode_outcome(command, CreateOutcome.DONE, first)
+        if create.unique_tasks:  # Such a command always has an item for each task, and retries return them.
+            items = [_CREATED_BYTE + key[-SUFFIX_BYTES:] for key in keys]
+            result = encode_outcome(command, CreateOutcome.MIXED, first) + b"".join(items)
+        else:
+            result = encode_outcome(command, CreateOutcome.DONE, first)
     else:
-        result = _SeparateCreates(tables, command, first).apply(task_keys, records)
+        result = _SeparateCreates(tables, command, first).apply(keys, records)
         if set(item_outcomes(create, result)) == {ItemOutcome.OVER_QUOTA}:
             return result  # Nothing has changed, so the request may be sent again later.
     tables.requests.remember_command(tables.batch, command, now_us, result)
@@ -76,8 +82,8 @@ def count_new_tasks(tables: Tables, counts: Mapping[bytes, int], stamp_us: int) 
 def _can_create_all(
     tables: Tables, create: pb.CreateTasks, records: list[bytes], counts: Mapping[bytes, int]
 ) -> bool:
-    """Return True if no task needs a separate check, which is several times slower."""
-    if create.requests or create.unique_tasks or create.HasField("batches"):
+    """Return True if no request ID or quota needs a check for each task, which is several times slower."""
+    if create.requests or create.HasField("batches") or (create.unique_tasks and tables.quotas.by_name):
         return False
     if not (tables.quotas.by_name and any(map(tables.quotas.covering, counts))):
         return True
@@ -90,11 +96,24 @@ def _can_create_all(
     )
 
 
-def _create_all(
-    tables: Tables, create: pb.CreateTasks, task_keys: list[bytes], records: list[bytes], first: int
-) -> None:
-    pack = SEQUENCE.pack
-    keys = [task_key + pack(sequence) for sequence, task_key in enumerate(task_keys, first)]
+def _take_unused_keys(
+    tables: Tables, create: pb.CreateTasks, keys: list[bytes], records: list[bytes]
+) -> bool:
+    """Give each task its unique key. If one is repeated or was used before, do nothing and return False."""
+    if not (requested := create.unique_tasks):
+        return True
+    claims, actions, now_us = [], set(), tables.now.monotonic_us
+    for position in requested:
+        unique = requested[position]
+        actions.add(unique.on_existing)
+        period_us = unique.period_us
+        claims.append((keys[position], read_unique_key(records[position]), period_us and now_us + period_us))
+    for action in actions:
+        known_kind(OnExisting, action)
+    return tables.unique_keys.take_if_unused(claims)
+
+
+def _create_all(tables: Tables, create: pb.CreateTasks, keys: list[bytes], records: list[bytes]) -> None:
     # If a quota applies, all tasks are in one namespace.
     if keys and tables.quotas.covering(keys[0][:-SUFFIX_BYTES]):
         tables.quotas.count(keys[0], len(keys), sum(map(task_size, records)))
@@ -126,19 +145,20 @@ class _SeparateCreates:
         """The request ID, scope and fingerprint of each task that a client sent as a batch of one."""
         self._counts: Counter[bytes] = Counter()
         self._plain: dict[bytes, bytes] = {}
-        """The new tasks that are stored together, at the end or before a later task looks one up."""
+        """The new tasks that are stored together at the end, because no later task can look them up."""
 
-    def apply(self, task_keys: list[bytes], records: list[bytes]) -> bytes:
+    def apply(self, keys: list[bytes], records: list[bytes]) -> bytes:
         """Create the tasks, and return the result of the command."""
         parts, exceeded = [CREATED.pack(_MIXED, self._first, self._base_us)], ExceededLimits()
         create_one = self._create_batch_once if self._batches else self._create_once
-        for position, (task_key, record) in enumerate(zip(task_keys, records, strict=True)):
+        for position, (key, record) in enumerate(zip(keys, records, strict=True)):
             try:
-                parts.append(create_one(position, task_key + SEQUENCE.pack(self._first + position), record))
+                parts.append(create_one(position, key, record))
             except QuotaExceeded as violation:
                 # No request ID was stored, so the request may be sent again later.
                 parts.append(exceeded.encode_item(violation))
-        self._store_plain()
+        has_offset = bool(self._create.clock_us)
+        self._tables.tasks.add_plain([*self._plain], [*self._plain.values()], has_clock_offset=has_offset)
         count_new_tasks(self._tables, self._counts, self._command.stamp_us)
         return b"".join(parts) + exceeded.encode_list()
 
@@ -180,17 +200,12 @@ class _SeparateCreates:
         self._counts[key[:-SUFFIX_BYTES]] += 1
         if self._has_quotas:
             self._tables.quotas.count(key, 1, task_size(record))
-        if self._orders:
-            self._tables.tasks.add([key], [record], [self._orders[position]])
+        if self._orders or self._unique_tasks:
+            self._tables.tasks.add([key], [record], [self._orders[position] if self._orders else b""])
         else:
             self._plain[key] = record
         if position in self._payloads:
             self._tables.tasks.put_large_payload(key, self._payloads[position])
-
-    def _store_plain(self) -> None:
-        has_offset = bool(self._create.clock_us)
-        self._tables.tasks.add_plain([*self._plain], [*self._plain.values()], has_clock_offset=has_offset)
-        self._plain.clear()
 
     def _check_quotas(self, ns_prefix: bytes, record: bytes, tasks: int, size_bytes: int) -> None:
         if self._has_quotas:
@@ -211,10 +226,7 @@ class _SeparateCreates:
         tables, requested = self._tables, self._unique_tasks[position]
         ns_prefix, name = key[:-SUFFIX_BYTES], read_unique_key(record)
         on_existing = known_kind(OnExisting, requested.on_existing)
-        holder = None
-        if tables.unique_keys.find_latest(ns_prefix, name) is not None:
-            self._store_plain()  # An earlier task of this command may be the holder.
-            holder = key_holder(tables, ns_prefix, name)
+        holder = key_holder(tables, ns_prefix, name)
         if holder is None or (on_existing is OnExisting.REPLACE and not holder.waits):
             if self._has_quotas:
                 self._check_quotas(ns_prefix, record, 1, task_size(record))

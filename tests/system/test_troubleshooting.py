@@ -303,7 +303,7 @@ def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation
 def test_tasks_are_found_by_a_customer_at_any_depth(session: Investigation) -> None:
     shop, rows = session.shop, session.ask(1, CUSTOMERS[1])
     assert pick(rows, "task_name state") == [(shop.name, "dead"), (shop.checkout_name, "done")]
-    assert pick(rows, "namespace id")[0] == (shop.namespace, shop.ids[CUSTOMERS[1]])
+    assert f"redrive {shop.namespace} {shop.ids[CUSTOMERS[1]]}" in rows[0]["explanation"]
     assert all(CUSTOMERS[1] in row["arguments"] for row in rows)
 
 
@@ -348,9 +348,9 @@ def test_attempts_are_counted_by_host_and_release(session: Investigation) -> Non
 def test_task_names_its_parent_its_request_and_its_children(session: Investigation) -> None:
     shop = session.shop
     child, parent = session.ask(1, CUSTOMERS[1])
-    assert re.search(f"created by .*task {parent['id']} of", child["explanation"])
-    assert pick(session.ask(6, parent["id"], part=1), "id task_name") == [(child["id"], shop.name)]
-    (row,) = session.ask(6, parent["id"])
+    parent_id = re.search(rf"created by .*task (\w+) of '{shop.checkout_namespace}'", child["explanation"])[1]
+    assert pick(session.ask(6, parent_id, part=1), "id task_name") == [(shop.ids[CUSTOMERS[1]], shop.name)]
+    (row,) = session.ask(6, parent_id)
     assert row["created_by"] and row["producer_process"] in parent["explanation"]
     assert row["trace"].split("-")[1] == f"{TRACE_ID:032x}"
 
@@ -387,7 +387,9 @@ def test_changes_name_their_user_and_reason(session: Investigation) -> None:
 def test_missing_tasks_are_explained(session: Investigation) -> None:
     for fate in ("deleted", "purged"):
         assert re.search(rf"it was {fate} at .* by ada .*reason: ticket 7", session.explain(9, fate))
-    assert re.search("Retention may have removed it.* archived to .*archive", session.explain(9, "archived"))
+    assert re.search(
+        "Retention may have removed it.*\n.* archived to .*archive", session.explain(9, "archived")
+    )
     kinds, ids = ("purged", "deleted", "skipped", "removed_by_retention"), session.shop.ids
     rows = [row for row in session.ask(8) if row["kind"] in kinds]
     assert pick(rows[:3], "kind task_id") == [

@@ -28,6 +28,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.client import Client, NewTask, change_reason
 from z4sql.client.serialization.results import report_unstorable
+from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
@@ -331,6 +332,27 @@ def test_replacements_are_reported_with_the_distance_that_they_moved_the_task(cl
     text = explain(cluster.sql_port, "debounce", task_id)
     assert "23 later creates with its unique key replaced it" in text and "It was last replaced from" in text
     assert f"Its due time has moved by 1 min 55 s, from {start:%FT%T}Z to {due_at:%FT%T}Z." in text
+
+
+def test_task_of_a_hook_names_the_dead_task_and_has_no_error(cluster: TestCluster) -> None:
+    cluster.client.namespaces.set("hooked", on_dead=True)
+    (dead,) = settle(cluster.client, "hooked", "web:1", 1, "HTTP 500")
+    (hook,) = wait_for(lambda: list(cluster.client.list("hooked" + HOOK_SUFFIX)), "the hook's task")
+    text = explain(cluster.sql_port, hook.namespace, hook.id)
+    assert f"\nIt is the on_dead hook of task {dead} of 'hooked'.\n" in text
+    assert "Last error" not in text and "aliases" not in text
+
+
+def test_task_that_was_replaced_while_running_names_its_successor(cluster: TestCluster) -> None:
+    client = cluster.client
+    old = client.create("superseded", unique_key="k")
+    with client.consume("superseded", limit=1) as tasks:
+        delivery = next(iter(tasks))
+        new = client.create("superseded", unique_key="k", on_existing="replace", delay=HOUR)
+        delivery.nack("down")
+    text = explain(cluster.sql_port, "superseded", old)
+    assert re.match(r"The task was canceled .* a newer task took its unique key .*\n.*: down\n", text)
+    assert text.endswith(f"unique key is task {new} of 'superseded'.") and "redrive" not in text
 
 
 def test_result_that_was_not_stored_is_reported(cluster: TestCluster) -> None:

@@ -28,6 +28,7 @@ from z4sql.diagnostics.history import (
 from z4sql.diagnostics.related import explain_blocker, explain_origin, name_task
 from z4sql.diagnostics.states import Situation, explain_end, explain_state
 from z4sql.diagnostics.wording import format_time, to_line
+from z4sql.proto.hooks import HOOK_SUFFIX
 
 MAX_LINES: Final = 7
 _INTERRUPTED: Final = "An attempt was interrupted, so its work may already have had its effect. "
@@ -110,7 +111,7 @@ def _suggest_remedy(case: Situation) -> str:
             return f"To resume delivery, run `z4t namespace resume {name}`"
         if case.is_unserved and case.due_at <= case.now and not (case.is_paused or task.blocked_by):
             may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
-            return "Start a worker." + _RENAMED * may_be_typed
+            return "Start a worker." + _RENAMED * (may_be_typed and not task.namespace.endswith(HOOK_SUFFIX))
     if task.state not in ("dead", "canceled", "expired") or is_continued(task):
         return ""
     holder = case.evidence.key_holder

@@ -302,7 +302,7 @@ def explain_missing(
             )
     archives = [*(row.detail.get("archive") for row in removals), namespace and namespace.archive]
     if not known and (archive := next(filter(None, archives), None)):
-        lines.append(f"Finished tasks were archived to {archive}; query archived_tasks.")
+        lines.append(f"It may have been archived to {archive}; query archived_tasks.")
     changes = [_describe_change(row) for row in history if row.kind in _VERBS and row.lists(task_id)]
     lines.append(" ".join([*changes[-1:], *_explain_skipped(task_id, history)]))
     return [to_line(line) for line in lines if line]

@@ -11,6 +11,7 @@ from z4sql.diagnostics.evidence import Evidence, OpenLease
 from z4sql.diagnostics.frameworks import read_error_kind
 from z4sql.diagnostics.wording import format_time
 from z4sql.proto.failures import ErrorKind
+from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -66,6 +67,10 @@ def _describe_state(task: Task, lease: OpenLease | None, now: datetime) -> str:
 
 def explain_origin(task: Task, parent: Task | None, *, is_replaced: bool) -> str:
     """Return the line that names the schedule, the task, the user and the process that created a task."""
+    # The peer creates the task of a hook, with the metadata of the dead task.
+    dead_namespace = task.metadata.get("parent_namespace")
+    if task.namespace == f"{dead_namespace}{HOOK_SUFFIX}" and not task.producer_process:
+        return f"It is the on_dead hook of {name_task(parent) if parent else 'another task'}."
     parts = {
         "by the schedule {!r}": task.schedule or task.metadata.get("schedule"),
         "by {},": parent and name_task(parent),

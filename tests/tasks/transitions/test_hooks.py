@@ -17,7 +17,7 @@ from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, id_key
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES, State, metadata_json
-from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange, change_outcome
@@ -43,11 +43,10 @@ class Driver:
         change = TaskChange(id_key(namespace, task_id), kind, deliver_at_us=deliver_at_us)
         assert change_outcome(self.run(self.commands.change_task(change))).problem is None
 
-    def kill_due_tasks(self, namespace: str) -> None:
-        """Make the due tasks dead. Each item and the whole command are repeated."""
-        dues = DueReader(self.machine.store).due(
-            namespace.encode(), after=None, until_us=self.log.now_us, limit=100
-        )
+    def kill_tasks(self, namespace: str) -> None:
+        """Make the scheduled tasks dead. Each item and the whole command are repeated."""
+        waiting = [task for task in self.list_tasks(namespace) if task.state is State.SCHEDULED]
+        dues = [Due(task.task_key, task.next_attempt_at_us, 0, None) for task in waiting]
         tokens = lease_outcome(self.run(self.commands.lease("w", self.log.now_us + 1_000, dues)))
         assert tokens and all(tokens)
         items = [
@@ -80,9 +79,8 @@ def test_hook_has_the_payload_and_the_context_of_a_deleted_task(driver: Driver, 
     task = NewTask("n", metadata, payload, tts_seconds=86_400, **options)
     (task_id,) = driver.log.create(driver.machine, [task]).ids
     driver.set_hook("n")
-    driver.change("n", task_id, ChangeKind.RESCHEDULE, driver.log.now_us + 9_000)
-    driver.change("n", task_id, ChangeKind.RUN_NOW)
-    driver.kill_due_tasks("n")
+    driver.change("n", task_id, ChangeKind.RESCHEDULE, driver.log.now_us)
+    driver.kill_tasks("n")
     driver.change("n", task_id, ChangeKind.REMOVE)
     (hook,) = driver.list_tasks("n.on_dead")
     assert (hook.state, hook.payload, hook.expire_at_us) == (State.SCHEDULED, payload, None)
@@ -101,7 +99,7 @@ def test_each_death_creates_one_task_while_the_setting_is_on(driver: Driver) -> 
     ids = driver.log.create(driver.machine, [NewTask("n")] * 3).ids
     for is_on, hooks in ((False, 0), (True, 3), (True, 6), (False, 6)):
         driver.set_hook("n", is_on=is_on)
-        driver.kill_due_tasks("n")
+        driver.kill_tasks("n")
         assert len(driver.list_tasks("n.on_dead")) == hooks
         for task_id in ids:
             driver.change("n", task_id, ChangeKind.REDRIVE)
@@ -111,7 +109,7 @@ def test_exhausted_quota_counts_the_hook_without_rejecting_it(driver: Driver) ->
     driver.set_hook("app.n")
     driver.log.create(driver.machine, [NewTask("app.n", payload=bytes(5_000))])
     driver.run(driver.log.builder.set_quota("app.*", max_tasks=1, max_bytes=1, max_records=1))
-    driver.kill_due_tasks("app.n")
+    driver.kill_tasks("app.n")
     assert len(driver.list_tasks("app.n.on_dead")) == 1
     assert driver.machine.tables.quotas.by_name[b"app.*"].used_tasks == 2
 
@@ -123,7 +121,7 @@ def test_pattern_sets_no_hook_for_hooks_or_for_names_that_are_too_long(driver: D
     driver.log.create(driver.machine, [NewTask(name) for name in (longest, new, "n")])
     hooks = [f"{longest}.on_dead", "n.on_dead"]
     for name in (longest, "n", existing, new, "old.on_dead", *hooks):
-        driver.kill_due_tasks(name)
+        driver.kill_tasks(name)
     settings = driver.reader.namespaces()
     assert {name for name in settings if settings[name].on_dead} == {"*", longest, "n"}
     assert {name for name in settings if name.endswith(".on_dead")} == {"old.on_dead", *hooks}

@@ -1,6 +1,6 @@
 """Compares random orders of creates, moves, cancellations and attempts on one unique key with a model.
 
-To replay a history, run ``pytest "tests/tasks/test_moved_tasks.py::NAME[SEED]"``.
+To replay a history, run ``pytest "tests/tasks/transitions/test_moved_tasks.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Tests that group order and limits hold in random histories, even if the leader's view is stale.
 
-Each seed generates one history. To replay it, run ``pytest "tests/tasks/test_lanes.py::NAME[SEED]"``.
+Each seed generates one history. To replay it, run
+``pytest "tests/tasks/ordering/test_lanes.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

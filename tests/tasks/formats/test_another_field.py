@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 TESTS = (
-    "tests/tasks/test_lifecycle.py",
+    "tests/tasks/transitions/test_lifecycle.py",
     "tests/tasks/test_audit.py",
     "tests/rpc/test_messages_deliveries.py",
     "tests/sql/scan/test_tasks.py::test_scan_returns_every_column_of_a_new_task",

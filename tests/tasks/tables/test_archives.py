@@ -74,7 +74,7 @@ def archive(history: History, machine: TaskMachine, namespace: str, limit: int) 
 def test_each_finish_is_archived_once_and_in_order(tmp_path: Path, seed: int) -> None:
     """In a random history, a task is archived once for each time that it finishes, in order of finish time.
 
-    To replay one seed, run: pytest tests/tasks/test_archives.py -k '[SEED]'
+    To replay one seed, run: pytest tests/tasks/tables/test_archives.py -k '[SEED]'
     """
     machine = opened(tmp_path / "state")
     history = History(seed, machine, max_commands=1)

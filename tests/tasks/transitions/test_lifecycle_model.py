@@ -1,7 +1,7 @@
 """Compares the task lifecycle with a dict-based model, for any batching of the log and any restarts.
 
 Each seed generates one history. To replay it, run ``pytest
-"tests/tasks/test_lifecycle_model.py::NAME[SEED]"``.
+"tests/tasks/transitions/test_lifecycle_model.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

@@ -122,7 +122,7 @@ def test_missing_or_truncated_payload_raises_error(tmp_path: Path) -> None:
 
 
 def test_documented_record_layout_matches_header() -> None:
-    manual = (Path(__file__).parents[2] / "docs" / "concepts" / "storage.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "concepts" / "storage.md").read_text()
     rows = re.findall(r"^\| (\d+) \| (\w[\w ]*) \| ([ui])(\d+) \|", manual, re.MULTILINE)
     documented_fields = [
         (int(at), name.replace(" ", "_"), kind, int(bits) // 8) for at, name, kind, bits in rows

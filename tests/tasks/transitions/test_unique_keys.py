@@ -1,7 +1,7 @@
 """Tests that only one task at a time holds a unique key.
 
 The tests cover retries, ``unique_for`` periods, the deletion of finished tasks, and redrives. Each seed
-generates one history. To replay it, run ``pytest "tests/tasks/test_unique_keys.py::NAME[SEED]"``.
+generates one history. To replay it, run ``pytest "tests/tasks/transitions/test_unique_keys.py::NAME[SEED]"``.
 """
 
 from __future__ import annotations

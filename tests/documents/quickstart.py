@@ -16,6 +16,7 @@ import pymysql
 
 from tests.documents.pages import DOCS, Page
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.demo import run_statement
 
 PAGE = Page(DOCS / "quickstart.md")
 _, START_SERVER, START_WORKER, FAIL, INSPECT, REDRIVE = (block.code for block in PAGE.find_examples("bash"))
@@ -23,6 +24,14 @@ MODULE, SEND, FIX = (block.code for block in PAGE.find_examples("python"))
 FIND_TASK, FIND_FAILURE = (block.code for block in PAGE.find_examples("sql"))
 GREETING, TASK_ROWS, FAILURE_ROWS, TRACEBACK, RESULT = (block.code for block in PAGE.find_examples("text"))
 INSTALLED = Path(sys.executable).parent
+
+
+def mask_output(text: str) -> str:
+    """Return the output of a statement without its layout, times, durations, IDs, hosts and process IDs."""
+    variable = (
+        r"\d{4}-\d\d-\d\dT\S+Z|[\d.]+ (?:ms|s|min)\b|\b[0-9A-Z]{26}\b|(?<= on )[\w.-]+(?::\d+|\.$)|\[\d+\]"
+    )
+    return " ".join(re.sub(r"(?:# )+#", "#", re.sub(variable, "#", text, flags=re.MULTILINE)).split())
 
 
 class Quickstart:
@@ -105,11 +114,8 @@ class Quickstart:
             finally:
                 process.terminate()
 
-    def _check_rows(self, query: str, table: str) -> None:
-        lines = [line for line in table.splitlines() if line.startswith("|")]
-        documented = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
-
-        def read_rows() -> list[list[str]] | None:
+    def _check_rows(self, query: str, documented: str) -> None:
+        def read_rows() -> str | None:
             # The SQL process may still be starting.
             with (
                 suppress(pymysql.OperationalError),
@@ -117,10 +123,8 @@ class Quickstart:
                 database.cursor() as cursor,
             ):
                 cursor.execute("SET z4_consistency = 'linearizable'")
-                cursor.execute(query)
-                rows = [[column[0] for column in cursor.description], *cursor.fetchall()]
-                return [list(map(str, row)) for row in rows]
+                return run_statement(cursor, query.strip())
             return None
 
         rows = wait_for(read_rows, description="the result of the query")
-        assert rows == documented, rows
+        assert mask_output(rows) == mask_output(documented), rows

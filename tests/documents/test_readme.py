@@ -23,12 +23,13 @@ import pymysql
 import pytest
 
 from tests.documents.pages import DOCS, README, ROOT
-from tests.documents.quickstart import INSTALLED
+from tests.documents.quickstart import INSTALLED, mask_output
 from tests.sql.clients.test_programs import JDBC_JAR, PROGRAMS
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
 from z4sql.cli.dev.demo_flights import flight_rows
 from z4sql.server.config import without_settings
+from z4sql.sql.catalog.help_topics import FIND_TASKS
 
 pytestmark = pytest.mark.system
 
@@ -142,8 +143,16 @@ def test_statement_has_the_documented_output(
         output = output.replace(" (42000) at line 1", "")
     else:
         pytest.skip("mysql is not installed")
-    pattern = ".*".join(re.escape(" ".join(part.split())) for part in documented.split("..."))
-    assert re.search(pattern, " ".join(output.split())), output
+    pattern = ".*".join(map(re.escape, mask_output(documented).split("...")))
+    assert re.search(pattern, mask_output(output)), output
+    assert statement != EXPLAIN or mask_output(output) == mask_output(documented)
+
+
+def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None:
+    pattern = re.escape(FIND_TASKS).replace(r"\{value\}", "[^']+")
+    guides = ("quickstart.md", "how-to/troubleshoot-tasks.md", "how-to/find-tasks-by-metadata.md")
+    for path in (ROOT / "README.md", ROOT / "z4sql/web/console/sql.js", *(DOCS / name for name in guides)):
+        assert re.search(pattern, path.read_text().replace("\\n", "\n")), path
 
 
 @pytest.mark.skipif(not (shutil.which("java") and JDBC_JAR.exists()), reason="needs Java and a JDBC driver")

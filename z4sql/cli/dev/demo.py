@@ -41,8 +41,7 @@ _UNBOUNDED_QUERIES = (
     "SELECT * FROM tasks WHERE namespace = 'JFK';",
     "SELECT * FROM tasks WHERE deliver_at > NOW();",
 )
-_MAX_RESULT_LINES = 10
-"""The length to which a result is shortened, so that the demo fits on two screens."""
+_ROW_HEADING = "*" * 27 + " {}. row " + "*" * 27
 HISTORICAL_NAMESPACES = ("EWR", "JFK", "LGA", "welcome_emails")
 """Namespaces with historical tasks, which exist to be queried and must not be delivered."""
 
@@ -209,11 +208,9 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
     print("mysql>", statement.replace("\n", "\n       "))
     output = run_statement(cursor, statement)
-    lines = output.splitlines()
-    if len(lines) > _MAX_RESULT_LINES:
-        # The last line of an explanation is its remedy.
-        lines[_MAX_RESULT_LINES - 2 : -1] = ["..."]
-    for line in lines:
+    # The demo must fit on two screens, so it shows only the first task that a statement explains.
+    first, _, others = output.partition(_ROW_HEADING.format(2))
+    for line in (*first.splitlines(), *["..."] * bool(others)):
         print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False))
     if expected not in output:
         raise DemoFailed(f"the result of the last statement lacks {expected!r}")
@@ -229,9 +226,11 @@ def run_statement(cursor: Cursor, statement: str) -> str:
     rows = [list(map(str, row)) for row in cursor.fetchall()]
     if statement.endswith(r"\G"):
         width = max(map(len, names))
-        return "\n".join(
-            f"{name:>{width}}: {cell}" for row in rows for name, cell in zip(names, row, strict=True)
-        )
+        lines = []
+        for number, row in enumerate(rows, 1):
+            lines.append(_ROW_HEADING.format(number))
+            lines += (f"{name:>{width}}: {cell}" for name, cell in zip(names, row, strict=True))
+        return "\n".join(lines)
     widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
     rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     header, *lines = (f"| {' | '.join(map(str.ljust, row, widths))} |" for row in (names, *rows))

@@ -157,7 +157,7 @@ def parse_policy(options: Mapping[str, Any]) -> TaskPolicy:
         if timedelta in allowed:
             policy[name] = to_timedelta(value, name)
         elif isinstance(allowed[0], str):
-            if value not in allowed:
+            if value not in (*allowed, ""):  # An empty string selects the default.
                 raise ValueError(f"{name}: must be one of {', '.join(allowed)}, got {value!r}")
         elif isinstance(value, bool) or not isinstance(
             value, (*allowed, int) if float in allowed else allowed

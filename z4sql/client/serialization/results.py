@@ -53,6 +53,6 @@ def read_unstored_reason(result: bytes) -> str | None:
 
 
 def check_stored(result: bytes) -> None:
-    """Raise `ValueError` if `result` stands for a result that could not be stored."""
+    """Raise `ValueError` if `result` records that a result could not be stored."""
     if (reason := read_unstored_reason(result)) is not None:
         raise ValueError(f"the task is done, but its result could not be stored: {reason}")

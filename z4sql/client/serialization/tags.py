@@ -49,7 +49,7 @@ from z4sql.proto.fields import CLASS_TAG, UNSET_TAG, VALUE_TAG, ZONE_TAG
 
 NEEDS_ENCRYPTION: Final = "is a secret, which requires the task option encrypt"
 UNSUPPORTED: Final = "\0unsupported"
-"""The JSON that stands for an object that pydantic cannot convert, until `add_tags` reports its path."""
+"""The JSON that replaces an object that pydantic cannot convert, until `add_tags` reports its path."""
 _UNTYPED: Final = (Any, object)
 """The alternatives of a position without an annotation. The items of a plain container count as `object`."""
 _DATETIMES: Final = (datetime, AwareDatetime, FutureDatetime, PastDatetime)

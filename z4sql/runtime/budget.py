@@ -13,7 +13,7 @@ MIN_BUDGET_BYTES: Final = 320_000_000
 MAX_DEFAULT_BUDGET_BYTES: Final = 1_600_000_000
 """The default budget on a large machine.
 
-Its column cache holds the columns of troubleshooting queries for about five million tasks.
+Its column cache holds the columns of troubleshooting queries for about 4.5 million tasks.
 """
 MIN_QUERY_BYTES: Final = 64_000_000
 MAX_DEFAULT_QUERY_BYTES: Final = 512_000_000

@@ -279,3 +279,13 @@ def test_late_response_to_an_extension_does_not_confirm_a_step() -> None:
         assert stored.result() is Outcome.DONE
 
     asyncio.run(scenario())
+
+
+def test_captured_task_obeys_a_verdict_in_a_group_as_a_worker_does() -> None:
+    def fail() -> None:
+        raise ExceptionGroup("both", [OSError("down"), Dead("declined")])
+
+    task = capture(lambda attempt: attempt.step("charge", fail))
+    with pytest.raises(ExceptionGroup):
+        task.run()
+    assert (task.state, task.last_error) == ("dead", "declined (in step 'charge')")

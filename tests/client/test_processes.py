@@ -14,7 +14,7 @@ import pytest
 
 from tests.client.executors import build_executor
 from tests.waiting import wait_for
-from z4sql.client import Task, Worker
+from z4sql.client import Task, Worker, current_attempt
 from z4sql.client.workers.processes import ProcessCall, Template
 from z4sql.client.workers.programs import HandlerKey, Program
 
@@ -27,6 +27,22 @@ def leave_an_orphan(_: Task) -> str:
     argv = ["sh", "-c", "sleep 1000 >&2 & echo $!"]
     orphan = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     return f"{orphan} {os.getppid()}"
+
+
+@worker.handler("quiet", process=True)
+def fail(task: Task) -> None:
+    current_attempt().stores_traceback = bool(task.payload)
+    raise ValueError
+
+
+def test_child_process_stores_a_traceback_unless_its_handler_declines() -> None:
+    with Template(Program(partial(resolve_name, f"{__name__}:worker"))) as processes:
+        process = processes.fork()
+        process.send((HandlerKey(1, ["quiet"]), False))
+        assert process.receive_outcome().error is process.receive_outcome().error is None
+        for payload in (b"yes", b""):
+            outcome = ProcessCall(processes, process).run(build_executor(payload=payload).state)
+            assert outcome.error is not None and bool(outcome.report.traceback) == bool(payload)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others leave orphans to the first process")

@@ -52,7 +52,7 @@ _LONG_US: Final = 900_000_000
 A task is reported earlier if it has run for `_LONG_LEASES` times its lease duration.
 """
 _INCOMPATIBLE_S: Final = 300.0
-"""How long the reason is reported for which a consumer left a task for another version, in seconds."""
+"""How long the leader reports the reason after a consumer snoozes an incompatible task, in seconds."""
 _MAX_INCOMPATIBLE: Final = 100
 """The maximum number of namespaces for which a consumer retains such a reason."""
 _MAX_SKIPPED: Final = 256
@@ -318,7 +318,7 @@ class Consumer:
         return ages_s
 
     def find_incompatibility(self, namespace: str) -> str | None:
-        """Return why the consumer recently left a task of `namespace` for a compatible worker, or None."""
+        """Return why the consumer recently snoozed a task of `namespace` as incompatible, or None."""
         at_s, reason = self._incompatible.get(namespace, (0.0, None))
         return reason if self._loop.time() - at_s < _INCOMPATIBLE_S else None
 
@@ -339,7 +339,8 @@ class Consumer:
             if decode_namespace(revoked[token].task_key) in self.namespaces:
                 self._revoked[token] = None
                 self._isolation.on_revoked(token)
-                # Otherwise, the polls of a unary caller would not wait while its handler is stopping.
+                # A repeated revocation must not end a unary poll early, or the caller would poll in a
+                # busy loop until its handler has stopped.
                 is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
                 self.has_new_revocation |= not is_repeated
                 self._listener.on_ready()

@@ -18,7 +18,10 @@ class SendQueue(Protocol):
 
 
 class Isolation:
-    """Withholds a consumer's suspects while its process runs another, and records what a crash can prove.
+    """Withholds a consumer's suspects while its process is running another suspect.
+
+    A *suspect* is a task that may have crashed workers. When the consumer disconnects, this class records
+    which of its tasks could have caused a crash.
 
     Attributes:
         process: The client process in which the consumer runs. Other consumers may share it.

@@ -78,7 +78,10 @@ class NewTaskLeases:
         ]
 
     def _offer(self, ns_prefix: bytes, create: pb.CreateTasks, positions: Sequence[int]) -> bool:
-        """Lease the new tasks of one namespace if possible. Return True if later tasks can overtake none."""
+        """Lease the new tasks of one namespace if possible.
+
+        Return True if all of them are being leased and none has a lane, so no later task can overtake them.
+        """
         queue = self._queues.find_queue(ns_prefix)
         if queue is None or ns_prefix in self._unleased or not queue.has_credit():
             return False

@@ -86,7 +86,7 @@ class TaskMachine:
         path: The directory of the state.
         with_due_index: False for a copy that only serves queries. It never delivers tasks, so it has neither
             a due-time index nor a finish index.
-        observer: Is notified of every task that is created, changed, moved or removed.
+        observer: The object to notify of every task that is created, changed, moved or removed.
     """
 
     syncs_while_applying = True

@@ -118,7 +118,7 @@ class Attempt:
     def timeout(self) -> timedelta | None:
         """The ``attempt_timeout`` of the handler or worker, or None.
 
-        That of ``@app.task`` is a setting of the namespace, which the peer enforces. It is not included.
+        This excludes the timeout of ``@app.task``, which is a namespace setting that the leader enforces.
         """
         return self._state.timeout
 

@@ -129,7 +129,7 @@ class Executor:
         context.run(running_attempt.set, self._attempt)
 
     def start_span(self) -> None:
-        """Record the attempt as a tracing span, unless that has started. Call this outside `context`."""
+        """Start the attempt's tracing span if it has not started yet. Call this outside `context`."""
         self._span = self._span or HandlerSpan(self.state.task, self.context)
 
     def call(self) -> Any:
@@ -141,7 +141,7 @@ class Executor:
         return self._call_async() if self._handler.is_async else self._call_sync()
 
     def conclude(self, returned: object, error: BaseException | None) -> AttemptOutcome:
-        """Return the outcome of a handler that has raised `error`, or else has returned `returned`."""
+        """Return the attempt's outcome, given the handler's exception `error` or its value `returned`."""
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
@@ -150,7 +150,7 @@ class Executor:
             try:
                 result = _encode_result(state.task, returned)
             except Dead as unstorable:
-                error = Dead(*unstorable.args)  # The original's frames refer to this one.
+                error = Dead(*unstorable.args)  # The original's traceback would form a reference cycle.
         if error is None:
             self.end_span(None, NO_REPORT)
             return AttemptOutcome(result)
@@ -189,7 +189,7 @@ class Executor:
             stack.pop_all()
             running = self._await_within(entered, result)
             for bridge in (item for item in entered if isinstance(item, AsyncMiddleware)):
-                # A coroutine that is canceled before its start exits nothing.
+                # If the coroutine is canceled before it starts, it does not exit the middleware.
                 weakref.finalize(running, bridge.abandon)
             return running
 

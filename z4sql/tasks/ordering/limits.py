@@ -14,6 +14,7 @@ Each start needs a log commit. Without this tolerance, commit latency would keep
 reached.
 """
 LATE_US: Final = 50_000
+"""The upper bound of `Limits.late_us`, in microseconds."""
 UNLIMITED: Final = 1 << 31
 _SECOND_US: Final = 1_000_000
 

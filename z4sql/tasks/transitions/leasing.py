@@ -43,9 +43,9 @@ def lease_outcome(result: bytes) -> list[int]:
 def lease(tables: Tables, command: pb.Lease) -> bytes:
     """Apply a command that leases tasks, and return a result that `lease_outcome` decodes.
 
-    The command may refer to the tasks of the preceding create command by their positions. No task has the
-    resulting key if its create was a duplicate, was rejected or is in another entry. The result of such a
-    command ends with the first sequence number of the create command.
+    The command may refer to the tasks of the preceding create command by their positions. Such a task is
+    not leased if its create was a duplicate, was rejected or is in another entry. If the command uses
+    positions, its result ends with the first sequence number of the create command.
     """
     token = tables.sequences.take(len(command.task_keys))
     if not command.has_new_tasks:

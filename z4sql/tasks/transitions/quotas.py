@@ -23,7 +23,7 @@ from z4sql.tasks.transitions.state import Tables
 
 MAX_MEASURED_ROWS: Final = 2_000
 _MAX_MEASURED_BYTES: Final = 16 << 20
-"""With `MAX_MEASURED_ROWS`, the bound on one command's scan. Both must be the same on all replicas."""
+"""The maximum bytes that one command scans. Like `MAX_MEASURED_ROWS`, it must be equal on all replicas."""
 
 
 def check_space(tables: Tables, ns_prefix: bytes, tasks: int, size_bytes: int, records: int = 0) -> None:

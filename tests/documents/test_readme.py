@@ -52,7 +52,7 @@ class Terminal:
         self.environment = {
             name: value
             for name, value in without_settings(os.environ).items()
-            if not name.startswith(("COLUMNS", "FORCE_COLOR", "GRPC_", "MAKE", "PYTHON"))
+            if not name.startswith(("ARGS", "COLUMNS", "FORCE_COLOR", "GRPC_", "MAKE", "PYTHON"))
         }
 
     @property

@@ -301,6 +301,12 @@ def _check_steps(fields: list[str]) -> None:
             if not step_text.isdecimal():
                 continue
             step = int(step_text)
+            if parser is Field.DOW and values.isalnum():
+                raise InvalidTask(
+                    "cron",
+                    f"{term} steps through the days of each week, and skips no weeks; list the weekdays, or "
+                    'follow "Run every second Monday" in the guide to schedules',
+                )
             # A step of one full cycle, such as */60, is accurate. Months differ in length.
             is_cycle = step == size and parser is not Field.DAY
             is_lopsided = step > (size + 1) // 2 and len(parser.parse(values)) >= size

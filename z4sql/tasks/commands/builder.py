@@ -14,7 +14,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
-from functools import partial
 
 from raftcore import Membership, ShardId, encode_membership
 from z4sql.proto.fields import (
@@ -61,6 +60,7 @@ from z4sql.tasks.formats.record import (
     encode_extras,
     etag,
     new_record,
+    replace_metadata,
 )
 from z4sql.tasks.tables.namespaces import (
     SettingsChange,
@@ -187,10 +187,10 @@ class CommandBuilder:
                 invalid[position] = InvalidTask("metadata", "is not valid Unicode")
                 continue
             by_clock = task.deliver_at_us is not None and not task.is_delayed
-            build_record = partial(
-                new_record,
+            record = new_record(
                 created_at_us=stamp,
                 due_us=due_us if by_clock else due_us - offset_us,
+                metadata_text=text,
                 payload=task.payload,
                 request_id=task_request_id,
                 expire_at_us=task.expire_at_us,
@@ -198,9 +198,8 @@ class CommandBuilder:
                 extras=extras,
                 flags=flags,
             )
-            record = build_record(metadata_text=text)
             requested.append(record)
-            record = build_record(metadata_text=_merge_origin(task, text)) if task.origin else record
+            record = replace_metadata(record, _merge_origin(task, text)) if task.origin else record
             any_by_clock |= by_clock
             any_lanes = any_lanes or in_lane
             if task.unique_key:

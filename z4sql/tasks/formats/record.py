@@ -560,6 +560,13 @@ _REQUEST_FIELDS: Final = struct.Struct("<II4xH10xq")
 """The binary layout for writing a new record's expiry time and the lengths of its client-supplied fields."""
 
 
+def replace_metadata(record: bytes, metadata_text: bytes) -> bytes:
+    """Return a record with other metadata, without decoding the rest."""
+    header = read_header(record)
+    end, header.metadata_length = HEADER_BYTES + header.metadata_length, len(metadata_text)
+    return b"".join((header, metadata_text, record[end:]))
+
+
 def add_creator(record: bytes, entry: bytes) -> bytes:
     """Return a new record, which has no events yet, with the output of `encode_creator_entry`."""
     header = read_header(record)

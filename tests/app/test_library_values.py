@@ -207,7 +207,9 @@ RESULTS = [
     Case(dict, None, "allows None", dict | None),
     Case(Any, (2, "sent")),
     Case(Any, Decimal("19.90")),
-    Case(Any, {7: "sent"}, "keys() would arrive as str. Annotate it as int", dict[int, str]),
+    Case(Any, {7: "sent"}, "would arrive as str. Annotate the dictionary as dict[int, Any]", dict[int, Any]),
+    Case(None, 5, "should be None, not int. Annotate it as int", int),
+    Case(Address, [Address("Main", date.min)], "Annotate it as list[...]", list[Address]),
     Case(Any, math.inf, "as float", float),
     Case(Any, httpx.Response(200), "unsupported type Response"),
 ]

@@ -420,7 +420,7 @@ class StoredRejection(Rejected):
         (bytes, lambda: b"sesame\xff", "Base64Bytes"),
         (Literal[Size.SMALL], lambda: Size.SMALL, "Literal that JSON cannot express"),
         (deque[int], lambda: deque([1], maxlen=1), r"\.maxlen"),
-        (dict, lambda: {1: "sesame"}, r"\.keys\(\) would arrive as str. Annotate it as int"),
+        (dict, lambda: {1: "sesame"}, r"\.keys\(\) would arrive as str. Annotate the dictionary"),
         (float, lambda: 2**60 + 1, "from int to float"),
         (float, lambda: Decimal("1.000000000000000001"), "from Decimal to float"),
         (int, lambda: "007", "from str to int"),

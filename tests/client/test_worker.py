@@ -255,6 +255,7 @@ def _retry_in(delay: float) -> Exception:
         ("wordless", _Unprintable, "_Unprintable: <unprintable _Unprintable>"),
         ("by_itself", asyncio.CancelledError, "the handler was canceled"),
         ("too_late", lambda: _retry_in(float("inf")), "ValueError: delay: must be between 0 and 31622400"),
+        ("text_delay", lambda: _retry_in("busy"), "TypeError: delay: must be a timedelta or a number"),
         ("own_verdict", lambda: _Later("soon"), "^soon$"),
         ("never", lambda: _retry_in(float("nan")), "ValueError: delay: must be between 0 and 31622400"),
     ],

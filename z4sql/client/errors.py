@@ -29,7 +29,7 @@ from __future__ import annotations
 
 from datetime import timedelta
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, SupportsFloat
 
 if TYPE_CHECKING:
     from z4sql.proto.fields import TaskState
@@ -234,6 +234,8 @@ def validate_delay(delay: timedelta | float | None) -> timedelta | None:
     if delay is None:
         return None
     delay_s = delay.total_seconds() if isinstance(delay, timedelta) else delay
+    if not isinstance(delay_s, SupportsFloat):
+        raise TypeError(f"delay: must be a timedelta or a number of seconds, got {type(delay).__name__}")
     if not 0 <= delay_s <= MAX_DELAY_S:
         raise ValueError(f"delay: must be between 0 and {MAX_DELAY_S} s, got {delay_s}")
     return timedelta(seconds=delay_s)

@@ -265,7 +265,7 @@ class Codec:
         if not isinstance(error, ValidationError):
             return ValueError(str(error) if isinstance(error, ValueError) else repr(error))
         first, remedy = error.errors()[0], ""
-        if is_sender and first["type"].endswith("_type"):
+        if is_sender and first["type"].endswith(("_type", "none_required")):
             given = "None" if first["input"] is None else type(first["input"]).__name__
             remedy = f", not {given}{self._advise(first['input'], ())}"
         return ValueError(_describe_error(first) + remedy)
@@ -277,12 +277,16 @@ class Codec:
         for kind in type(value).__mro__[:-1]:
             with suppress(Exception):  # A validator may raise anything.
                 Codec(kind, self._name, self._is_confidential)._convert(value)
+                if path[-1:] == (".keys()",):
+                    return f". Annotate the dictionary as dict[{kind.__name__}, Any], or convert its keys"
                 place = " in a TypedDict or a model" if path and path[-1].startswith(("['", '["')) else ""
                 return f". Annotate it as {kind.__name__} alone{place}, or convert it"
         if hasattr(type(value), "tolist"):  # The items of a NumPy array are not Python's numbers.
             return ". Convert it with tolist()"
         # The items of a data frame or a mapping are only its keys.
         is_listable = isinstance(value, Iterable) and not hasattr(type(value), "keys")
+        if is_listable and type(value) is list:
+            return ". Annotate it as list[...] with the class of its items"
         return ". Convert it with list(...)" if is_listable else f". {_USE_SUPPORTED}"
 
 

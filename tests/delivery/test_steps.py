@@ -138,12 +138,12 @@ def test_steps_are_bounded_count_toward_quotas_and_can_be_discarded(tmp_path: Pa
     play(tmp_path, scenario)
 
 
-@pytest.mark.parametrize(("version", "value_bytes", "count"), [(5, 0, 0), (6, 0, 200), (6, 58, 100)])
+@pytest.mark.parametrize(("value_bytes", "count"), [(0, 200), (58, 100)])
 def test_annotations_have_space_even_in_the_largest_record(
-    tmp_path: Path, version: int, value_bytes: int, count: int
+    tmp_path: Path, value_bytes: int, count: int
 ) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 1, version)
+        world = World(tmp_path, 1)
         await world.create([NewTask("n", group="g" * 255, unique_key="u" * 255, batch="b" * 255)])
         for letter in "äöü":
             await fail(world, *[letter * 9_000] * 5)

@@ -366,6 +366,30 @@ class TestTheNextProcess:
                     assert self.found(view) == 0
             assert [one for one in (tmp_path / "sql").iterdir() if one.is_dir()] == [path]
 
+    @pytest.mark.parametrize("change", ["relative path", "symbolic link", "copied directory"])
+    async def test_reuses_the_copy_in_the_current_data_directory_when_its_path_changes(
+        self, tmp_path: Path, change: str, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.chdir(tmp_path)
+        before, after = tmp_path / "db", Path("db") if change == "relative path" else tmp_path / "other"
+        before.mkdir()
+        async with self.left(before) as (peer, path):
+            assert peer.feed is not None
+            await peer.feed.stop()
+            if change == "symbolic link":
+                after.symlink_to(before)
+            elif change == "copied directory":
+                shutil.copytree(before / "sql", after / "sql")
+                shutil.copy(before / "copy", after / "copy")
+            peer.feed = ChangeFeed(peer, after / "feed", after / "sql")
+            await peer.feed.start()
+            async with self.copy(after) as copy:
+                with copy.acquire() as view:
+                    assert (after / "sql" / path.name).is_dir()
+                    assert view.store.path.samefile(after / "sql" / path.name)
+                    assert self.found(view) == 2_000
+            assert (before / "copy").exists() and path.is_dir()
+
     @pytest.mark.parametrize(
         "harm",
         ["copy gone", "copy damaged", "no note", "damaged note", "release", "replica", "too far behind"],

@@ -726,7 +726,7 @@ class SqlReplica:
         # Delete the file first, so that if the replica crashes this process, the next process starts with a
         # new replica.
         handover_file.unlink()
-        path = Path(response["path"])
+        path = handover_file.parent / response["path"]
         if response["release"] != RELEASE or not path.is_dir():
             raise FeedProtocolError(f"cannot reuse {path}: it is missing or belongs to another release")
         return self._open_generation(path, str(response["cluster"]), int(response["replica"]))
@@ -759,7 +759,9 @@ class SqlReplica:
         if self._handover_file is None or generation.is_handover_written or not is_usable:
             return
         handover = {
-            "path": str(generation.path),
+            # The next run may use another path for the data directory, or a copy of that directory. The peer
+            # recognizes the replica only under its own path, and deletes it otherwise.
+            "path": os.path.relpath(generation.path, self._handover_file.parent),
             "cluster": generation.cluster,
             "replica": generation.replica,
             "release": RELEASE,

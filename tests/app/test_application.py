@@ -216,3 +216,10 @@ def test_mypy_reports_wrong_arguments_and_options(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", str(tmp_path / "typed.py")]
     checked = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stdout
+
+
+async def test_unknown_name_in_only_is_answered_with_the_accepted_names() -> None:
+    app = App("shop")
+    app.task(name="greet")(lambda: None)
+    with pytest.raises(ValueError, match=r"^unknown task shop\.greet; the tasks are greet$"):
+        await app.run_worker_async(only=["shop.greet"])

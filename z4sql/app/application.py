@@ -450,7 +450,8 @@ class App:
             raise TypeError(f"run_worker() got an unexpected keyword argument {min(unexpected)!r}")
         selected = self._select(only)
         if unknown := selected - self.functions.keys():
-            raise ValueError(f"unknown task {min(unknown)}; the tasks are {', '.join(self.functions)}")
+            name, *names = (one.removeprefix(f"{self.name}.") for one in (min(unknown), *self.functions))
+            raise ValueError(f"unknown task {name}; the tasks are {', '.join(names)}")
         if not selected:
             raise ValueError(f"the app {self.name} has no tasks; import the modules that define them")
         pools: dict[tuple[bool, bool], list[str]] = defaultdict(list)

@@ -74,7 +74,7 @@ def unbounded_error(sql: str) -> str:
 )
 def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
     message = unbounded_error(sql)
-    assert message.startswith(start)
+    assert message.startswith(start) and "is an example to edit" in message
     assert message.endswith(f". Suggested query: {corrected}")
     planned(corrected)
 

@@ -101,6 +101,7 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
     view = bound.catalog.table(table.database, RECENT_VIEWS.get(table.name, ""))
     if isinstance(view, View) and DELIVER_AT in first.missing:
         advice = f". To browse, open the view {view.name}{advice}"
+    advice = f". Any suggested namespace or range is an example to edit{advice}"
     query = f". Suggested query: {corrected}" if corrected else ""
     messages = (
         problem + branches + example + others + advice + query,

@@ -66,14 +66,50 @@ def test_ordinary_success_takes_one_line_and_a_late_one_has_one_measure_of_its_d
     assert describe(done | {"attempts": 2}) == start + late
 
 
+@pytest.mark.parametrize("order", [{"group": "solo"}, {"after_batch": "empty"}])
+def test_delay_without_a_recorded_cause_is_not_explained(order: dict[str, Any]) -> None:
+    done = FINISHED | {"state": "done", "attempts": 2, "last_attempt_at": NOW - MINUTE}
+    assert describe(done | order) == describe(done)
+
+
+@pytest.mark.parametrize("has_ended", [True, False])
+def test_backlog_is_cited_without_its_inexact_end_and_only_if_it_explains_the_conclusion(
+    has_ended: bool,
+) -> None:
+    detail = {"cause": "no consumer", "since": (NOW - HOUR).isoformat()}
+    history = [Change("emails", NOW - HOUR + 10 * SECOND, "overdue", None, detail=detail)]
+    history += [Change("emails", NOW, "caught_up", None)] * has_ended
+    started = FINISHED | {"attempts": 1, "last_attempt_at": NOW - MINUTE}
+    line = "For a time after 2022-04-16T09:00:00Z, the namespace had no consumer."
+    assert line in describe(started | {"state": "done"}, history=history)
+    assert line in describe(FINISHED | {"state": "expired"}, history=history)
+    for state in ("canceled", "expired", "dead"):
+        assert "consumer." not in describe(started | {"state": state}, history=history)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "is_mentioned"),
+    [
+        ("leased nacked leased dead", True),
+        ("leased lease_expired leased dead", True),
+        ("leased lease_expired dead", False),
+        ("leased lease_expired dead redriven leased dead", False),
+    ],
+)
+def test_death_mentions_an_attempt_that_did_not_count(kinds: str, is_mentioned: bool) -> None:
+    events = [TaskEvent(kind, NOW, 1, "", cause="worker_lost") for kind in kinds.split()]
+    dead = FINISHED | {"state": "dead", "attempts": 1, "events": events}
+    assert ("did not count" in describe(dead, replace(NAMESPACE, max_attempts=1))) == is_mentioned
+
+
 @pytest.mark.parametrize(
     ("consumers", "cause"),
     [
         ([], "no consumer of 'emails' is connected.\nStart a worker."),
         ([(8, 0, False)], "1 consumer of 'emails' is connected but all its slots are busy (8 leased)."),
-        ([(8, 0, False), (1, 5, True)], "are connected but all their slots are busy (9 leased)."),
+        ([(8, 0, False), (1, 5, True)], "are connected but busy or draining (9 leased)."),
         ([(1, 5, True)], "1 consumer of 'emails' is connected but draining."),
-        ([(8, 0, False), (0, 9, False)], "(1 with free capacity), and earlier tasks are delivered first."),
+        ([(8, 0, False), (0, 9, False)], "are connected (1 with free capacity)."),
     ],
 )
 def test_due_task_is_explained_by_its_consumers(consumers: list[tuple[int, int, bool]], cause: str) -> None:
@@ -82,10 +118,9 @@ def test_due_task_is_explained_by_its_consumers(consumers: list[tuple[int, int, 
     assert text.endswith(cause)
 
 
-def test_task_that_has_just_become_due_is_about_to_be_delivered_only_if_it_has_a_consumer() -> None:
-    assert "about to be" in describe(
-        {"next_attempt_at": NOW}, consumers=[ConnectedConsumer("a", 0, 9, False)]
-    )
+def test_task_that_has_just_become_due_is_not_called_late_if_it_has_a_consumer() -> None:
+    text = describe({"next_attempt_at": NOW}, consumers=[ConnectedConsumer("a", 0, 9, False)])
+    assert text == "The task has just become due, at 2022-04-16T10:00:00Z."
     text = describe({"next_attempt_at": NOW, "namespace": "shop.old"}, consumers=[])
     assert "no consumer of 'shop.old'" in text and "`aliases`" in text
 

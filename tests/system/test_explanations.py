@@ -37,8 +37,8 @@ TICKETS = {
     "group": "The task has been due…group 'a'…blocked by typed.sync(ticket='blocker'…a retry…409",
     "batch": "The task has been due…(1 of 2)…unfinished member is typed.sync…409",
     "member": "The task completed",
-    "past group": "The task completed… late, …the earlier tasks of group 'b'",
-    "past batch": "The task completed… late, …batch 'past'",
+    "past group": "The task completed… late, ",
+    "past batch": "The task completed… late, ",
     "hung": "The task has been running…The timeout of 1 h ends",
     "limit": "The task has been due…limit of 1…uses the limit…ticket='hung'…has been running",
     "duplicate": "The task is not due…2 later creates…skipped…different arguments",
@@ -109,7 +109,9 @@ def peer(cluster: TestCluster, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
 def mask_numbers(text: str) -> list[str]:
     """Return the lines of an explanation without the durations and the periods that change over time."""
-    return re.sub(r"(?: ?\b[\d.]+ (?:ms|s|min|h)\b)+|From .* the namespace had.*\n?", "", text).splitlines()
+    return re.sub(
+        r"(?: ?\b[\d.]+ (?:ms|s|min|h)\b)+|For a time .* the namespace had.*\n?", "", text
+    ).splitlines()
 
 
 @pytest.mark.parametrize("ticket", TICKETS)

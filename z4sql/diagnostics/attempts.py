@@ -10,7 +10,7 @@ from z4sql.client.serialization.results import read_unstored_reason
 from z4sql.diagnostics.evidence import OpenLease, SameCause
 from z4sql.diagnostics.frameworks import find_time_limit, is_celery
 from z4sql.diagnostics.wording import format_count, format_time
-from z4sql.proto.failures import find_last_call
+from z4sql.proto.failures import ErrorKind, find_last_call
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -50,6 +50,20 @@ def was_interrupted(task: Task) -> bool:
     kinds = [event.kind for event in task.events[-2:]]
     is_revoked = kinds in (["leased", "canceled"], ["extended", "canceled"])
     return is_revoked or any(map(is_interruption, task.failures))
+
+
+def has_uncounted_attempt(task: Task) -> bool:
+    """Return True if an attempt since the last redrive lost its worker, and its number was used again."""
+    lost: set[int] = set()
+    is_reused = False
+    for event in task.events:
+        if event.kind == "redriven":
+            lost, is_reused = set(), False
+        elif event.kind == "leased":
+            is_reused |= event.attempt in lost
+        elif event.cause == ErrorKind.WORKER_LOST:
+            lost.add(event.attempt)
+    return is_reused
 
 
 def describe_snooze(event: TaskEvent) -> str:

@@ -69,7 +69,8 @@ def _explain_obstacle(case: Situation) -> str:
     if task.state == "leased":
         return _explain_lease(case)
     if task.state != "scheduled":
-        return "" if task.state == "dead" else explain_delay(task, history, now)
+        is_relevant = task.state == "done" or task.last_attempt_at is None
+        return explain_delay(task, history, now) if is_relevant else ""
     if case.is_paused:
         return explain_pause(history)
     if case.due_at <= now and task.blocked_by:

@@ -225,10 +225,6 @@ def explain_delay(task: Task, history: Sequence[Change], now: datetime) -> str:
     longest = max(periods, key=measure_overlap, default=None)
     if longest and measure_overlap(longest) >= _MIN_SHARE * delay.length:
         return longest.cause
-    if task.state != "scheduled" and task.after_batch:
-        return f"It could not start before batch {task.after_batch!r} had finished."
-    if task.state != "scheduled" and task.group:
-        return f"It could not start before the earlier tasks of group {task.group!r} had finished."
     return ""
 
 
@@ -240,10 +236,9 @@ def _list_stoppages(history: Sequence[Change], now: datetime) -> Iterator[Period
     for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted"):
         # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
         start, end = row.get_time("since") or row.at, (after.get_time("since") or after.at) if after else now
-        until = f" until {format_time(end)}" if after else ""
-        yield Period(
-            start, end, f"From {format_time(start)}{until}, the namespace had {row.detail['cause']}."
-        )
+        # The cause can end well before the namespace has caught up, so the sentence omits the end.
+        cause = f"For a time after {format_time(start)}, the namespace had {row.detail['cause']}."
+        yield Period(start, end, cause)
     for row in history:
         if row.kind == "outage":
             start = row.get_time("since") or row.at

@@ -54,7 +54,7 @@ def _describe_state(task: Task, lease: OpenLease | None, now: datetime) -> str:
     # The task may have ended normally since the leases were read.
     is_timed_out = task.state != "done" and read_error_kind(task) is ErrorKind.TIMED_OUT
     if lease and (is_timed_out or task.state == "canceled"):
-        return "was canceled or timed out, but its handler has not stopped yet"
+        return "was canceled or timed out, but its worker has not reported that it stopped"
     if task.next_attempt_at is None:
         return f"is now {task.state}"
     due = format_time(task.next_attempt_at, now)

@@ -7,7 +7,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.diagnostics.attempts import find_last_failure, find_latest_event, find_sleep, is_interruption
+from z4sql.diagnostics.attempts import (
+    find_last_failure,
+    find_latest_event,
+    find_sleep,
+    has_uncounted_attempt,
+    is_interruption,
+)
 from z4sql.diagnostics.evidence import NO_EVIDENCE, Evidence
 from z4sql.diagnostics.frameworks import (
     count_retries,
@@ -117,7 +123,7 @@ def _explain_scheduled(case: Situation) -> str:
     elif case.now - case.due_at < _LATE_THRESHOLD and (
         case.consumers is None or any(consumer.is_accepting for consumer in case.consumers)
     ):
-        state = f"The task has been due since {format_time(case.due_at)} and is about to be delivered."
+        state = f"The task has just become due, at {format_time(case.due_at)}."
     else:
         state = f"The task has been due since {due}, but has not been delivered: {_describe_consumers(case)}."
     expiry = find_expiry(task)
@@ -150,10 +156,12 @@ def _describe_consumers(case: Situation) -> str:
         f"{format_count(len(consumers), 'consumer')} of {name!r} {'is' if is_single else 'are'} connected"
     )
     if available := sum(consumer.is_accepting for consumer in consumers):
-        return f"{connected} ({available} with free capacity), and earlier tasks are delivered first"
+        return f"{connected} ({available} with free capacity)"
     if all(consumer.draining for consumer in consumers):
         return f"{connected} but draining"
     held = sum(consumer.leases for consumer in consumers)
+    if any(consumer.draining for consumer in consumers):
+        return f"{connected} but busy or draining ({held} leased)"
     return f"{connected} but all {'its' if is_single else 'their'} slots are busy ({held} leased)"
 
 
@@ -229,11 +237,14 @@ def _describe_death(case: Situation) -> str:
     if limit is not None and task.attempts >= limit:
         if is_celery(task):
             return f"it failed in {_name_attempt(task)}, and z4's max_attempts is used up"
-        return f"it has no attempts left ({task.attempts} of {limit} used)"
+        uncounted = ", and an earlier, interrupted attempt did not count" * has_uncounted_attempt(task)
+        return f"it has no attempts left ({task.attempts} of {limit} used){uncounted}"
     if is_celery(task):
         return f"it failed in {_name_attempt(task)}, and Celery sent no further retry"
     if is_django(task):
         return "it used up the Django option MAX_ATTEMPTS (default: 1), or its failure was permanent"
     if is_interruption(find_last_failure(task)):
         return f"attempt {task.attempts} was interrupted, and was not retried"
+    if limit is None:
+        return f"attempt {task.attempts} failed, and was not retried"
     return f"its consumer reported a permanent failure in attempt {task.attempts}"

@@ -147,6 +147,7 @@ LIMITS: Final[Mapping[str, Mapping[str, Limit]]] = {
         step=_NAME,
         step_value=Limit(MAX_STEP_BYTES),
         log=Limit(MAX_LOG_BYTES),
+        error=Limit(MAX_LAST_ERROR_BYTES),
     ),
     # A longer error is truncated: rejecting it would lose the nack.
     "Nack": _per_item(

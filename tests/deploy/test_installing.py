@@ -30,7 +30,7 @@ EXTRAS = {
     "z4sql/archive/delta.py": {"deltalake"},
     "z4sql/backup/format.py": {"backports" if sys.version_info >= (3, 14) else "compression"},
     "z4sql/client/serialization/serializer.py": {"annotationlib"},
-    "z4sql/client/serialization/tags.py": {"pydantic_core"},  # pydantic pins its version.
+    "z4sql/client/serialization": {"pydantic_core"},  # pydantic pins its version.
     "z4sql/client/workers/django_connections.py": {"asgiref", "django"},
     "z4sql/contrib/celery": {"celery", "greenlet", "kombu"},
     "z4sql/contrib/kombu_scheme.py": {"kombu"},

@@ -9,10 +9,10 @@ CREATE TABLE z4_outbox (
     -- The metadata of the task. Values that are not strings are converted to JSON strings.
     metadata jsonb NOT NULL DEFAULT '{}' CHECK (jsonb_typeof(metadata) = 'object'),
     -- If NULL, the task is due immediately.
-    deliver_at timestamptz CHECK (deliver_at BETWEEN '1970-01-01Z' AND '9999-01-01Z'),
+    deliver_at timestamptz CHECK (deliver_at > '1970-01-01Z' AND deliver_at <= '9999-01-01Z'),
     -- The following columns are the options of `create`, and NULL selects the default.
     delay interval CHECK (delay IS NULL OR deliver_at IS NULL AND delay BETWEEN '0' AND '100 years'),
-    expire_at timestamptz CHECK (expire_at BETWEEN '1970-01-01Z' AND '9999-01-01Z'),
+    expire_at timestamptz CHECK (expire_at > '1970-01-01Z' AND expire_at <= '9999-01-01Z'),
     priority smallint CHECK (priority BETWEEN 0 AND 9),
     -- The option `group`, whose name is reserved in SQL.
     group_name text,

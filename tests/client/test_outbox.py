@@ -123,10 +123,10 @@ def test_problem_row_does_not_block_other_rows(address: str, cluster: TestCluste
             return [*cluster.client.create_many([first]), *(Unavailable("no leader") for _ in others)]
 
     with psycopg.connect(address, autocommit=True) as database:
-        for metadata, deliver_at in (('["list"]', None), ("{}", "infinity"), ("{}", "-infinity")):
+        for metadata, deliver_at in (('["list"]', None), ("{}", "infinity"), ("{}", "1970-01-01Z")):
             with pytest.raises(psycopg.errors.CheckViolation):
                 database.execute(insert, (metadata, deliver_at))
-        database.execute(insert, ('{"customer": 42, "a": null, "b": {"c": "d"}}', "1970-01-01Z"))
+        database.execute(insert, ('{"customer": 42, "a": null, "b": {"c": "d"}}', "1970-01-01 00:00:01Z"))
         database.execute(insert, ("{}", "9999-01-01Z"))
         database.execute(insert, ('{"customer": "42"}', None))
         with pytest.raises(Unavailable):

@@ -179,8 +179,8 @@ class NewTask:
         rules = (
             ("namespace", not self.namespace or self.namespace.endswith("*"), "must be a single namespace"),
             ("metadata", len(self.metadata) > MAX_METADATA_PAIRS, f"exceeds {MAX_METADATA_PAIRS} pairs"),
-            ("deliver_at", due_at and due_at < _EPOCH, "must not be before 1970"),
-            ("expire_at", expire_at and expire_at < _EPOCH, "must not be before 1970"),
+            ("deliver_at", due_at and due_at <= _EPOCH, "must be later than 1970-01-01T00:00:00Z"),
+            ("expire_at", expire_at and expire_at <= _EPOCH, "must be later than 1970-01-01T00:00:00Z"),
             ("expire_at", expire_at and due_at and expire_at <= due_at, "must be later than deliver_at"),
         )
         for name, is_violated, problem in rules:

@@ -80,6 +80,6 @@ def test_documented_examples_print_the_documented_output(tmp_path: Path) -> None
             case "sh" | "python":
                 response = next(responses)
             case "json":
-                assert differences(json.loads(text), json.loads(response)) == [], text
+                assert differences(json.loads(text), json.loads(response)) == [], response
             case _:
                 assert response == text

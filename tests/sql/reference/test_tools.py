@@ -11,7 +11,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from operator import itemgetter
 from pathlib import Path
 
 import pymysql
@@ -86,8 +85,8 @@ class Reference:
         self.run("DROP DATABASE IF EXISTS z4")
         listed = await drain(await front.execute(session, "SHOW FULL TABLES"))
         assert listed is not None
-        # Create views last, because they depend on a table.
-        for table, _ in sorted(listed[1], key=itemgetter(1)):
+        # Create views last, because they depend on a table, and recent_failures depends on recent_tasks.
+        for table, _ in sorted(listed[1], key=lambda row: (row[1], row[0] == "recent_failures")):
             displayed = await drain(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
             assert displayed is not None
             definition = str(displayed[1][0][1])

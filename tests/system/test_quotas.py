@@ -55,12 +55,12 @@ def test_tenants_are_isolated_with_data_from_release_0_2_0(tmp_path: Path) -> No
         endpoints = [peer.service_address for peer in cluster.members]
         environment = os.environ | {"PYTHONPATH": str(source_of("0.3.0", tmp_path)), "PYTHONSAFEPATH": "1"}
         version = int(subprocess.check_output([sys.executable, "-c", WRITER, *endpoints], env=environment))
-        first = create_batch(cluster.leader(), "a_jobs").task_id
         with Client(endpoints, rpc_timeout=HANG_TIMEOUT_S) as client:
             for release in RELEASES[2:]:
                 source = ROOT if release is RELEASES[-1] else source_of(release.name, tmp_path)
                 if source == ROOT:
                     drop_older_entries(cluster)
+                    first = create_batch(cluster.leader(), "a_jobs").task_id
                 for peer in cluster.members:
                     restart_with(cluster, peer.name, source)
                 wanted = {release.cluster_version}

@@ -60,9 +60,7 @@ nav:
           - how-to/deploy-task-code.md
       - Use a framework:
           - how-to/run-celery-on-z4.md
-          - how-to/run-django-tasks-on-z4.md
-          - how-to/run-tasks-from-flask.md
-          - how-to/run-airflow-on-z4.md
+          - how-to/use-django-or-flask.md
       - Create tasks:
           - how-to/manage-reminders.md
           - how-to/schedule-recurring-tasks.md
@@ -82,9 +80,7 @@ nav:
           - how-to/autoscale-workers.md
       - Use the client directly:
           - how-to/connect-from-python.md
-          - how-to/handle-client-errors.md
-          - how-to/consume-tasks.md
-          - how-to/write-workers-in-any-language.md
+          - how-to/use-other-languages.md
       - Inspect and manage tasks:
           - how-to/use-the-web-console.md
           - how-to/query-tasks-with-sql.md
@@ -92,13 +88,11 @@ nav:
           - how-to/find-tasks-by-metadata.md
           - how-to/connect-sql-clients.md
           - how-to/use-the-command-line.md
-          - how-to/call-the-http-api.md
           - how-to/archive-tasks.md
           - how-to/search-archived-tasks.md
           - how-to/query-several-clusters.md
       - Share keys:
           - how-to/use-the-key-value-store.md
-          - how-to/create-a-dedicated-store.md
       - Operate a cluster:
           - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md

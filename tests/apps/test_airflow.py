@@ -19,7 +19,7 @@ from z4sql.testing.ports import free_ports
 
 pytestmark = [pytest.mark.client, pytest.mark.system]
 
-GUIDE = Path(__file__).parents[2] / "docs/how-to/run-airflow-on-z4.md"
+GUIDE = Path(__file__).parents[2] / "docs/how-to/run-celery-on-z4.md"
 SETTINGS = """
 [core]
 executor = CeleryExecutor
@@ -90,7 +90,8 @@ def query_airflow(airflow: Deployment, statement: str) -> list[tuple[Any, ...]]:
 
 def list_messages(airflow: Deployment) -> list[tuple[Any, ...]]:
     """Run the guide's query. A row has the namespace, DAG, task, map index, try, state and attempts."""
-    (statement,) = re.findall(r"```sql\n(.*?)```", GUIDE.read_text(), re.DOTALL)
+    section = GUIDE.read_text().partition("\n## Run Airflow\n")[2]
+    (statement,) = re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
     return airflow.query(statement)
 
 

@@ -55,8 +55,8 @@ def test_celery_guide_runs_a_task_and_returns_its_result(cluster: TestCluster) -
 
 
 def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None:
-    settings, module, enqueue = find_opening_blocks("run-django-tasks-on-z4.md", "python")
-    _, worker = find_opening_blocks("run-django-tasks-on-z4.md", "bash")
+    settings, module, enqueue = find_opening_blocks("use-django-or-flask.md", "python")
+    _, worker = find_opening_blocks("use-django-or-flask.md", "bash")
     subprocess.run([DJANGO_PYTHON, "-m", "django", "startproject", "shop", "."], check=True)
     with Path("shop/settings.py").open("a") as file:
         file.write(settings)

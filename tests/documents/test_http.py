@@ -16,7 +16,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ("how-to/call-the-http-api.md", "reference/http-api.md", "reference/keys.md")
+PAGES = ("how-to/use-other-languages.md", "reference/http-api.md", "reference/keys.md")
 BLOCKS = [
     block
     for page in PAGES

@@ -65,7 +65,7 @@ def list_replicas(cluster: LocalCluster, name: str, among: int = 0) -> list[str]
 
 
 def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: LocalCluster) -> None:
-    pages = [ROOT / "docs" / page for page in ("how-to/create-a-dedicated-store.md", "reference/keys.md")]
+    pages = [ROOT / "docs" / page for page in ("how-to/use-the-key-value-store.md", "reference/keys.md")]
     block = "".join(page.read_text().partition("```console\n")[2].partition("```")[0] for page in pages)
     displayed = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
     assert len(displayed) > 5

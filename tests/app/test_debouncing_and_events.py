@@ -23,10 +23,11 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 GUIDES = Path(__file__).parents[2] / "docs/how-to"
+PYTHON_BLOCK = re.compile(r"```python\n(.*?)```", re.DOTALL)
 
 
 class Guide:
-    """The examples of a guide, whose task function reports each run by printing a line.
+    """The examples in one section of a guide, whose task function reports each run by printing a line.
 
     Attributes:
         code: The module of the examples.
@@ -35,16 +36,22 @@ class Guide:
         failures: The number of further runs that fail.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, heading: str) -> None:
         self.lines: list[str] = []
         self.may_finish = threading.Event()
         self.may_finish.set()
         self.failures = 0
         self.code: Any = ModuleType("guide")
-        for block in re.findall(r"```python\n(.*?)```", (GUIDES / name).read_text(), re.DOTALL):
-            exec(block, vars(self.code))  # noqa: S102
-        self.code.print = self._record
+        text = (GUIDES / name).read_text()
+        section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        # The first block of the guide creates the app.
+        exec(PYTHON_BLOCK.findall(text)[0], vars(self.code))  # noqa: S102
         self.app: App = self.code.app
+        other_namespaces = set(self.app.functions)
+        for block in PYTHON_BLOCK.findall(section):
+            exec(block, vars(self.code))  # noqa: S102
+        (self._namespace,) = self.app.functions.keys() - other_namespaces
+        self.code.print = self._record
 
     def _record(self, line: str) -> None:
         self.lines.append(line)
@@ -54,8 +61,7 @@ class Guide:
             raise Retry("failed", delay=timedelta(days=1))
 
     def list_tasks(self) -> list[Task]:
-        (namespace,) = self.app.functions
-        return list(self.app.client.list(namespace))
+        return list(self.app.client.list(self._namespace))
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
@@ -85,7 +91,7 @@ def cluster(peer: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Test
 
 @pytest.fixture
 def search() -> Guide:
-    guide = Guide("debounce-a-task.md")
+    guide = Guide("prevent-duplicate-tasks.md", "Debounce a task")
     # The clock of a test cluster also advances in real time, and a busy machine must not end the period.
     guide.code.QUIET_PERIOD = timedelta(hours=1)
     return guide
@@ -93,7 +99,7 @@ def search() -> Guide:
 
 @pytest.fixture
 def orders() -> Guide:
-    return Guide("wait-for-an-event.md")
+    return Guide("resume-a-task.md", "Wait for an event")
 
 
 def indexing(*revisions: int, page: int = 7) -> list[str]:

@@ -20,9 +20,7 @@ pytestmark = pytest.mark.system
 
 EXAMPLES = {
     "collect": ({"order_id": 1}, ["charge 1", "mail Invoice for 1", "ship 1"]),
-    "deliver": ({"order_id": 2}, ["charge 2", "lock 2", "ship 2", "unlock 2", "refund 2"]),
     "book_freight": ({"order_id": 3}, ["quote air", "quote rail", "book 3 for 3"]),
-    "run_trial": ({"user_id": 4}, None),
     "remind_all": ({}, ["query", "mail Reminder for 1", "mail Reminder for 2"]),
     "renew": ({"user_id": 5}, None),
 }
@@ -46,7 +44,7 @@ def run_worker(address: str, directory: Path, code: str, is_doomed: bool) -> Ite
 
 def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestCluster, tmp_path: Path) -> None:
     blocks = Page(DOCS / "how-to" / "resume-a-task.md").find_examples("python")
-    code, client = "\n".join(block.code for block in blocks if "capture()" not in block.code), cluster.client
+    code, client = "\n".join(block.code for block in blocks if "attempt.step" in block.code), cluster.client
     # The first worker runs the code from before the deploy that the guide describes.
     old_code = code.replace('attempt.allow_step_changes("send letter", "send email")', "").replace(
         '"send email", mail.send, f"Renewal', '"send letter", mail.send, f"Letter'
@@ -74,6 +72,4 @@ def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestClust
     # Only the call that the crash has interrupted is repeated, with the same arguments.
     for name, (_, expected) in EXAMPLES.items():
         assert expected is None or calls[name] == [*expected, expected[-1]]
-    first, repeated = calls["run_trial"]
-    assert first == repeated and first.startswith("mail Trial of 4 since 20")
     assert calls["renew"] == ["mail Letter for 5", "activate 5", "mail Renewal for 5", "activate 5"]

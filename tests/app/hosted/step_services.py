@@ -7,21 +7,16 @@ each example hangs after its effect.
 import asyncio
 import os
 import threading
-from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 
 from z4sql.client import current_attempt
 
 IS_DOOMED = bool(os.environ.get("IS_DOOMED"))
-_LAST_CALLS = ("ship 1", "refund", "book", "mail Trial", "mail Reminder for 2", "activate")
+_LAST_CALLS = ("ship 1", "book", "mail Reminder for 2", "activate")
 
 
 class CardDeclined(Exception):
-    pass
-
-
-class OutOfStock(Exception):
     pass
 
 
@@ -41,20 +36,6 @@ def charge(order_id):
         raise CardDeclined
 
 
-def ship(order_id):
-    if not record(f"ship {order_id}") and order_id == 2:
-        raise OutOfStock
-
-
-@contextmanager
-def lock(order_id):
-    record(f"lock {order_id}")
-    try:
-        yield
-    finally:
-        record(f"unlock {order_id}")
-
-
 async def quote(carrier, order_id):
     return len(carrier) + record(f"quote {carrier}")
 
@@ -70,8 +51,8 @@ def build_call(name):
     return call
 
 
-cards = SimpleNamespace(charge=charge, refund=build_call("refund"))
-warehouse = SimpleNamespace(ship=ship, lock=lock)
+cards = SimpleNamespace(charge=charge)
+warehouse = SimpleNamespace(ship=build_call("ship"))
 carriers = SimpleNamespace(quote=quote, book=book)
 mail = SimpleNamespace(send=build_call("mail"))
 users = SimpleNamespace(

@@ -20,8 +20,11 @@ MYSQL := $(if $(Z4_REFERENCE_SERVER),,.mysql/mysqld)
 PYTEST_PARALLEL := $(BIN)/pytest -q -n 3 --dist loadfile --no-loadscope-reorder --timeout 300
 TYPESCRIPT := clients/typescript/node_modules
 SYSTEM_TOOLS := $(SYSTEM_STAMP) $(MYSQL) .tools $(TYPESCRIPT)
+RELEASE = $(shell sed -n 's/^RELEASE: Final = "\(.*\)"$$/\1/p' z4sql/versions.py)
+CHART := deploy/helm/z4
+CONTAINER_ENGINE ?= docker
 
-.PHONY: check-wheels test-wine
+.PHONY: check-wheels test-wine check-tag image chart audit
 .PHONY: help setup upgrade-deps demo test test-main test-system test-compose test-kubernetes test-fast test-long coverage lint sim sql-corpus test-clients \
 	test-console fuzz bench bench-reads bench-queues bench-apps rivals bench-consensus bench-backups bench-stalls screenshots proto \
 	test-scenarios soak bench-bytecodes bench-archive bench-far-ahead bench-mysql test-celery test-apps test-engines bench-celery dist docs reference public-api helm-schema compose_up compose_down clean
@@ -313,6 +316,45 @@ proto: $(STAMP)
 dist: $(STAMP)
 	rm -rf dist
 	$(BIN)/pytest -q tests/deploy/test_distributions.py --outdir=dist $(ARGS)
+
+## Check that TAG=vVERSION matches the versions of z4, the chart and the TypeScript client.
+check-tag:
+	@test '$(TAG)' = 'v$(RELEASE)' || { echo "TAG is '$(TAG)', but z4sql/versions.py requires v$(RELEASE)." >&2; exit 1; }
+	@require() { grep -qxF "$$2" "$$1" || { echo "$$1 does not have the line: $$2" >&2; exit 1; }; }; \
+	require $(CHART)/Chart.yaml 'version: $(RELEASE)'; \
+	require $(CHART)/Chart.yaml 'appVersion: "$(RELEASE)"'; \
+	require clients/typescript/package.json '  "version": "$(RELEASE)",'
+
+# Podman's default image format has no health checks.
+## Build the container image z4:VERSION, and save it into build/image/. Needs Docker or CONTAINER_ENGINE=podman.
+image:
+	rm -rf build/image && mkdir -p build/image
+	BUILDAH_FORMAT=docker $(CONTAINER_ENGINE) build --tag z4:$(RELEASE) .
+	test "$$($(CONTAINER_ENGINE) run --rm z4:$(RELEASE) --version)" = 'z4 $(RELEASE)'
+	$(CONTAINER_ENGINE) save --output build/image/z4-$(RELEASE).tar z4:$(RELEASE)
+
+HELM := PATH="$(CURDIR)/.tools:$$PATH" helm
+
+## Check the Helm chart, and package it into build/chart/.
+chart: .tools
+	rm -rf build/chart
+	$(HELM) lint --strict --set secret=example $(CHART)
+	$(HELM) package --destination build/chart $(CHART)
+
+# With --strict, a package that cannot be looked up is an error. A mirror of PyPI may omit the vulnerabilities,
+# so the database is OSV.
+PIP_AUDIT := $(BIN)/uv tool run --quiet pip-audit@2.10.1 --strict --vulnerability-service osv --no-deps --disable-pip
+
+# The pins depend on the version of Python, and pip-audit would skip those for another version than its own.
+## Check the pinned dependencies of the distributions and the image for known vulnerabilities. Needs the internet.
+audit: $(BIN)/uv
+	rm -rf build/audit && mkdir -p build/audit
+	set -e; for python in 3.11 3.14; do \
+		$(RESOLVE_WHEELS) --python-version $$python --python-platform x86_64-manylinux_2_36 --no-header --no-annotate \
+			--extra celery --extra delta --extra django --extra encryption --extra reload \
+			--output-file build/audit/python$$python.txt pyproject.toml clients/python/pyproject.toml; \
+		$(PIP_AUDIT) --requirement build/audit/python$$python.txt; \
+	done
 
 ## Build the documentation site into build/site. Any warning fails the build.
 docs: $(VENV)/.docs-installed

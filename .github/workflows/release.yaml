@@ -1,0 +1,47 @@
+# Builds the files of a release and keeps them as artifacts. It publishes nothing. See CONTRIBUTING.md.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  check-tag:
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make check-tag TAG="$GITHUB_REF_NAME"
+
+  build:
+    needs: check-tag
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {target: dist, path: dist}
+          - {target: image, path: build/image}
+          - {target: chart, path: build/chart}
+          # This artifact lists the versions that were checked.
+          - {target: audit, path: build/audit}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      # A release uses no cache, because other runs can write to it.
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: make ${{ matrix.target }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.target }}
+          path: ${{ matrix.path }}
+          if-no-files-found: error

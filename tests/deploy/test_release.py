@@ -1,0 +1,64 @@
+"""Tests the release workflow and the make targets that it runs. `test_distributions.py` is `make dist`."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.waiting import HANG_TIMEOUT_S
+
+ROOT = Path(__file__).resolve().parents[2]
+VERSIONS = [
+    ("z4sql/versions.py", 'RELEASE: Final = "'),
+    ("deploy/helm/z4/Chart.yaml", "version: "),
+    ("deploy/helm/z4/Chart.yaml", 'appVersion: "'),
+    ("clients/typescript/package.json", '  "version": "'),
+]
+"""The file and the start of each line that declares the version."""
+
+
+def make(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    command = ["make", "--file", ROOT / "Makefile", *arguments]
+    return subprocess.run(command, cwd=directory, capture_output=True, text=True, timeout=HANG_TIMEOUT_S)
+
+
+@pytest.mark.parametrize("outdated", [None, *VERSIONS])
+def test_tag_is_accepted_only_if_every_version_matches(
+    tmp_path: Path, outdated: tuple[str, str] | None
+) -> None:
+    for name, start in VERSIONS:
+        if not (file := tmp_path / name).exists():
+            file.parent.mkdir(parents=True)
+            shutil.copy(ROOT / name, file)
+        version = "1.2.30" if (name, start) == outdated else "1.2.3"
+        file.write_text(re.sub(rf"(?m)^{start}[\w.]+", start + version, file.read_text()))
+    done = make(tmp_path, "check-tag", "TAG=v1.2.3")
+    assert (done.returncode == 0) == (outdated is None), done.stderr
+    assert outdated is None or outdated[0] in done.stderr
+
+
+def test_workflow_runs_existing_targets_and_cannot_publish() -> None:
+    text = (ROOT / ".github/workflows/release.yaml").read_text()
+    workflow = yaml.safe_load(text)
+    assert workflow["permissions"] == {"contents": "read"}
+    assert text.count("permissions:") == 1 and "secrets." not in text
+    targets = {build["target"] for build in workflow["jobs"]["build"]["strategy"]["matrix"]["include"]}
+    assert targets <= {line.split()[0] for line in make(ROOT, "help").stdout.splitlines()}
+
+
+def test_audit_covers_every_extra_that_users_install() -> None:
+    extras = set()
+    for project in (ROOT, ROOT / "clients/python"):
+        extras |= set(
+            tomllib.loads((project / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+        )
+    for_development = {"demo", "dev", "docs", "engines", "rivals", "system-tests"}
+    assert (
+        set(re.findall(r"--extra (\S+)", make(ROOT, "--dry-run", "audit").stdout)) == extras - for_development
+    )

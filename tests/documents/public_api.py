@@ -16,6 +16,10 @@ from collections.abc import Iterator
 from dataclasses import fields, is_dataclass
 from importlib import import_module
 from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import yaml
 
 from tests.documents.command_lines import build_parsers
 from tests.documents.pages import ROOT
@@ -23,6 +27,7 @@ from tests.documents.python_reference import render_python
 from tests.documents.reference_pages import find_metrics
 from tests.documents.test_errors import find_reasons
 from z4sql import versions
+from z4sql.access import access_log
 from z4sql.app import encryption
 from z4sql.archive.parquet import SCHEMA
 from z4sql.backup.format import BackupInfo
@@ -31,7 +36,8 @@ from z4sql.client.blocking import Blocking
 from z4sql.client.runtime.command_line import Parser, format_value
 from z4sql.proto import z4_pb2
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc import auth
+from z4sql.rpc import audit_log, auth
+from z4sql.rpc.audit_events import AuditEvent
 from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
@@ -42,6 +48,7 @@ from z4sql.tasks.formats.record import RECORD_VERSION
 from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 
 LISTING = Path(__file__).with_suffix(".txt")
+_HELM_VALUES = ROOT / "deploy/helm/z4/values.yaml"
 _CONSOLE_ROUTES = ("/", "/console/{release}/{name}", "/v1/session")
 
 
@@ -183,6 +190,25 @@ def _list_settings() -> Iterator[str]:
         yield f"{PREFIX}{setting.name.upper()}: {setting.type}" + f" = {default}" * (" " not in default)
 
 
+def _list_helm_values(section: dict[str, Any], prefix: str = "") -> Iterator[str]:
+    for name, default in section.items():
+        if isinstance(default, dict) and default:
+            yield from _list_helm_values(default, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}: {type(default).__name__}"
+
+
+def _list_audit_fields() -> Iterator[str]:
+    """Yield the fields of both kinds of audit event, without the details that depend on the action."""
+    with mock.patch.object(audit_log, "_log") as change, mock.patch.object(access_log, "_log") as login:
+        audit_log._write_event(audit_log._Caller("user", "address", "reason"), AuditEvent("set", None, 1))
+        logins = access_log.AccessLog("sql")
+        logins._counts[access_log._Event("login")] = 1
+        logins.flush()
+    yield from (f"change.{name}" for name in change.info.call_args.kwargs)
+    yield from (f"login.{name}" for name in login.info.call_args.kwargs)
+
+
 def _list_columns() -> Iterator[str]:
     for table in (*TABLES, ARCHIVED_TASKS):
         for column in table.columns:
@@ -210,6 +236,8 @@ def list_public_api() -> list[str]:
         "grpc": _list_rpcs(),
         "http": _list_routes(),
         "setting": _list_settings(),
+        "helm": _list_helm_values(yaml.safe_load(_HELM_VALUES.read_text(encoding="utf-8"))),
+        "audit": _list_audit_fields(),
         "metric": (f"{one.name}{{{','.join(sorted(one.labels))}}} {one.kind}" for one in find_metrics()),
         "sql": _list_columns(),
         "reason": find_reasons(),

@@ -144,8 +144,12 @@ def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluste
             assert provided.isdisjoint(client.create("bills", deliver_at=now + DAY) for _ in range(20))
 
 
-@pytest.mark.parametrize("release", [one.name for one in RELEASES[:-1] if one.cluster_version >= OLDEST])
+@pytest.mark.parametrize(
+    "release",
+    [one.name for one in RELEASES[:-1] if one.cluster_version >= OLDEST or one.name.startswith("1.")],
+)
 def test_backup_of_an_earlier_release_is_restored(tmp_path: Path, release: str) -> None:
+    """docs/reference/stability.md promises this for the previous release, and for all 1.x releases."""
     file = tmp_path / "b"
     with LocalCluster(tmp_path / "old", free_ports(1), sql=False) as old:
         run_source(old.peers[0], source_of(release, tmp_path))

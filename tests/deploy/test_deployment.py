@@ -498,7 +498,7 @@ def test_admin_script_passes_shellcheck() -> None:
 
 def test_restore_guide_can_be_repeated_and_survives_a_bad_backup(tmp_path: Path) -> None:
     page = Page(DOCS / "how-to/back-up-and-restore.md")
-    _, unpack, replace, move_aside, _ = (block.code for block in page.find_examples("bash"))
+    _, unpack, replace, move_aside, *_ = (block.code for block in page.find_examples("bash"))
     nightly = page.find_examples("text")[0].code.rpartition("* ")[2].replace("$(date +\\%a)", "Mon")
     with LocalCluster(tmp_path, free_ports(2), sql=False) as cluster:
         cluster.form()

@@ -41,7 +41,7 @@ from z4sql.tasks.machine import TaskMachine
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).parents[2]
-GUIDE = (ROOT / "docs/how-to/run-a-standby-in-another-region.md").read_text()
+GUIDE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text().partition("\n## Run a standby")[2]
 NAMESPACE = "drill.remind"
 LINK_DELAY = "100ms"
 """The delay between the regions in each direction. Messages in flight are lost with the voters."""
@@ -159,7 +159,7 @@ def read_lag_ms(peer: FaultyPeer) -> int:
 def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
     tmp_path: Path, record_property: Callable[[str, object], None]
 ) -> None:
-    add_standby, fail_over, grow = re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)[:3]
+    add_standby, fail_over, grow = re.findall(r"```bash\n(.*?)```", GUIDE, re.DOTALL)
     output = tmp_path / "worker.log"
     with Regions(tmp_path) as regions, ExitStack() as stack:
         voters, standby = regions.voters, regions.standby

@@ -355,7 +355,7 @@ class Settings:
         _parse_tags,
         "",
         "comma-separated words and NAME=VALUE pairs that describe this peer, such as reader,zone=a",
-        details="See [Manage voters and read replicas](../how-to/manage-voters-and-replicas.md).",
+        details="See [Choose the voters](../how-to/run-a-cluster.md#choose-the-voters).",
     )
     bootstrap_cluster: bool = _setting(
         _parse_boolean,
@@ -376,8 +376,8 @@ class Settings:
         "600ms",
         "minimum time that a peer waits for a message from the leader before it starts an election, "
         "from 100ms to 5s",
-        details="Set the same value on every peer. See [Run a cluster on a slow "
-        "network](../how-to/run-on-a-slow-network.md).",
+        details="Set the same value on every peer. See [Tune the timeouts]"
+        "(../how-to/run-a-cluster.md#tune-the-timeouts-for-a-slow-network-or-disk).",
     )
     db_data_dir: Path = _setting(
         _parse_path,

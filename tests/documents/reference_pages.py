@@ -252,7 +252,7 @@ def _render_sql_tables() -> Iterator[str]:
     yield (
         "Finished tasks in the archive. This table exists only if the peer has the setting "
         "`Z4_ARCHIVE_LOCATION`. It has the same columns and requires the same bounds as `tasks`. See "
-        "[Search archived tasks](../how-to/search-archived-tasks.md)."
+        "[Search the archive](../how-to/archive-tasks.md#search-the-archive)."
     )
     yield "## Views"
     yield "A view has all columns of its table, covers all namespaces and needs no bounds."

@@ -48,7 +48,7 @@ def recipes(page: Path) -> list[Recipe]:
 
 
 class CookbookRunner:
-    """A sample store of the typed tasks of a shop, some of them done, late or dead."""
+    """A sample store of the typed tasks of a shop, which are waiting, done, late or dead."""
 
     def __init__(self, directory: Path) -> None:
         self.machine = TaskMachine(directory)
@@ -166,6 +166,20 @@ class CookbookRunner:
                 _encode_arguments(kind="daily"),
                 NOON_US + 9 * 3600 * _SECOND_US,
                 request_id="daily-2022-04-14",
+            ),
+            *(
+                NewTask(
+                    "shop.send_reminder",
+                    {"tenant": tenant},
+                    _encode_arguments(email=email, order_id=order_id),
+                    NOON_US + days * 86_400 * _SECOND_US,
+                )
+                for tenant, email, order_id, days in (
+                    ("acme", "ana@example.com", 42, 21),
+                    ("globex", "bob@example.com", 43, 21),
+                    ("globex", "eve@example.com", 44, 9),
+                    ("globex", "joe@example.com", 45, 60),
+                )
             ),
         )
         taken = self._lease("shop.send_welcome", "mailer-1", NOON_US + 65 * _SECOND_US, 2)

@@ -473,7 +473,7 @@ class Settings:
         None,
         "directory or URL of the task archive that SQL clients can query as the `archived_tasks` table",
         details="Use the location that you pass to `z4 archive --to`. The peer never writes to the "
-        "archive. See [Search archived tasks](../how-to/search-archived-tasks.md).",
+        "archive. See [Search the archive](../how-to/archive-tasks.md#search-the-archive).",
     )
     debug_logging_enabled: bool = _setting(
         _parse_boolean,

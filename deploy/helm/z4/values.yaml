@@ -46,7 +46,7 @@ resources:
 settings: {}
 
 # The archive that `z4 archive` writes. If a location is set, the peers serve it as the SQL table archived_tasks and
-# the console searches it. See docs/how-to/search-archived-tasks.md.
+# the console searches it. See docs/how-to/archive-tasks.md.
 archive:
   # A URL such as s3://company/tasks, or a directory below /var/archive if existingClaim is set.
   location: ""

@@ -103,7 +103,6 @@ nav:
       - concepts/alternatives.md
       - concepts/architecture.md
       - concepts/decisions.md
-      - concepts/shards.md
       - concepts/storage.md
       - concepts/performance.md
       - concepts/raft.md

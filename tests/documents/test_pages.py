@@ -72,7 +72,9 @@ def test_names_commands_and_links_are_valid(page: Page) -> None:
         pytest.fail("\n".join(problems), pytrace=False)
 
 
-@pytest.mark.parametrize("name", ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "raftcore/README.md"])
+@pytest.mark.parametrize(
+    "name", ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "raftcore/README.md", "tests/checklists.md"]
+)
 def test_links_of_project_page_are_valid(name: str) -> None:
     assert find_broken_links(Page(ROOT / name)) == []
 

@@ -1,4 +1,4 @@
-"""Checks that docs/verification.md is complete, cites existing tests, and is the only page with test IDs."""
+"""Checks that docs/verification.md and tests/checklists.md are complete, and cite existing tests."""
 
 from __future__ import annotations
 
@@ -23,6 +23,9 @@ pytestmark = pytest.mark.fast
 
 DOCS = TESTS.parent / "docs"
 TEXT = remove_labels(VERIFICATION_PAGE.read_text())
+CHECKLIST_TEXT = (TESTS / "checklists.md").read_text()
+MAX_GUARANTEES = 10
+MAX_SUMMARY_WORDS = 280
 KILLS = "system/test_kills.py"
 THESIS = "The Raft thesis, rule by rule"
 THESIS_SECTIONS = {"3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"}
@@ -32,15 +35,33 @@ CHECKLISTS = {
 }
 
 
+def read_section(text: str, heading: str) -> str:
+    return text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+
+
 def read_rows(heading: str) -> list[tuple[str, str, str]]:
-    """Return the number, the text and the tests of each numbered row in a top-level section."""
-    section = TEXT.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    """Return the number, the text and the tests of each numbered row in a section of the checklists."""
+    section = read_section(CHECKLIST_TEXT, heading)
     return re.findall(r"^\| (\d[\d.]*) \| (.+?) \| (.+) \|$", section, re.MULTILINE)
 
 
-def test_every_cited_test_exists() -> None:
-    cited = re.findall(r"`([\w/]+\.(?:py|txt))(?:::(\w+))?`", TEXT)
-    assert len(cited) > 500
+def test_guarantees_fit_on_one_screen_and_have_tests_in_the_same_order() -> None:
+    summary = (DOCS / "concepts/guarantees.md").read_text().partition("\n## ")[0]
+    guarantees = re.findall(r"^(\d+)\. \*\*(.+?)[.,]\*\*", summary, re.MULTILINE)
+    assert 0 < len(guarantees) <= MAX_GUARANTEES
+    assert len(summary.split()) <= MAX_SUMMARY_WORDS
+    rows = re.findall(r"^\| (\d+)\. (.+?) \| (.+) \|$", read_section(TEXT, "Guarantees"), re.MULTILINE)
+    assert [(number, text) for number, text, _ in rows] == guarantees
+    for _, _, tests in rows:
+        validate_test_names(tests)
+
+
+@pytest.mark.parametrize(
+    ("text", "min_count"), [(TEXT, 50), (CHECKLIST_TEXT, 300)], ids=["verification", "checklists"]
+)
+def test_every_cited_test_exists(text: str, min_count: int) -> None:
+    cited = re.findall(r"`([\w/]+\.(?:py|txt))(?:::(\w+))?`", text)
+    assert len(cited) >= min_count
     missing = []
     for file, function in cited:
         path = TESTS / file.removeprefix("tests/")
@@ -55,7 +76,7 @@ def test_every_cited_test_is_labeled_with_its_target() -> None:
 
 
 def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> None:
-    section = TEXT.partition("\n## End-to-end tests of `make test`\n")[2].partition("\n## ")[0]
+    section = read_section(TEXT, "End-to-end tests of `make test`")
     cited = re.findall(r"`([\w/]+\.py)::(\w+)`", section)
     assert len(cited) > 10
     for file, function in cited:

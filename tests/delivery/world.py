@@ -128,6 +128,9 @@ class RecordingObserver:
     def record_skipped(self, namespace: str, cause: str, count: int) -> None:
         self.skipped[cause] += count
 
+    def record_incompatible(self, namespace: str) -> None:
+        pass
+
     def record_schedule_lateness(self, lateness_s: float) -> None:
         self.schedule_lateness_s = lateness_s
 

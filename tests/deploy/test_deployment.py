@@ -316,11 +316,17 @@ HEALTHY = {
     'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+1000x60",
     'z4_task_lateness_seconds_bucket{job="z4",le="+Inf"}': "0+1000x60",
     'z4_oldest_due_age_seconds{job="z4",task_namespace="mail"}': "1x60",
+    # Ordinary snoozes and sleeping steps, and the incompatible snoozes of an earlier deploy.
+    'z4_lease_operations_total{job="z4",instance="a",kind="snooze",outcome="done"}': "0+1000x60",
+    'z4_incompatible_snoozes_total{job="z4",instance="a",task_namespace="mail"}': "40x60",
+    'z4_incompatible_snoozes_total{job="z4",instance="b",task_namespace="mail"}': "_x60",
     'z4_schedule_lateness_seconds{job="z4"}': "0x60",
     'z4_schedule_skipped_total{job="z4",task_namespace="mail",cause="running"}': "3x60",
     'z4_tasks{job="z4",task_namespace="mail",state="dead"}': "100x60",
 }
 """The metric series of a healthy cluster, with one sample per minute."""
+FIRST_LEADER_SNOOZES = 'z4_incompatible_snoozes_total{job="z4",instance="a"'
+NEXT_LEADER_SNOOZES = 'z4_incompatible_snoozes_total{job="z4",instance="b"'
 ILL = {
     "Z4PeerNotScraped": {"up": "0x60"},
     "Z4PeerNotReady": {'z4_peer_state{job="z4",instance="a"': "0x60"},
@@ -342,6 +348,8 @@ ILL = {
     "Z4WritesRejected": {"z4_raft_rejected": "0+1x60"},
     "Z4TasksLate": {'z4_task_lateness_seconds_bucket{job="z4",le="0.1"}': "0+900x60"},
     "Z4TasksOverdue": {"z4_oldest_due": "0+60x60"},
+    # One task, whose snoozes have backed off to a little more than a minute.
+    "Z4TasksIncompatible": {FIRST_LEADER_SNOOZES: " ".join(str(20 + at * 60 // 65) for at in range(61))},
     "Z4SchedulesLate": {"z4_schedule_lateness": "0+60x60"},
     "Z4SchedulesSkipping": {"z4_schedule_skipped": "0+1x60"},
     "Z4DeadTasksIncreasing": {"z4_tasks": "0+1x60"},
@@ -383,6 +391,12 @@ def test_each_alert_fires_only_on_its_own_condition(is_rendered: bool, tmp_path:
     tests = [fires("", {}), *(fires(name, otherwise) for name, otherwise in ILL.items())]
     # A new namespace whose tasks all became dead before the first scrape.
     tests.append(fires("Z4DeadTasksIncreasing", {"z4_tasks": "_x45 50x15"}))
+    # The leader crashes while one task waits for a compatible worker.
+    snoozes = {FIRST_LEADER_SNOOZES: "20+1x35 stale", NEXT_LEADER_SNOOZES: "_x37 1+1x23"}
+    tests.append(fires("Z4TasksIncompatible", snoozes))
+    # A rolling deploy of 20 minutes is in progress or has ended, or a compatible worker ended a long wait.
+    for values in ("_x30 1+500x20", "_x26 1+500x20 10001x10", "1+1x44 45x10"):
+        tests.append(fires("", {FIRST_LEADER_SNOOZES: values}))
     # All pods have disappeared, or have never existed.
     tests += [fires("Z4NoLeader", {"up": up, "": "_x60"}) for up in ("1x10 stale", "_x60")]
     rule_file = ALERTS

@@ -324,8 +324,10 @@ class Consumer:
 
     def _record_incompatibility(self, token: int, error: str) -> None:
         if (lease := self.held.get(token)) is not None:
+            namespace = decode_namespace(lease.task_key)
+            self._context.observer.record_incompatible(namespace)
             reason = error.removeprefix(INCOMPATIBLE_PREFIX)[:255]
-            self._incompatible[decode_namespace(lease.task_key)] = (self._loop.time(), reason)
+            self._incompatible[namespace] = (self._loop.time(), reason)
             if len(self._incompatible) > _MAX_INCOMPATIBLE:
                 del self._incompatible[next(iter(self._incompatible))]
 

@@ -103,6 +103,8 @@ class DeliveryObserver(Protocol):
 
     def record_skipped(self, namespace: str, cause: str, count: int) -> None: ...
 
+    def record_incompatible(self, namespace: str) -> None: ...
+
 
 class DeliveryContext:
     """The objects that the delivery components share for as long as this peer remains the leader.

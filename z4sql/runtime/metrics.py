@@ -167,6 +167,11 @@ class Metrics:
             "occurrences of schedules that this peer skipped as the leader",
             ["cause", "task_namespace"],
         )
+        self._incompatible = FastCounter(
+            ["z4_incompatible_snoozes_total"],
+            "deliveries by this leader that a worker snoozed because its code cannot run the task",
+            ["task_namespace"],
+        )
         self._calls = FastCounter(
             ["grpc_server_handled_total"], "completed calls by status code", ["method", "code"]
         )
@@ -309,6 +314,7 @@ class Metrics:
             for counter in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
                 counter.remove(freed)
             self._skipped.remove(freed)
+            self._incompatible.remove(freed)
 
     def record_schedule_lateness(self, lateness_s: float) -> None:
         """Record how far the most overdue schedule is behind, in seconds.
@@ -320,6 +326,10 @@ class Metrics:
     def record_skipped(self, namespace: str, cause: str, count: int) -> None:
         """Count scheduled runs that the recurring schedules of `namespace` skipped because of `cause`."""
         self._skipped.add(count, cause, self._labels.assign(namespace))
+
+    def record_incompatible(self, namespace: str) -> None:
+        """Count a delivery that a worker snoozed for a compatible worker."""
+        self._incompatible.add(1, self._labels.assign(namespace))
 
     def record_call(self, method: str, code: str) -> None:
         """Count a completed call. `code` is the name of its gRPC status."""

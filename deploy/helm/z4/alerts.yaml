@@ -165,6 +165,16 @@ groups:
           summary: "The oldest due task in {{ $labels.task_namespace }} has waited for {{ $value | humanizeDuration }}"
           action: "Check that the namespace has running workers. `z4t namespace get` shows whether it is paused."
 
+      - alert: Z4TasksIncompatible
+        # A waiting task is snoozed at least once a minute. The range bridges a leader change, and `for` outlasts a
+        # rolling deploy.
+        expr: sum by (job, task_namespace) (rate(z4_incompatible_snoozes_total[5m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Tasks in {{ $labels.task_namespace }} have been waiting for a compatible worker for 30 minutes"
+          action: "Read the reason in the console's overview or the SQL table `alerts`, and deploy workers that can run the tasks. By default, they start to fail after about 16 hours."
+
       - alert: Z4SchedulesLate
         expr: max by (job) (z4_schedule_lateness_seconds) > 60
         for: 5m

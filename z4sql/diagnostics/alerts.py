@@ -344,7 +344,8 @@ def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datet
             alerts.append(Alert("peer", peer.name, text, 0))
             continue
         if peer.stall:
-            alerts.append(Alert("peer", peer.name, f"is stalled because {peer.stall}: check its disk", 0))
+            remedy = "check its disk; if it stays stalled on a full disk, restart it, and then purge tasks"
+            alerts.append(Alert("peer", peer.name, f"is stalled because {peer.stall}: {remedy}", 0))
         if peer.state_damage:
             text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
             alerts.append(Alert("peer", peer.name, text, 0))

@@ -74,7 +74,8 @@ _REMEDIES: Final = {
     "peer ports. Without Z4_JOIN, add a new peer with `z4t add-peer`",
     Readiness.REPAIRING: "Start all other members so that they elect a leader, and check this peer's disk",
     Readiness.STALLED: "Check this peer's disk for latency, errors and free space. The peer recovers "
-    "automatically when the disk responds",
+    "automatically when the disk responds. If it stays stalled on a full disk, restart it, and then "
+    "run `z4t namespace purge`",
     Readiness.LEADERLESS: "Start a majority of the voters, and check their disks, their credentials and the "
     "network between them (see peer_unreachable in the log). If a majority is permanently lost, "
     "run `z4 recover`",

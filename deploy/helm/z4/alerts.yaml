@@ -38,7 +38,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ or $labels.pod $labels.instance }} cannot sync its log or apply entries"
-          action: "Run `z4t status` for the reason, and check the peer's disk for latency, errors and free space."
+          action: "Run `z4t status` for the reason, and check the peer's disk for latency, errors and free space. If the peer stays stalled on a full disk, restart it, and then run `z4t namespace purge`."
 
       - alert: Z4BackupTooOld
         # The range bridges outages, and restores, which reset the metric to an earlier backup.
@@ -139,7 +139,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The 99th percentile of fsync latency on {{ or $labels.pod $labels.instance }} is {{ $value | humanizeDuration }}"
-          action: "Check for other load on the disk. Consider a dedicated disk for the log (`Z4_PEER_DATA_DIR`)."
+          action: "Check for other load on the disk. Consider a dedicated disk for the log (`Z4_PEER_DATA_DIR`). If the disk stays slow, set `Z4_ELECTION_TIMEOUT` on every peer to more than six times this latency, to prevent needless elections."
 
       - alert: Z4WritesRejected
         expr: sum by (job) (rate(z4_raft_rejected_commands_total{reason="BUSY"}[5m])) > 0

@@ -209,7 +209,8 @@ def _print_members(info: pb.ClusterInfo, now: datetime) -> None:
             )
         if member.report.stall:
             print(f"{member.id} IS STALLED: {member.report.stall}.")
-            print("Check its disk. It recovers automatically when the disk responds.\n")
+            print("Check its disk. It recovers automatically when the disk responds.")
+            print("If it stays stalled on a full disk, restart it, and then run `z4t namespace purge`.\n")
         if member.report.state_damage:
             print(f"{member.id} IS DAMAGED: {member.report.state_damage}")
             print("It recovers automatically when it can reach a healthy replica.\n")

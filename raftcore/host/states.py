@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 
 from raftcore.core.codec import decode_group
-from raftcore.core.errors import Corrupt, DataLost, StorageError
+from raftcore.core.errors import Corrupt, DataLost, DiskFull, StorageError
 from raftcore.core.types import EntryKind, Index, NodeId, ShardId
 from raftcore.host.machine import DirectoryMachine, StateMachine, VersionedMachine
 from raftcore.storage.base import HostIdentity
 from raftcore.storage.directory import replace_directory, sync_directory
 from raftcore.storage.log_store import RocksLogStore
+
+_FULL_DISK_TIMEOUT_S = 10.0
+_FULL_DISK_PAUSE_S = 0.2
 
 
 def state_directory(parent: Path, shard: ShardId, node: NodeId) -> Path:
@@ -121,7 +125,7 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
         # A peer must be able to start on a full disk.
         directory = None
     try:
-        applied = machine.open()
+        applied = _open_when_disk_has_space(machine)
         if applied < min_applied:
             raise DataLost(
                 f"the state has applied index {applied}, but the log starts after entry {min_applied}"
@@ -134,6 +138,20 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
     finally:
         shutil.rmtree(links, ignore_errors=True)
     return applied
+
+
+def _open_when_disk_has_space(machine: StateMachine) -> Index:
+    """Return the result of ``machine.open``, which is retried for a limited time while the disk is full.
+
+    RocksDB starts a pending compaction as soon as it opens a store, so the state of another shard may have
+    just filled the disk. Such a compaction fails, and deletes its output a second later.
+    """
+    deadline_s = time.monotonic() + _FULL_DISK_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        with suppress(DiskFull):
+            return machine.open()
+        time.sleep(_FULL_DISK_PAUSE_S)
+    return machine.open()
 
 
 def remove_old_states(machine: StateMachine, shard: ShardId, node: NodeId) -> None:

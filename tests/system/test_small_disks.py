@@ -18,6 +18,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from raftcore.storage.kv import Batch, Store, StoreOptions
 from tests.api_errors import raises_api_error
 from tests.system.acknowledged import Ledger, Writer, create
 from tests.system.disks import SmallDisk
@@ -202,6 +203,48 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
             wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "it refuses creates")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), "creates are accepted again")
+    cluster.ledger.verify(cluster.members)
+
+
+def leave_compaction_pending(state: Path) -> None:
+    """Write the rows of a closed state again in many files, which RocksDB merges as soon as it opens them."""
+    with closing(Store.open(state, wal=False, options=StoreOptions(auto_compaction=False))) as store:
+        rows = list(store.scan(b"", b"\xff"))
+        for first in range(10):
+            batch = Batch()
+            for key, value in rows[first::10]:
+                batch.put(key, value)
+            store.write(batch)
+            store.flush()
+
+
+@needs_root
+@pytest.mark.root
+@pytest.mark.parametrize("cluster", [1], indirect=True)
+@pytest.mark.scenario
+def test_peer_restarts_and_can_purge_when_a_compaction_consumes_the_ballast(cluster: SmallCluster) -> None:
+    """The compaction of the tasks starts while the peer still has to open the key-value stores."""
+    (peer,) = cluster.members
+    patient, names = ["-t", peer.service_address, "--timeout", "60s"], [f"store{n}" for n in range(8)]
+    with Client([peer.service_address], rpc_timeout=HANG_TIMEOUT_S) as client:
+        cluster.ledger.write(client, 20)
+        for name in names:
+            assert z4t.main([*patient, "shard", "create", name, "--replicas", "1"]) == 0
+            client.keys.in_shard(name).set("ada", "7")
+        # The ballast is half as large as the reserve.
+        for _ in range(RESERVE * 2 // 3 // 200_000):
+            client.create_many(NewTask("large", payload=os.urandom(20_000)) for _ in range(10))
+        peer.stop()
+        (state,) = peer.directory.glob("db/state-1-*")
+        leave_compaction_pending(state)
+        cluster.disks[peer.name].fill()
+        peer.start()
+        cluster.wait_healthy(peer)
+        assert "ballast_released" in peer.log_text()
+        assert "Compaction error: IO error: No space left" in (state / "LOG").read_text()
+        assert z4t.main([*patient, "namespace", "purge", "large", "--yes"]) == 0
+        wait_for(lambda: accepts(cluster, client), "creates are accepted again")
+        assert all(client.keys.in_shard(name).get("ada") for name in names)
     cluster.ledger.verify(cluster.members)
 
 

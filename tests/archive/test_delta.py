@@ -183,6 +183,7 @@ def test_erasure_leaves_no_trace_in_any_file(tmp_path: Path) -> None:
         ("1 member of(argument_values) OR 'an' MEMBER OF (argument_values)", [], ["ann", "ann"]),
         ("'bob' MEMBER OF (metadata->'$.*') OR arguments = 'x''ann'' MEMBER OF ('", [], ["ann", "ann"]),
         ("""argument_values LIKE '%"ÁNN"%' COLLATE utf8mb4_0900_ai_ci""", [], ["bob"]),
+        ("LOWER('Ann') MEMBER OF (keywords) AND lower( 'N' ) = task_name", [], ["ann", "bob"]),
         ("attempts = 1 AND payload_json->>'$.to' = 'ann'", [], ["bob"]),
     ],
 )
@@ -202,6 +203,14 @@ def test_condition_accepts_a_payload_that_is_not_json(tmp_path: Path) -> None:
     append(tmp_path, "ann", "zoe")
     condition = "payload_json IS NULL AND arguments IS NULL AND NOT 'ann' MEMBER OF (argument_values)"
     assert (DeltaDestination(str(tmp_path)).erase(condition, []), read_users(tmp_path)) == (1, ["ann"])
+
+
+def test_search_by_keywords_also_erases_tasks_that_have_the_value_only_in_their_metadata(
+    tmp_path: Path,
+) -> None:
+    append(tmp_path, "ann", "zoe")
+    erased = DeltaDestination(str(tmp_path)).erase("LOWER('ZOE') MEMBER OF (keywords)", [])
+    assert (erased, read_users(tmp_path)) == (1, ["ann"])
 
 
 def test_invalid_conditions_erase_nothing(tmp_path: Path) -> None:

@@ -10,20 +10,23 @@ import pyarrow as pa
 from duckdb.func import FunctionNullHandling
 
 from z4sql.archive.destination import ArchiveError
-from z4sql.arguments import format_argument_values, format_arguments
+from z4sql.arguments import format_argument_values, format_arguments, format_keywords
 
 _COLUMNS: Final = """
     *,
     coalesce(nullif(json_extract_string(metadata, '/task'), ''), namespace) AS task_name,
     format_arguments(coalesce(payload, '')) AS arguments,
     format_argument_values(coalesce(payload, '')) AS argument_values,
+    lower(format_keywords(coalesce(payload, ''), coalesce(metadata, '{}'))) AS keywords,
     try(decode(payload)::json) AS payload_json
 """
 _MEMBER_OF: Final = (
     "CREATE MACRO member_of(value, cells) AS json_contains(cells::json, to_json(value::varchar))"
 )
+_STRING: Final = "'(?:[^']|'')*+'"
 _MYSQL_SYNTAX: Final = re.compile(
-    r"('(?:[^']|'')*+'|-?\b[0-9][0-9.]*+)(\s+MEMBER\s+(?:OF\s*)?\()?|\bCOLLATE\s+utf8mb4_0900_ai_ci\b",
+    rf"({_STRING}|\bLOWER\(\s*{_STRING}\s*\)|-?\b[0-9][0-9.]*+)(\s+MEMBER\s+(?:OF\s*)?\()?"
+    r"|\bCOLLATE\s+utf8mb4_0900_ai_ci\b",
     re.IGNORECASE,
 )
 """Matches the two MySQL constructs that searches use, and every literal, so that its contents are skipped."""
@@ -33,7 +36,8 @@ class RowCondition:
     """A Boolean DuckDB expression over archived tasks, extended so that it can repeat a search in SQL.
 
     The expression can name the computed columns that describe a task's call. It can also use
-    ``'value' MEMBER OF (array)`` and the collation ``utf8mb4_0900_ai_ci``.
+    ``'value' MEMBER OF (array)``, optionally with ``LOWER('value')``, and the collation
+    ``utf8mb4_0900_ai_ci``.
 
     Raises:
         ArchiveError: If `text` is not one Boolean expression over the columns of `schema`.
@@ -48,6 +52,7 @@ class RowCondition:
             database.create_function(
                 function.__name__, function, [blob], string, null_handling=FunctionNullHandling.SPECIAL
             )
+        database.create_function(format_keywords.__name__, format_keywords, [blob, string], string)
         try:
             types = database.from_arrow(schema.empty_table()).project(_COLUMNS).project(self._text).types
         except duckdb.Error as error:
@@ -55,7 +60,7 @@ class RowCondition:
         # DuckDB would treat a number, such as a user ID on its own, as true for every row.
         if [str(kind) for kind in types] != ["BOOLEAN"]:
             raise ArchiveError(
-                "invalid condition: expected a Boolean expression, such as '42' MEMBER OF (argument_values)"
+                "invalid condition: expected a Boolean expression, such as '42' MEMBER OF (keywords)"
             )
 
     def filter(self, rows: pa.RecordBatchReader) -> duckdb.DuckDBPyRelation:

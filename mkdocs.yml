@@ -54,49 +54,45 @@ nav:
       - how-to/index.md
       - Write an application:
           - how-to/write-typed-tasks.md
+          - how-to/manage-reminders.md
           - how-to/run-a-worker.md
+          - how-to/schedule-recurring-tasks.md
           - how-to/test-your-application.md
           - how-to/deploy-task-code.md
-      - Use a framework:
-          - how-to/run-celery-on-z4.md
-          - how-to/use-django-or-flask.md
-      - Create tasks:
-          - how-to/manage-reminders.md
-          - how-to/schedule-recurring-tasks.md
-          - how-to/prevent-duplicate-tasks.md
-          - how-to/prioritize-and-limit-tasks.md
-          - how-to/create-tasks-in-a-transaction.md
-          - how-to/encrypt-arguments.md
-      - Coordinate tasks:
-          - how-to/resume-a-task.md
-      - Run tasks:
-          - how-to/stop-hung-and-poison-tasks.md
-      - Use the client directly:
-          - how-to/connect-from-python.md
-          - how-to/use-other-languages.md
-      - Inspect and manage tasks:
-          - how-to/use-the-web-console.md
+      - Find and manage tasks:
           - how-to/query-tasks-with-sql.md
           - how-to/troubleshoot-tasks.md
+          - how-to/use-the-web-console.md
           - how-to/use-the-command-line.md
-          - how-to/archive-tasks.md
-          - how-to/query-several-clusters.md
-      - Share keys:
+      - Use a framework or a client:
+          - how-to/run-celery-on-z4.md
+          - how-to/use-django-or-flask.md
+          - how-to/connect-from-python.md
+          - how-to/use-other-languages.md
           - how-to/use-the-key-value-store.md
+      - Control how tasks run:
+          - how-to/prevent-duplicate-tasks.md
+          - how-to/prioritize-and-limit-tasks.md
+          - how-to/stop-hung-and-poison-tasks.md
+          - how-to/create-tasks-in-a-transaction.md
+          - how-to/resume-a-task.md
       - Operate a cluster:
           - how-to/prepare-for-production.md
           - how-to/run-a-cluster.md
-          - how-to/size-a-peer.md
           - how-to/deploy-on-kubernetes.md
+          - how-to/size-a-peer.md
           - how-to/monitor-a-cluster.md
+          - how-to/upgrade-a-cluster.md
           - how-to/back-up-and-restore.md
           - how-to/recover-from-failures.md
-          - how-to/upgrade-a-cluster.md
-          - how-to/scale-beyond-one-cluster.md
       - Protect data:
           - how-to/secure-a-cluster.md
+          - how-to/encrypt-arguments.md
           - how-to/set-quotas.md
           - how-to/erase-deleted-data.md
+      - Keep the history:
+          - how-to/archive-tasks.md
+          - how-to/query-several-clusters.md
   - Concepts:
       - concepts/tasks.md
       - concepts/guarantees.md

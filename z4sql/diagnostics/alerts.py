@@ -264,7 +264,7 @@ def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count:
     skipped = f"skipped {format_count(count, 'run')}"
     detail = {
         "running": f"{skipped} while task {task_id} was still running",
-        "waiting": f"{skipped} while task {task_id} was waiting for a consumer",
+        "waiting": f"{skipped} while task {task_id} was sleeping or waiting for a consumer",
         "missed": f"{skipped} because of an outage",
         "superseded": f"canceled task {task_id}, which was still waiting for a retry at the next run",
     }[cause]

@@ -371,6 +371,42 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
     machine.close()
 
 
+@pytest.mark.parametrize(("cluster_version", "state"), [(7, State.CANCELED), (8, State.SCHEDULED)])
+def test_occurrence_is_skipped_while_the_previous_task_sleeps(
+    tmp_path: Path, cluster_version: int, state: State
+) -> None:
+    machine, log = opened(tmp_path / "state"), TaskLog(cluster_version)
+    commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
+    plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
+    log.execute_command(machine, commands.set("n", "s", plan))
+
+    def advance() -> Schedule:
+        log.now_us = reader.schedule("n", "s").next_us
+        log.execute_command(machine, commands.create_due_tasks(reader.schedule("n", "s")))
+        return reader.schedule("n", "s")
+
+    def run(kind: SettleKind, step: pb.Step | None) -> None:
+        due = Due(task_key, reader.get("n", task_id).next_attempt_at_us, 0, None)
+        log.execute_command(machine, lifecycle.lease("worker", log.now_us + HOUR_US, [due]))
+        token = Record(machine.store.get(TASK + task_key)).lease_token
+        settlement = Settlement(task_key, token, kind, at_us=log.now_us + HOUR_US, step=step)
+        log.execute_command(machine, lifecycle.settle([settlement]))
+
+    task_id, lifecycle = advance().history.recent[0].task_id, LifecycleCommands(log.builder)
+    task_key = namespace_prefix(b"n") + encode_suffix(*parse_id(task_id))
+    run(SettleKind.SNOOZE, pb.Step(name="pause"))
+    advance()
+    assert reader.get("n", task_id).state is state
+    if state is State.SCHEDULED:
+        # A failure after the sleep is superseded like any other.
+        while log.now_us < reader.get("n", task_id).next_attempt_at_us:
+            advance()
+        run(SettleKind.NACK, None)
+        assert advance().skipped["superseded"] == 1
+    assert audit(machine.store) == []
+    machine.close()
+
+
 def test_occurrence_creates_one_task_when_two_leaders_propose_it(tmp_path: Path) -> None:
     machine: TaskMachine = opened(tmp_path / "state")
     log = TaskLog()

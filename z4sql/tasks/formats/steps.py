@@ -78,9 +78,9 @@ def remove_steps(record: Record) -> None:
     record.extras.pop(Extra.LAST_STEP, None)
 
 
-def find_resume_us(record: Record, stamp_us: int) -> int:
-    """Return the time at which a redriven task is due, which is later if it was stopped during a sleep."""
+def find_wake_us(record: Record) -> int | None:
+    """Return the end of the sleep with which a task's latest attempt has ended, or None if it has not slept."""
     for step in read_steps(record)[-1:]:
-        if step.wake_at_us is not None and record.last_attempt_at_us <= step.finished_at_us:
-            return max(step.wake_at_us, stamp_us)
-    return stamp_us
+        if record.last_attempt_at_us <= step.finished_at_us:
+            return step.wake_at_us
+    return None

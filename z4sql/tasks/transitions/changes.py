@@ -33,7 +33,7 @@ from z4sql.tasks.formats.record import (
     etag,
 )
 from z4sql.tasks.formats.results import raise_rejection
-from z4sql.tasks.formats.steps import find_resume_us, read_steps, remove_steps
+from z4sql.tasks.formats.steps import find_wake_us, read_steps, remove_steps
 from z4sql.tasks.tables.history import format_time_us
 from z4sql.tasks.tables.unique_keys import KeyHolder
 from z4sql.tasks.transitions.quotas import check_space
@@ -426,7 +426,7 @@ def _change(
                 size_bytes = record.size_bytes
                 remove_steps(record)
                 tables.quotas.count(task_key, 0, record.size_bytes - size_bytes)
-            record.wait_until(find_resume_us(record, stamp_us))
+            record.wait_until(max(find_wake_us(record) or stamp_us, stamp_us))
             if record.expire_at_us != NONE and record.expire_at_us <= tables.now.clock_us:
                 record.expire_at_us = NONE
             if (name := record.extras.get(Extra.UNIQUE_KEY)) is not None:

@@ -19,6 +19,7 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Record, read_unique_key
 from z4sql.tasks.formats.results import CREATED, CreateOutcome, ItemOutcome, created_count, item_outcomes
+from z4sql.tasks.formats.steps import find_wake_us
 from z4sql.tasks.tables.quotas import task_size
 from z4sql.tasks.transitions.changes import change_task
 from z4sql.tasks.transitions.creation import create_tasks, encode_outcome
@@ -81,6 +82,9 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     record = Record(holder.record)
     now_us = tables.now.clock_us if record.flags & FLAG_BY_CLOCK else tables.now.monotonic_us
     if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
+        return ""
+    # A sleeping task has not failed, and canceling it would drop its remaining steps.
+    if tables.cluster_version >= 8 and find_wake_us(record) is not None:
         return ""
     reason = AUTOMATIC_PREFIX + "superseded by its schedule"
     tables.history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)

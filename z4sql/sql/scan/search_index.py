@@ -41,7 +41,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from raftcore import Batch, Item, Store, StoreCursor
+from raftcore import Batch, Item, Store, StoreCursor, StoreSnapshot
 from z4sql.arguments import read_arguments, replace_surrogates
 from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
 from z4sql.sql.planner.search_terms import TERM
@@ -577,7 +577,7 @@ class IndexSearch:
         parts.append([(at, hi)])
         ranges = chain.from_iterable(reversed(parts) if self._descending else parts)
         clipped = ((max(first, lo), min(last, hi)) for first, last in ranges)
-        return Candidates(self._read(store.cursor(), clipped), matches / total)
+        return Candidates(self._read(store.cursor(), store.snapshot(), clipped), matches / total)
 
     def _sorted_ranges(self, bounds: pa.Array, blocks: list[int], keys: list[bytes]) -> Iterator[_KeyRange]:
         """Yield the key ranges to read from one index segment, sorted in the direction of the scan.
@@ -591,19 +591,28 @@ class IndexSearch:
         ranges += [(key, key + b"\0") for key in keys]
         yield from sorted(ranges, key=itemgetter(int(self._descending)), reverse=self._descending)
 
-    def _read(self, cursor: StoreCursor, ranges: Iterable[_KeyRange]) -> Generator[Item, None, None]:
+    def _read(
+        self, cursor: StoreCursor, view: StoreSnapshot, ranges: Iterable[_KeyRange]
+    ) -> Generator[Item, None, None]:
         """Yield the key and record of each task in the key ranges `ranges`.
 
-        The ranges must be sorted in the direction of the scan. They may be empty or overlap, and no task is
-        returned twice.
+        The ranges must be sorted in the direction of the scan. A range may be empty, or lie within the
+        range before it. No task is returned twice. `cursor` and `view` must show the same state.
         """
         item: Item | None = (_AFTER_KEYS if self._descending else b"", b"")
         # The cursor moves in one direction only, so the store never skips the same deleted tasks twice.
         step = cursor.previous if self._descending else cursor.next
+        last_lo = last_hi = b""
         for lo, hi in ranges:
             if item is None:
                 return
-            if lo >= hi:
+            if lo >= hi or last_lo <= lo < last_hi:
+                continue
+            last_lo, last_hi = lo, hi
+            if hi == lo + b"\0":
+                # A lookup finds a recently written task in the newest files. A seek reads every level.
+                if (record := view.get(lo)) is not None:
+                    yield lo, record
                 continue
             if self._descending and item[0] >= hi:
                 item = cursor.seek_before(hi)

@@ -79,7 +79,7 @@ def remove_steps(record: Record) -> None:
 
 
 def find_wake_us(record: Record) -> int | None:
-    """Return the end of the sleep with which a task's latest attempt has ended, or None if it has not slept."""
+    """Return the end of the sleep that ended the latest attempt of a task, or None if there was none."""
     for step in read_steps(record)[-1:]:
         if record.last_attempt_at_us <= step.finished_at_us:
             return step.wake_at_us

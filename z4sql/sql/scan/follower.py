@@ -83,6 +83,8 @@ _CATCH_UP_S: Final = 2.0
 
 If it takes longer, it is discarded, because starting from a new checkpoint is faster.
 """
+_CATCH_UP_PER_INDEX_SEGMENT_S: Final = 0.05
+"""The additional time for each segment of the replica's search index, which takes longer to rebuild."""
 _MIN_UNREAD_CHANGES: Final = 50_000
 """The number of task changes without a query after which replication is paused, unless the store is large."""
 _TASKS_PER_UNREAD_CHANGE: Final = 10
@@ -745,7 +747,8 @@ class SqlReplica:
             raise FeedProtocolError(f"invalid TAIL frame: {error}") from None
         if generation.ready_from == _NEVER:
             generation.ready_from = self._peer_applied
-            generation.ready_by_s = time.monotonic() + _CATCH_UP_S
+            index_s = len(generation.segments.search_index.segments) * _CATCH_UP_PER_INDEX_SEGMENT_S
+            generation.ready_by_s = time.monotonic() + _CATCH_UP_S + index_s
             _log.info("sql_replica_reused", index=generation.machine.applied_index, peer=self._peer_applied)
             self._progress.set()
         self._write_handover_file(generation)
@@ -870,10 +873,7 @@ class SqlReplica:
             raise
         if not generation.is_ready and time.monotonic() > generation.ready_by_s:
             generation.failed = True
-            raise FeedProtocolError(
-                "the SQL replica was loaded from disk, but did not catch up with recent writes "
-                f"within {_CATCH_UP_S:g} s"
-            )
+            raise FeedProtocolError("the SQL replica was loaded from disk, but did not catch up in time")
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

@@ -23,6 +23,7 @@ from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.life_history import NAMESPACES, SECOND_US, History
 from tests.tasks.stores import add_tasks
 from tests.tasks.task_log import TaskLog, opened
+from tests.waiting import wait_for
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError
@@ -419,6 +420,24 @@ def test_changing_range_is_indexed_only_after_a_search(tmp_path: Path, engine: E
     add(1, 320)
     assert count_read(since_s) == 16 + 320 + 16
     assert count_read(since_s) == 16 + 16 + 16
+    machine.close()
+
+
+def test_index_that_a_search_needs_is_built_without_pauses_during_writes(
+    tmp_path: Path, engine: Engine
+) -> None:
+    machine, cache = start_process(tmp_path, NO_COLUMNS)
+    names = [f"n{number}" for number in range(40)]
+    add_tasks(machine, [NewTask(name, {"user": "u7"}, b"", FIRST_US) for name in names])
+    cache.search_index.searched_s = time.monotonic()
+    # A single pause would outlast the test.
+    builder = SegmentBuilder(DirectCopy(machine), engine, BuilderSettings(settled_s=0, rest=1 - 1e-9))
+    with patch.object(builder, "_update_write_rate", lambda _: setattr(builder, "_rate", 50.0)):
+        builder.start()
+        try:
+            wait_for(lambda: len(cache.search_index.segments) >= len(names), "the index")
+        finally:
+            builder.stop()
     machine.close()
 
 

@@ -70,7 +70,8 @@ class BuilderSettings:
         max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops.
         busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
             are read.
-        rest: The fraction of time that the builder sleeps while the store is being written to.
+        rest: The fraction of time that the builder sleeps while the store is being written to. It does not
+            sleep while recent searches lack a complete index, unless the rate exceeds `busy_writes_per_s`.
         max_wait_s: How long to wait for running queries to finish. After this time, the builder reads one
             cache segment even though queries are still running.
         pause_s: How long to sleep after a call of `SegmentBuilder.visit` that found no work.
@@ -241,8 +242,14 @@ class SegmentBuilder:
             elapsed_s = time.monotonic() - started_s
             if not did_work:
                 self._stopped.wait(self.settings.pause_s)
-            elif self._rate:
+            elif self._rate and not self._is_index_awaited():
                 self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
+
+    def _is_index_awaited(self) -> bool:
+        if self._cache is None or self._rate > self.settings.busy_writes_per_s:
+            return False
+        index = self._cache.search_index
+        return index.is_incomplete and time.monotonic() - index.searched_s <= _RECENT_SEARCH_S
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
         """Save the search index and the column cache to disk, and return True if anything was saved.

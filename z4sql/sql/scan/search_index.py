@@ -315,13 +315,15 @@ class SearchIndex:
         searched_s: When a query last searched the index, in `time.monotonic` seconds.
         arguments_searched_s: When a query last searched the index for an argument.
         builds_arguments: Whether the build that `start_build` chose should include the arguments.
+        is_incomplete: Whether `start_build` last found tasks that are not indexed although there is capacity,
+            or that may have changed while the replica was idle.
     """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         self.segments: list[IndexSegment] = []
         self.searched_s = self.arguments_searched_s = float("-inf")
-        self.builds_arguments = True
+        self.builds_arguments, self.is_incomplete = True, False
         self._store: Store | None = None
         self._pending: dict[bytes, bytes | None] = {}
         """The changes to the saved index that have not been written yet. None marks a deletion."""
@@ -389,6 +391,8 @@ class SearchIndex:
         candidates = [segment for segment in self.segments if segment not in unsettled]
         ranges = _find_gaps([*((segment.lo, segment.hi) for segment in self.segments), *excluded])
         has_capacity, self.builds_arguments = self.size_bytes <= self._max_bytes, True
+        changed = [one for one in candidates if one.has_changed_blocks]
+        self.is_incomplete = bool(changed or (ranges and has_capacity))
         if not ranges or not has_capacity:
             # Everything is indexed, or the index is at its size limit. Rebuild the segment with the most
             # modified tasks, but only after enough writes have accumulated.
@@ -398,7 +402,7 @@ class SearchIndex:
             if sum(writes) > _TOLERATED_WRITES and max(writes) >= _MIN_REBUILD_WRITES:
                 stale = candidates[writes.index(max(writes))]
                 self.builds_arguments = needs_arguments and (has_capacity or stale.has_arguments)
-            elif changed := [one for one in candidates if one.has_changed_blocks]:
+            elif changed:
                 stale = changed[0]
             elif omitted and has_capacity:
                 stale = omitted[0]

@@ -441,6 +441,22 @@ def test_index_that_a_search_needs_is_built_without_pauses_during_writes(
     machine.close()
 
 
+@pytest.mark.parametrize("is_searched", [False, True])
+def test_columns_are_prefetched_after_the_index_that_searches_need(
+    tmp_path: Path, engine: Engine, is_searched: bool
+) -> None:
+    machine, cache = start_process(tmp_path, SegmentSettings())
+    add_tasks(machine, [NewTask("a", {"user": f"u{n}"}, b"", FIRST_US + n) for n in range(3_000)])
+    if is_searched:
+        cache.search_index.searched_s = time.monotonic()
+    builder = SegmentBuilder(DirectCopy(machine), engine, EAGER)
+    assert builder.visit()
+    assert cache.search_index.segments and bool(cache.segments) != is_searched
+    build_index(machine, engine)
+    assert cache.segments
+    machine.close()
+
+
 def test_saved_index_is_cut_to_a_smaller_memory_budget(tmp_path: Path, engine: Engine) -> None:
     machine, cache = start_process(tmp_path, NO_COLUMNS)
     for name in "abc":

@@ -224,6 +224,10 @@ class SegmentBuilder:
                     return True
                 self._update_write_rate(cache)
                 has_indexed = self._index(view.store, cache)
+                # Scattered writes invalidate prefetched columns sooner than they can be used, and that work
+                # must not take the time that keeps the index of recent searches current.
+                if has_indexed and _is_recent(cache.search_index.searched_s):
+                    return True
                 return (cache.can_prefetch and self._prefetch(view.store, cache)) or has_indexed
         except (ReplicaUnavailable, Interrupted):
             return False
@@ -248,8 +252,7 @@ class SegmentBuilder:
     def _is_index_awaited(self) -> bool:
         if self._cache is None or self._rate > self.settings.busy_writes_per_s:
             return False
-        index = self._cache.search_index
-        return index.is_incomplete and time.monotonic() - index.searched_s <= _RECENT_SEARCH_S
+        return self._cache.search_index.is_incomplete and _is_recent(self._cache.search_index.searched_s)
 
     def _save(self, store: Store, cache: SegmentCache) -> bool:
         """Save the search index and the column cache to disk, and return True if anything was saved.
@@ -281,10 +284,10 @@ class SegmentBuilder:
     def _index(self, store: Store, cache: SegmentCache) -> bool:
         """Build missing or outdated segments of the search index, and return True if there were any."""
         index = cache.search_index
-        is_searched = time.monotonic() - index.searched_s <= _RECENT_SEARCH_S
+        is_searched = _is_recent(index.searched_s)
         if self._rate > self.settings.busy_writes_per_s and not is_searched:
             return False
-        needs_arguments = time.monotonic() - index.arguments_searched_s <= _RECENT_SEARCH_S
+        needs_arguments = _is_recent(index.arguments_searched_s)
         for count in range(_MAX_INDEX_SEGMENTS):
             with cache.reading():
                 if cache.retired:
@@ -366,6 +369,10 @@ class SegmentBuilder:
         if now_s - since_s >= 1:
             self._rate = (cache.changes - changes) / (now_s - since_s) if since_s else 0.0
             self._changes = now_s, cache.changes
+
+
+def _is_recent(searched_s: float) -> bool:
+    return time.monotonic() - searched_s <= _RECENT_SEARCH_S
 
 
 def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:

@@ -100,7 +100,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
     cluster: TestCluster, guide: Any
 ) -> None:
     search, customer = (block.code.split(";") for block in GUIDE.find_examples("sql"))
-    assert search[0] == FIND_TASKS.format(value="ada@example.com")
+    assert search[0] == FIND_TASKS.format(value="nora@example.com")
     starts_at = cluster.clock.now() + 300 * DAY
     guide.prepare_reminder(guide.Visit(2, "bob@example.com", starts_at)).enqueue()
 
@@ -109,9 +109,9 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
         subprocess.run(command, input="\n".join(references), text=True, check=True, timeout=HANG_TIMEOUT_S)
 
     for cancel in (guide.cancel_all, cancel_in_shell):
-        guide.prepare_reminder(guide.Visit(1, "ada@example.com", starts_at)).enqueue()
+        guide.prepare_reminder(guide.Visit(1, "nora@example.com", starts_at)).enqueue()
         assert query(cluster, *search)[0][::2] == ("clinic.send_reminder", "scheduled")
-        guide.invite_to_checkup("ada@example.com", starts_at.year)
+        guide.invite_to_checkup("nora@example.com", starts_at.year)
         for count in (2, 0):
             references = [reference for (reference,) in query(cluster, *customer)]
             assert len(references) == count
@@ -145,9 +145,9 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
 ) -> None:
     now, client, namespace = cluster.clock.now(), cluster.client, guide.send_reminder.namespace
     for number, days in ((1, 30), (2, 30), (1, 37), (2, 37)):
-        guide.prepare_reminder(guide.Visit(number, "ada@example.com", now + days * DAY)).enqueue()
+        guide.prepare_reminder(guide.Visit(number, "nora@example.com", now + days * DAY)).enqueue()
     for number in (2, 2, 3):
-        guide.cancel_reminder(guide.Visit(number, "ada@example.com", now))
+        guide.cancel_reminder(guide.Visit(number, "nora@example.com", now))
     for key, error in (("visit-2", PreconditionFailed), ("visit-3", NotFound)):
         with pytest.raises(error):
             client.cancel(namespace, unique_key=key)
@@ -157,7 +157,7 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):
         await until(lambda: client.get(namespace, unique_key="visit-1").state == "done", "the reminder")
-        assert guide.lines == ["Reminding ada@example.com of visit 1"]
+        assert guide.lines == ["Reminding nora@example.com of visit 1"]
         year = cluster.clock.now().year
         await guide.invite_to_checkup.enqueue("ada", year).wait_async(HANG_TIMEOUT_S)
         cluster.clock.advance_to(datetime(year + 1, 3, 2, tzinfo=UTC))
@@ -172,7 +172,7 @@ const inDays = (days) => new Date(NOW_MS + days * 86_400_000);
 const outcome = (promise) =>
   promise.then(() => "OK", (error) => `${grpc.status[error.code]} ${error.details}`);
 for (const [id, days] of [[1, 30], [2, 30], [1, 37]])
-  await saveReminder({ id, email: "ada@example.com", startsAt: inDays(days) });
+  await saveReminder({ id, email: "nora@example.com", startsAt: inDays(days) });
 await cancelReminder({ id: 2 });
 console.log(JSON.stringify([
   await outcome(call("CreateTask", { namespace, deliver_at: inDays(30) })),
@@ -208,7 +208,7 @@ async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):
         await until(lambda: guide.lines, "the reminder")
-    assert guide.lines == ["Reminding ada@example.com of visit 1"]
+    assert guide.lines == ["Reminding nora@example.com of visit 1"]
 
 
 async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_week(

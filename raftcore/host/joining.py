@@ -382,7 +382,7 @@ class Joining:
             return
         status = context.status()
         if status is not None and {member.id for member in status.membership.members} == {status.node}:
-            remedy = "move its data directories aside before you restart it and add it again"
+            remedy = "move its data directories aside. Restart it with bootstrap disabled, and add it again"
             context.fail(WrongCluster(self._problem(claim, remedy)))
 
     def _former_cluster_ids(self) -> tuple[str, ...]:

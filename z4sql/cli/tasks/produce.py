@@ -50,7 +50,7 @@ _OUTPUT_ONLY_FIELDS: Final = frozenset(
         *(key for row in TASK_FIELDS if not row.is_option for key in row.json_keys),
     }
 )
-"""Output-only fields that ``task get`` prints. They are accepted so that its output can be imported."""
+"""Output-only fields that ``export`` writes. They are accepted so that its JSON Lines can be imported."""
 
 
 def add(commands: Commands) -> None:

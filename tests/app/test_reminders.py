@@ -1,4 +1,4 @@
-"""Runs the code of the guide on reminders, from Python, a shell and Node, and the fortnightly schedule."""
+"""Runs the code of the guide on reminders, from Python, a shell and Node, and schedules over weeks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,8 @@ from tests.client.typescript_package import TYPESCRIPT
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.test_guides import try_execute
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
-from z4sql.client import InvalidArgument, NotFound, PreconditionFailed
+from z4sql.app import App
+from z4sql.client import InvalidArgument, NotFound, PreconditionFailed, Schedule, current_attempt
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
 
@@ -231,3 +232,41 @@ async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_
             )
     assert (mondays[0].date() - date(2026, 1, 5)).days % 14 == 0
     assert schedules.lines == [f"Running the payroll of {monday.date()}" for monday in mondays[::2]]
+
+
+async def test_scheduled_task_finishes_its_steps_after_a_sleep_that_outlasts_the_interval(
+    cluster: TestCluster,
+) -> None:
+    module: Any = ModuleType("billing")
+    module.app, steps = App("billing"), []
+
+    @module.app.task(every=DAY)
+    def collect() -> None:
+        attempt = current_attempt()
+        attempt.step("invoice", steps.append, ("invoice", attempt.task.id))
+        attempt.sleep("grace period", 2.5 * DAY)
+        attempt.step("charge", steps.append, ("charge", attempt.task.id))
+
+    def list_schedules() -> list[Schedule]:
+        return list(cluster.client.schedules.list(collect.namespace))
+
+    async def advance_a_day() -> None:
+        now = cluster.clock.advance(DAY)
+        await until(lambda: list_schedules()[0].next_times[0] > now, "the next run of the schedule")
+
+    with closing(module.app.client):
+        async with run_worker(module):
+            await until(list_schedules, "the schedule")
+            await advance_a_day()
+            await until(lambda: steps, "the first step")
+            task_id = steps[0][1]
+            get_task = partial(cluster.client.get, collect.namespace, task_id)
+            await until(lambda: get_task().last_step == "grace period", "the sleep")
+            await advance_a_day()
+            await asyncio.to_thread(cluster.restart, crash=True)
+            await advance_a_day()
+            assert get_task().state == "scheduled"
+            await advance_a_day()
+            await until(lambda: get_task().state == "done", "the end of the task")
+    assert [name for name, owner in steps if owner == task_id] == ["invoice", "charge"]
+    cluster.client.namespaces.delete(collect.namespace, force=True)

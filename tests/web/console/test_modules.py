@@ -78,6 +78,15 @@ def test_time_parser_accepts_valid_input_and_returns_null_otherwise(module_dir: 
     )
 
 
+def test_axis_label_has_a_year_unless_it_is_the_current_one(module_dir: Path) -> None:
+    labels = f"""
+        Date.now = () => Date.parse("{NOW}");
+        return given.map((day) => module.formatDay(Date.parse(day)));
+    """
+    days = ["2025-12-31", "2026-12-31", "2027-12-31"]
+    assert run_script(module_dir, "times.js", labels, days) == ["2025-12-31", "12-31", "2027-12-31"]
+
+
 def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
     formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", " =1", '-"x"']
     harmless = ["-5", "-0.25", "-9007199254740993", "a=1", "Zürich", "", -5]

@@ -22,7 +22,8 @@ export const formatTime = (ms) =>
     ? toZonedIso(ms).slice(11, 19)
     : formatDateTime(ms);
 export const formatHour = (ms) => toZonedIso(ms).slice(11, 16);
-export const formatDay = (ms) => toZonedIso(ms).slice(5, 10);
+// Format a date, omitting the year if it is the current one.
+export const formatDay = (ms) => toZonedIso(ms).slice(0, 10).replace(toZonedIso(Date.now()).slice(0, 5), "");
 export const formatUtcAndLocal = (ms) =>
   `${toZonedIso(ms, false).slice(0, 19)}Z, ${toZonedIso(ms, true).slice(0, 19).replace("T", " ")} local time`;
 

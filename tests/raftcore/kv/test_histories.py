@@ -10,13 +10,15 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from raftcore.kv.client import KvClient
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.raftcore.kv.jepsen.cluster import Cluster, Network, NodeProcess
+from tests.raftcore.kv.jepsen.cluster import ISOLATED, Cluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
 from tests.samples import first_seed
@@ -25,6 +27,7 @@ from tests.waiting import HANG_TIMEOUT_S
 pytestmark = pytest.mark.system
 
 CLIENTS = 5
+ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture
@@ -32,12 +35,8 @@ async def kv_cluster(tmp_path: Path):
     """Yield a function that starts clusters, and stop them after the test."""
     ends = []
 
-    async def make(size: int, *, partitions: bool = False) -> Cluster:
-        network = Network(size) if partitions else None
-        if network is not None:
-            ends.append(network.stop)
-            await network.start()
-        cluster = Cluster(tmp_path, size, network)
+    async def make(size: int) -> Cluster:
+        cluster = Cluster(tmp_path, size)
         ends.append(cluster.stop)
         await cluster.start()
         return cluster
@@ -151,8 +150,25 @@ async def test_histories_are_linearizable_for_minutes(kv_cluster, request, seed:
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("seed", seeds_or(first_seed() + 20, first_seed() + 21))
-async def test_histories_are_linearizable_under_partitions(kv_cluster, request, seed: int, size: int) -> None:
-    await inject_faults(await kv_cluster(size, partitions=True), seed, seconds_or(60), request.node.nodeid)
+def test_histories_are_linearizable_under_partitions(tmp_path: Path, request, seed: int, size: int) -> None:
+    needed = "ip link add probe type bridge && ip netns add probe"
+    probe = subprocess.run([*ISOLATED, "sh", "-c", needed], capture_output=True, text=True, check=False)
+    if probe.returncode:
+        pytest.skip(f"no network namespaces with bridges here: {probe.stderr.strip()}")
+    arguments = [str(tmp_path), str(size), str(seed), request.node.nodeid]
+    subprocess.run([*ISOLATED, sys.executable, "-m", __name__, *arguments], cwd=ROOT, check=True)
+
+
+async def inject_partitions(directory: str, size: str, seed: str, replay: str) -> None:
+    """Check a history with partitions. This is the program that runs in a network of its own."""
+    network = Network(int(size))
+    await network.start()
+    cluster = Cluster(Path(directory), network.size, network)
+    try:
+        await cluster.start()
+        await inject_faults(cluster, int(seed), seconds_or(60), replay)
+    finally:
+        await cluster.stop()
 
 
 async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(kv_cluster) -> None:
@@ -197,3 +213,7 @@ async def lagging_reads(
             if stale and (item is None or item.value != value):
                 break
     return recorder.operations
+
+
+if __name__ == "__main__":
+    asyncio.run(inject_partitions(*sys.argv[1:]))

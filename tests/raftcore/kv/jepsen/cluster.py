@@ -9,8 +9,6 @@ import signal
 import sys
 from pathlib import Path
 
-import pytest
-
 from raftcore.core.errors import OutcomeUnknown
 from raftcore.kv._pb.kv_pb2 import Info
 from raftcore.kv.client import KvClient
@@ -178,48 +176,44 @@ class Cluster:
         return True
 
 
+ISOLATED = [
+    *("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"),
+    *("sh", "-c", 'mount -t tmpfs tmpfs /run && ip link set lo up && exec "$@"', "sh"),
+]
+"""The prefix of a command that gets its own network, processes and ``/run/netns``. It requires root."""
+
+
 class Network:
-    """A bridge with one network namespace per node. Partitions use blackhole routes. Requires root."""
+    """A bridge with one network namespace per node. Partitions use blackhole routes.
+
+    The process must run under `ISOLATED`. The bridge then disappears with it, and other tests do not see
+    the interfaces change, which makes Chromium abort its requests.
+    """
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self._mark = os.getpid()
-        self._subnet = f"10.{200 + self._mark % 50}.{self._mark // 50 % 250}"
-        self._bridge = f"kvb{self._mark}"
         self._cuts: set[tuple[int, int]] = set()
 
     def host(self, number: int) -> str:
-        return f"{self._subnet}.{number}"
+        return f"10.200.0.{number}"
 
     def prefix(self, number: int) -> list[str]:
         """Return the command prefix that execs a program in the namespace of node ``number``."""
         return ["ip", "netns", "exec", self._name(number)]
 
     async def start(self) -> None:
-        """Create the bridge and the namespaces, or skip the test if the system does not allow that."""
-        try:
-            await _ip("link", "add", self._bridge, "type", "bridge")
-            await _ip("netns", "add", f"{self._bridge}-probe")
-            await _ip("netns", "del", f"{self._bridge}-probe")
-        except AssertionError as error:
-            pytest.skip(str(error))
-        await _ip("addr", "add", f"{self._subnet}.254/24", "dev", self._bridge)
-        await _ip("link", "set", self._bridge, "up")
+        """Create the bridge and the namespaces."""
+        await _ip("link", "add", "switch", "type", "bridge")
+        await _ip("addr", "add", f"{self.host(254)}/24", "dev", "switch")
+        await _ip("link", "set", "switch", "up")
         for number in range(1, self.size + 1):
-            name, outer = self._name(number), f"kvv{self._mark}-{number}"
+            name = self._name(number)
             await _ip("netns", "add", name)
-            await _ip("link", "add", outer, "type", "veth", "peer", "name", "eth0", "netns", name)
-            await _ip("link", "set", outer, "master", self._bridge, "up")
+            await _ip("link", "add", name, "type", "veth", "peer", "name", "eth0", "netns", name)
+            await _ip("link", "set", name, "master", "switch", "up")
             await _ip("-n", name, "addr", "add", f"{self.host(number)}/24", "dev", "eth0")
             await _ip("-n", name, "link", "set", "eth0", "up")
             await _ip("-n", name, "link", "set", "lo", "up")
-
-    async def stop(self) -> None:
-        for number in range(1, self.size + 1):
-            with contextlib.suppress(AssertionError):
-                await _ip("netns", "del", self._name(number))
-        with contextlib.suppress(AssertionError):
-            await _ip("link", "del", self._bridge)
 
     async def cut(self, source: int, target: int) -> None:
         """Drop all packets from node ``source`` to node ``target``."""
@@ -233,7 +227,7 @@ class Network:
         self._cuts.clear()
 
     def _name(self, number: int) -> str:
-        return f"kvn{self._mark}-{number}"
+        return f"node{number}"
 
 
 async def _ip(*arguments: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 import grpc
@@ -73,6 +74,12 @@ class Sender:
 StartStream = Callable[[Sender], asyncio.Task[None]]
 
 
+def build_creates(creator: Any) -> TaskCreates:
+    return TaskCreates(
+        creator, lambda *_: None, lambda *_: None, on_stream=lambda _: lambda _: None, clock_us=lambda: 0
+    )
+
+
 @pytest.fixture
 def creator() -> Creator:
     return Creator()
@@ -81,13 +88,7 @@ def creator() -> Creator:
 @pytest.fixture
 def start_stream(creator: Creator) -> StartStream:
     """Return a function that starts a create stream for a sender."""
-    creates = TaskCreates(
-        creator,  # type: ignore[arg-type]
-        lambda *_: None,
-        lambda *_: None,
-        on_stream=lambda _: lambda _: None,
-        clock_us=lambda: 0,
-    )
+    creates = build_creates(creator)
     return lambda sender: asyncio.create_task(creates.create_task_stream(sender))  # type: ignore[arg-type]
 
 
@@ -168,20 +169,27 @@ class StalledReader(Sender):
         await asyncio.Event().wait()
 
 
+async def test_stream_starts_one_batch_per_loop_iteration() -> None:
+    """A batch of few bytes can hold 1,000 tasks, so several of them at once would delay the heartbeats."""
+    sender = Sender("tiny", 15)
+    stream = asyncio.create_task(build_creates(Batches()).create_tasks_stream(sender))  # type: ignore[arg-type]
+    counts = [0]
+    while not stream.done():
+        await asyncio.sleep(0)
+        counts.append(sender.response_count)
+    assert counts[-1] == 15
+    assert max(after - before for before, after in pairwise(counts)) <= 2
+
+
 async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """All streams that create batches of tasks share one memory limit.
 
     At the limit, the server closes streams whose clients do not read their responses, unless a stream uses
     very little memory.
     """
-    monkeypatch.setattr(create_tasks, "MAX_CREATE_BUFFER_BYTES", 2_000_000)
-    batches = TaskCreates(
-        Batches(),  # type: ignore[arg-type]
-        lambda *_: None,
-        lambda *_: None,
-        on_stream=lambda _: lambda _: None,
-        clock_us=lambda: 0,
-    )
+    # Like the real limit, this one exceeds the 4 MiB that a single stream may hold.
+    monkeypatch.setattr(create_tasks, "MAX_CREATE_BUFFER_BYTES", 10_000_000)
+    batches = build_creates(Batches())
 
     def start_stream(sender: Sender) -> asyncio.Task[None]:
         return asyncio.create_task(batches.create_tasks_stream(sender))  # type: ignore[arg-type]
@@ -203,7 +211,7 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
     batches.register(methods)
     create = methods.unary_calls[Rpc.CREATE_TASKS]
     with pytest.raises(CallError) as rejected:
-        await create(bytes(3_000_000), LocalCall((), None))
+        await create(bytes(15_000_000), LocalCall((), None))
     assert rejected.value.code is grpc.StatusCode.RESOURCE_EXHAUSTED
     for _ in range(30):
         assert await create(bytes(100_000), LocalCall((), None))

@@ -289,6 +289,8 @@ class TaskCreates:
                 slot, position = await responses.open(len(data)), order.append()
                 done = partial(respond, data, slot, position)
                 self._start_batch(data, context, "CreateTasksStream", TIMEOUT_S, done, position=position)
+                # `read` yields according to the bytes that it returns, but a full batch can be very small.
+                await asyncio.sleep(0)
         finally:
             responses.finish()
 

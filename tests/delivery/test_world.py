@@ -205,10 +205,11 @@ def test_every_task_is_settled_once_when_workers_use_unary_calls(tmp_path: Path,
     run(chaos(tmp_path / "state", seed, Caller))
 
 
-@pytest.mark.parametrize("seed", [0, 1, *more_seeds(50)])
+@pytest.mark.parametrize("seed", [0, 1, 1_798_607_200, *more_seeds(50)])
 def test_every_task_is_settled_once_when_jobs_pause_after_each_lease(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
+    """With the third seed, an expired lease waits for its turn for more than 30 s."""
     monkeypatch.setattr(jobs, "COST_PER_ITERATION", 4 * jobs.VISIT)
     monkeypatch.setattr(settlements, "BULK_ITEMS", 2)
     with capture_logs() as events:

@@ -7,6 +7,7 @@ consumers. A new leader fills the table from the state (`z4sql.delivery.takeover
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
@@ -53,7 +54,7 @@ _DISCONNECTED_ERROR: Final = "the consumer disconnected before acknowledging the
 _REVOKED_END: Final = pb.AttemptEnd(is_revoked=True)
 _BUSY_PAUSE_S: Final = 0.1
 _ENDING_TIMEOUT_S: Final = 30.0
-"""How long to wait for a command that ends a lease or expires a task, in seconds.
+"""How long to wait for a command that ends a lease, in seconds.
 
 If the command has not completed by then, it is presumed lost and may be proposed again.
 """
@@ -266,7 +267,7 @@ class LeaseTable:
         """The releases and expirations that are in flight, tracked so that none is proposed twice.
 
         Each key is a pair of task key and due time. The value is the event loop time at which the change was
-        requested.
+        requested. It is infinite while an expiration waits for its turn, which can take minutes in a backlog.
         """
 
     def __len__(self) -> int:
@@ -392,7 +393,7 @@ class LeaseTable:
             elif self.is_ending(due):
                 continue
             elif due.lease_token:
-                self._mark_ending(due.task_key, due.next_attempt_at_us)
+                self._ending[due.task_key, due.next_attempt_at_us] = math.inf
                 self._settlements.defer(
                     due.task_key, partial(self._expire_lease, due, settings, now.monotonic_us)
                 )
@@ -753,7 +754,7 @@ class LeaseTable:
 
         The queued tasks are proposed to the Raft log in batches.
         """
-        self._mark_ending(due.task_key, due.next_attempt_at_us)
+        self._ending[due.task_key, due.next_attempt_at_us] = math.inf
         self._expiring.push(decode_namespace(due.task_key), (due.task_key, due.next_attempt_at_us))
         if not self._is_retiring:
             self._is_retiring = True

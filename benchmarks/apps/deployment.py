@@ -135,6 +135,8 @@ class Deployment:
         self._worker: _Process | None = None
         self._backlog = WARM_UP_TASKS * load.producers
         """The number of tasks that were ordered and have not started."""
+        self._starts_s: dict[float, float] = {}
+        """The time at which each task started, by the time of its enqueue."""
 
     def start_worker(self) -> None:
         """Wait until the producers have installed the schema and connected, and start the worker."""
@@ -151,7 +153,6 @@ class Deployment:
         starts = []
         while self._backlog > 0:
             starts += self._read_starts()
-        assert self._backlog == 0 and len(dict(starts)) == len(starts), "a task ran twice"
         return starts
 
     def measure(self, duration_s: float) -> dict[str, float]:
@@ -202,4 +203,9 @@ class Deployment:
         assert self._worker is not None
         starts = self._worker.read()
         self._backlog -= len(starts)
+        for enqueued_s, started_s in starts:
+            assert enqueued_s not in self._starts_s, (
+                f"{self.application.name} ran a task again after {started_s - self._starts_s[enqueued_s]:g} s"
+            )
+            self._starts_s[enqueued_s] = started_s
         return starts

@@ -19,6 +19,7 @@ COMMITS = {
     "0.4.0": "2f0e1432",
     "0.5.0": "6c06f5ee",
     "0.6.0": "29884b59",
+    "0.7.0": "5c7a46a4",
 }
 """The last commit of each release."""
 

@@ -153,6 +153,7 @@ class Deployment:
         starts = []
         while self._backlog > 0:
             starts += self._read_starts()
+        assert self._backlog == 0, f"{self.application.name} ran more tasks than were enqueued"
         return starts
 
     def measure(self, duration_s: float) -> dict[str, float]:

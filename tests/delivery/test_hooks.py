@@ -60,18 +60,15 @@ def test_many_deaths_are_spread_over_commands_by_the_bytes_that_they_copy(tmp_pa
     play(tmp_path, scenario)
 
 
-def test_version_8_releases_only_the_tasks_that_were_held_for_a_hook(tmp_path: Path) -> None:
+def test_hold_that_release_0_6_0_stored_for_a_hook_has_no_effect(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 1, 7)
+        world = World(tmp_path, 1)
         await world.configure("n", SettingsChange(retention_seconds=1, dead_retention_seconds=1))
         await world.create([NewTask("n", {HOLD_KEY: value}) for value in ("on_dead", "on_dead2", "celery")])
         stream = Stream(world)
         await asyncio.sleep(1)
         for delivery in stream.deliveries:
             await stream.settle(delivery, SettleKind.DEAD)
-        await asyncio.sleep(70)
-        assert world.reader.counts("n")[State.DEAD] == 3
-        await world.execute_command(world.builder.raise_cluster_version(8))
         await asyncio.sleep(70)
         assert world.reader.counts("n")[State.DEAD] == 2
         world.machine.close()

@@ -37,7 +37,7 @@ _REPLICA = """
 import pathlib, pickle, sys
 from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import RELEASE
 
 def list_fields(message):

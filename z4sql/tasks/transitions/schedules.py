@@ -84,7 +84,7 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
         return ""
     # A sleeping task has not failed, and canceling it would drop its remaining steps.
-    if tables.cluster_version >= 8 and find_wake_us(record) is not None:
+    if find_wake_us(record) is not None:
         return ""
     reason = AUTOMATIC_PREFIX + "superseded by its schedule"
     tables.history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)

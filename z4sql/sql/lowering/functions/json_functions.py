@@ -12,6 +12,7 @@ from sqlglot import exp
 from z4sql.sql.binder.bind import get_column, json_columns
 from z4sql.sql.binder.expression_types import (
     BOOL,
+    EXPLICIT,
     INT,
     JSON,
     NUMBERS,
@@ -22,7 +23,7 @@ from z4sql.sql.binder.expression_types import (
     Types,
     define,
 )
-from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
+from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error, unsupported
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.casts import get_type_sizes, resolve_type
 from z4sql.sql.lowering.functions.json_documents import (
@@ -274,6 +275,11 @@ def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
     value = _document(lowering, arguments[0], 1, "json_search")
     mode = _one_or_all(lowering, arguments[1], "json_search")
     pattern, escape = as_text(lowering.expression(arguments[2])), constant("")
+    if any(
+        one.coercibility == EXPLICIT and one.collation.ignores_case
+        for one in map(lowering.types.of, arguments[:3:2])
+    ):
+        raise unsupported("JSON_SEARCH with a case-insensitive collation")
     if len(arguments) > 3:
         if isinstance(arguments[3], exp.Literal) and len(arguments[3].name) > 1:
             raise SqlError("Incorrect arguments to ESCAPE", code=1210)

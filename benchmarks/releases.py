@@ -14,10 +14,6 @@ ROOT = Path(__file__).resolve().parents[1]
 RIVALS = ROOT / ".rivals"
 """The directory of the systems to compare with. `make rivals` installs their servers into it."""
 COMMITS = {
-    "0.2.0": "5cdcf85",
-    "0.3.0": "8aeab649",
-    "0.4.0": "2f0e1432",
-    "0.5.0": "6c06f5ee",
     "0.6.0": "29884b59",
     "0.7.0": "5c7a46a4",
 }

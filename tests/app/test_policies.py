@@ -13,11 +13,10 @@ from types import ModuleType
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.releases import COMMITS
+from tests.system.releases import COMMITS, LAST
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
-from z4sql.client.runtime import origins
 from z4sql.proto.fields import SETTINGS
 from z4sql.testing import TestCluster
 
@@ -212,7 +211,6 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
     source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
     if source.returncode:
         pytest.skip(f"release {release} is not in the repository")
-    monkeypatch.setitem(sys.modules, "z4sql.client.origins", origins)  # This module has moved.
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
     exec(source.stdout, previous.__dict__)  # noqa: S102
     return previous.PolicyReconciler
@@ -221,7 +219,7 @@ def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyR
 def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
     client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    previous = load_previous("0.6.0", monkeypatch)
+    previous = load_previous(LAST, monkeypatch)
     old = previous(client, "a", {"a.job": {"attempt_timeout": 1}, "a.gone": {"cron": CRON}})
     old.reconcile(force=True)
     new = start(job={"attempt_timeout": 2}, added={"cron": CRON})

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from tests.app.test_deploys import working
 from tests.app.test_round_trip import KEYS, annotate, draw_types
 from tests.app.values import snapshot
-from tests.system.releases import ROOT, source_of
+from tests.system.releases import LAST, ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import NewTask, current_attempt
@@ -30,15 +30,16 @@ import pickle, sys
 from z4sql.app import App
 from z4sql.versions import RELEASE
 
-assert RELEASE == "0.6.0"
+assert RELEASE == sys.argv[1]
 while sys.stdin.buffer.peek():
     annotation, value, keys, encrypt = pickle.load(sys.stdin.buffer)
     def echo(value): ...
     echo.__annotations__ = {"value": annotation, "return": annotation}
     function = App("shop", encryption_keys=keys).task(encrypt=encrypt)(echo)
+    serializer = function._invoker.serializer
     try:
-        payload, result = function.prepare(value).task.payload, function._serializer.encode_result(value)
-        stored = payload, result, function._serializer.load_result(result)
+        payload, result = function.prepare(value).task.payload, serializer.encode_result(value)
+        stored = payload, result, serializer.load_result(result)
     except (TypeError, ValueError):
         stored = None
     pickle.dump(stored, sys.stdout.buffer)
@@ -48,17 +49,16 @@ while sys.stdin.buffer.peek():
 
 @pytest.fixture(scope="module")
 def old_sender(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    variables = os.environ | {"PYTHONPATH": f"{source_of('0.6.0', tmp_path_factory.mktemp('old'))}:{ROOT}"}
-    command = [sys.executable, "-P", "-c", OLD_SENDER]
+    variables = os.environ | {"PYTHONPATH": f"{source_of(LAST, tmp_path_factory.mktemp('old'))}:{ROOT}"}
+    command = [sys.executable, "-P", "-c", OLD_SENDER, LAST]
     with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield process
 
 
 @given(data=st.data(), encrypt=st.sampled_from([[], ["value"]]))
-def test_value_that_0_6_0_accepts_is_read_and_stored_as_by_0_6_0(
+def test_value_is_read_and_stored_as_by_the_previous_release(
     old_sender: Any, data: st.DataObject, encrypt: list[str]
 ) -> None:
-    """Both releases can therefore run a task until its code starts to use a type without an annotation."""
     annotation, values = data.draw(draw_types(is_doubtful=True))
     pickle.dump((annotation, value := data.draw(values), KEYS, encrypt), old_sender.stdin)
     old_sender.stdin.flush()

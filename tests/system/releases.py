@@ -11,18 +11,13 @@ from benchmarks.releases import COMMITS, extract_commit
 from tests.system.peers import FaultyCluster, info_of
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
-from z4sql.server.config import PREFIX
 from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[2]
 LAST = RELEASES[-2].name
 """The release from which this one can be upgraded."""
-_RENAMED_SETTINGS = {
-    "faults": "fault_injection",
-    "keys_max": "kv_max_bytes",
-    "tls_clients": "tls_client_auth",
-}
-"""The current name of each setting that had another name in release 0.2.0."""
+UNSUPPORTED = RELEASES[-3].name
+"""The newest release whose data and peers this one rejects."""
 
 
 def source_of(release: str, directory: Path) -> Path:
@@ -39,11 +34,6 @@ def source_of(release: str, directory: Path) -> Path:
 def run_source(peer: PeerProcess, source: Path) -> None:
     """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
-    # Release 0.2.0 understands only the old names of the settings, and later releases only the new ones.
-    for old, new in _RENAMED_SETTINGS.items():
-        stale, current = (new, old) if source.name == "z4 0.2.0" else (old, new)
-        if (value := peer.environment.pop(PREFIX + stale.upper(), None)) is not None:
-            peer.environment[PREFIX + current.upper()] = value
 
 
 def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:

@@ -11,21 +11,25 @@ import grpc
 import pymysql
 import pytest
 
-from tests.rpc.plain_calls import call, create
-from tests.system.releases import ROOT, drop_older_entries, run_source, source_of
-from tests.waiting import wait_for
+from tests.system.releases import ROOT, run_source
 from z4sql.archive import archiver as archive
 from z4sql.archive.paths import format_folder_name
 from z4sql.cli import z4
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
-from z4sql.versions import RELEASES
 
 pytestmark = pytest.mark.system
 
 DAY = "day=2026-01-01"
 SECRET_URL = "s3://KEY:SE/CRET@bucket/x?region=eu&X-Amz-Signature=CRET"
+WITHOUT_VALIDATION = """
+from z4sql.services import archives
+
+archives.is_partial_file = lambda namespace, name: True
+archives.strip_credentials = lambda location: location
+"""
+"""A ``sitecustomize`` module with which a peer stores any `Archive` record."""
 
 
 @pytest.fixture(scope="module")
@@ -139,33 +143,21 @@ def test_location_is_stored_and_audited_without_credentials(tmp_path: Path) -> N
     assert json.loads(event)["location"] == "s3://bucket/x?region=eu"
 
 
-def test_archiver_ignores_forged_records_that_0_2_0_stored(tmp_path: Path) -> None:
+def test_archiver_ignores_forged_records_that_a_peer_has_stored(tmp_path: Path) -> None:
     root, outside = tmp_path / "root", tmp_path / "outside"
     planted = plant(outside, root / "namespace=victim")
     with LocalCluster(tmp_path / "cluster", free_ports(1)) as cluster:
         (peer,) = cluster.peers
-        run_source(peer, source_of("0.2.0", tmp_path))
+        (tmp_path / "sitecustomize.py").write_text(WITHOUT_VALIDATION)
+        run_source(peer, tmp_path)
         cluster.form()
         tenants = [f"tenant{number}" for number in range(len(foreign_names("n", outside)))]
-        # The current client does not support peers of that release.
-        with grpc.insecure_channel(peer.service_address) as channel:
-            for namespace in ("secret", *tenants):
-                task_id = create(channel, namespace, tts_seconds=86_400).id
-                change = pb.ChangeTaskRequest(namespace=namespace, task_id=task_id, cancel={})
-                call(channel, "Collection/ChangeTask", change)
+        finish(peer, "secret", *tenants)
         for number, namespace in enumerate(tenants):
             set_archive(peer, namespace, f"file://{root}", foreign_names(namespace, outside)[number])
-        assert set_archive(peer, "secret", SECRET_URL).location == SECRET_URL
+        set_archive(peer, "secret", SECRET_URL)
         peer.stop()
-        for release in RELEASES[2:-1]:
-            run_source(peer, source_of(release.name, tmp_path))
-            cluster.form()
-            with Client([peer.service_address]) as client:
-                wanted = release.cluster_version
-                wait_for(lambda wanted=wanted: client.cluster_info().cluster_version == wanted, "the upgrade")
-            peer.stop()
-        drop_older_entries(cluster)
-        peer.stop()
+        assert any(b"SE/CRET" in path.read_bytes() for path in peer.directory.rglob("*") if path.is_file())
         run_source(peer, ROOT)
         cluster.form()
         assert run_archiver(peer, root, "--once", *tenants) == 0

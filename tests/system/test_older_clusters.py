@@ -1,4 +1,4 @@
-"""Tests that a peer rejects data from before cluster version 7, and that the advice in its errors works."""
+"""Tests that a peer rejects data of an older cluster version, and that the advice in its errors works."""
 
 from __future__ import annotations
 
@@ -12,7 +12,16 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import ROOT, drop_older_entries, restart_with, run_source, source_of, versions_of
+from tests.system.releases import (
+    LAST,
+    ROOT,
+    UNSUPPORTED,
+    drop_older_entries,
+    restart_with,
+    run_source,
+    source_of,
+    versions_of,
+)
 from tests.system.test_backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.members import EQUAL, check
@@ -32,9 +41,9 @@ def create_reminder(peer: FaultyPeer) -> str:
         return task_id
 
 
-def start_0_5_0(cluster: FaultyCluster, directory: Path) -> str:
-    """Form a cluster of release 0.5.0, and return the ID of its task."""
-    run_source(cluster.members[0], source_of("0.5.0", directory))
+def start_unsupported_release(cluster: FaultyCluster, directory: Path) -> str:
+    """Form a cluster of an unsupported release, and return the ID of its task."""
+    run_source(cluster.members[0], source_of(UNSUPPORTED, directory))
     cluster.form()
     return create_reminder(cluster.members[0])
 
@@ -60,7 +69,9 @@ def assert_rejected(peer: FaultyPeer, problem: str) -> None:
     recovered = run_cli("z4", "recover", "--yes", f"--peer-id={peer.name}", *directories)
     assert recovered.returncode == 1
     for output in (peer.log_text()[start:], recovered.stderr):
-        assert problem in output and "upgrade to z4 0.6.0 first" in output and "Z4_REWRITE_INTERVAL" in output
+        assert (
+            problem in output and f"upgrade to z4 {LAST} first" in output and "Z4_REWRITE_INTERVAL" in output
+        )
     assert state and read_state() == state
 
 
@@ -69,15 +80,15 @@ def test_older_directories_are_left_intact_and_can_be_upgraded(tmp_path: Path) -
     with FaultyCluster(tmp_path, 2) as cluster:
         peer, late = cluster.members
         cluster.peers = cluster.members = [peer]
-        task_id = start_0_5_0(cluster, tmp_path)
+        task_id = start_unsupported_release(cluster, tmp_path)
         peer.kill()
-        assert_rejected(peer, "the log has cluster version 6")
+        assert_rejected(peer, f"the log has cluster version {OLDEST - 1}")
 
-        upgrade(cluster, source_of("0.6.0", tmp_path), OLDEST)
+        upgrade(cluster, source_of(LAST, tmp_path), OLDEST)
         peer.stop()
-        assert_rejected(peer, "the log has cluster version 6")
+        assert_rejected(peer, f"the log has cluster version {OLDEST - 1}")
 
-        run_source(peer, source_of("0.6.0", tmp_path))
+        run_source(peer, source_of(LAST, tmp_path))
         drop_older_entries(cluster)
         restart_with(cluster, peer.name, ROOT)
         cluster.members.append(late)
@@ -92,16 +103,16 @@ def test_older_backup_is_rejected_and_can_be_converted(tmp_path: Path) -> None:
     old_file, new_file, source = (
         tmp_path / "old.backup",
         tmp_path / "new.backup",
-        source_of("0.6.0", tmp_path),
+        source_of(LAST, tmp_path),
     )
     with FaultyCluster(tmp_path / "old", 1) as old:
-        task_id = start_0_5_0(old, tmp_path)
+        task_id = start_unsupported_release(old, tmp_path)
         run_z4t(old.members[0], "backup", old_file)
     with FaultyCluster(tmp_path / "between", 1) as between:
         (peer,) = between.members
         peer.bootstrap = False
         rejected = restored(old_file, peer)
-        assert rejected.returncode == 1 and "Restore it with z4 0.6.0" in rejected.stderr
+        assert rejected.returncode == 1 and f"Restore it with z4 {LAST}" in rejected.stderr
         assert not peer.directory.exists()
         run_source(peer, source)
         directories = ["--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer"]

@@ -34,7 +34,6 @@ from z4sql.client import (
     Client,
     Dead,
     NewTask,
-    PreconditionFailed,
     Task,
     Worker,
     current_attempt,
@@ -152,14 +151,12 @@ class Load:
 
 
 def check_options(cluster: FaultyCluster) -> None:
-    """Check that the peers of both releases accept the previous release's options, but no new one."""
+    """Check that the peers of both releases accept the previous release's options."""
     for count, address in enumerate(addresses_of(cluster), start=1):
         with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.quotas.set("accepted*", max_keys=count).max_keys == count
             assert list(client.list("load", linearizable=True))
-            with pytest.raises(PreconditionFailed) as raised:
-                client.namespaces.set("load", on_dead=True)
-            assert (raised.value.reason, raised.value.field) == ("UPGRADE_INCOMPLETE", "on_dead")
+            assert client.namespaces.set(f"accepted{count}", on_dead=True).on_dead
 
 
 @contextmanager

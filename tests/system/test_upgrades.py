@@ -13,7 +13,7 @@ import pytest
 
 from tests.system.ledger_run import FAULTS, judge
 from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.releases import LAST, ROOT, UNSUPPORTED, restart_with, run_source, source_of, versions_of
 from tests.system.retries import NAMESPACE, Retries
 from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -43,7 +43,7 @@ def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
 
 def test_consumer_rejects_a_cluster_of_an_unsupported_release(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path, 1) as cluster:
-        run_source(cluster.members[0], source_of("0.5.0", tmp_path))
+        run_source(cluster.members[0], source_of(UNSUPPORTED, tmp_path))
         cluster.form()
         with Client(cluster.members[0].service_address) as client:
             client.create("n")

@@ -1,32 +1,24 @@
-"""The names and uses of the client API of release 0.5.0 fail, and the public API has one kind of duration."""
+"""Tests the conventions of the public API: its durations, its default consistency and its result types."""
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import inspect
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from importlib import import_module
 from typing import Any
 
 import pytest
 
-import z4sql.client
 from tests.documents.python_reference import render_python
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import (
     AsyncClient,
-    AsyncDelivery,
     Client,
     ClusterInfo,
-    Consumer,
-    Delivery,
-    NewTask,
-    Task,
-    Tls,
     WaitTimeout,
 )
 from z4sql.testing import TestCluster
@@ -36,52 +28,6 @@ pytestmark = pytest.mark.system
 UNUSED_ADDRESS = "127.0.0.1:1"
 HANG_TIMEOUT = timedelta(seconds=HANG_TIMEOUT_S)
 CLIENT_PARTS = ("keys", "namespaces", "quotas", "schedules")
-
-
-async def enter_async(manager: Any) -> None:
-    async with manager:
-        pass
-
-
-async def iterate_async(items: Any) -> None:
-    async for _ in items:
-        pass
-
-
-async def ack_async_delivery_as_delivery() -> None:
-    await Delivery.ack(AsyncDelivery.__new__(AsyncDelivery))
-
-
-@pytest.mark.parametrize("kind", [Client, AsyncClient])
-@pytest.mark.parametrize(
-    ("use", "message"),
-    [
-        (lambda client: type(client)(timeout_s=0.5), "'timeout_s'"),
-        (lambda client: client.wait("n", "id", timeout_s=0.5), "'timeout_s'"),
-        (lambda client: client.change_tasks("n", "purge", timeout_s=0.5), "'timeout_s'"),
-        (lambda client: client.cancel_batch("n", "batch", timeout_s=0.5), "'timeout_s'"),
-        (lambda client: client.namespaces.delete("n", timeout_s=0.5), "'timeout_s'"),
-        (lambda client: client.consume("n", timeout=0.5), "'timeout'"),
-        (lambda client: client.keys.get("key", stale=True), "'stale'"),
-        (lambda client: client.keys.list(stale=True), "'stale'"),
-        (lambda client: client.keys.watch_batches, "'watch_batches'"),
-        (lambda client: client.schedule, "'schedule'"),
-        (lambda _: z4sql.client.BlockingConsumer, "'BlockingConsumer'"),
-        (lambda _: z4sql.client.BlockingDelivery, "'BlockingDelivery'"),
-        (lambda _: asyncio.run(enter_async(Consumer.__new__(Consumer))), "asynchronous context manager"),
-        (lambda _: asyncio.run(iterate_async(Consumer.__new__(Consumer))), "__aiter__"),
-        (lambda _: asyncio.run(ack_async_delivery_as_delivery()), "'AsyncDelivery' object has no"),
-        (lambda _: AsyncDelivery.snooze(None, 60), "positional"),
-        (lambda _: AsyncDelivery.nack(None, "error", 60), "positional"),
-        (lambda _: AsyncDelivery.lease_s, "'lease_s'"),
-        (lambda _: Task.from_message, "'from_message'"),
-        (lambda _: NewTask("n").to_request, "'to_request'"),
-        (lambda _: Tls().credentials, "'credentials'"),
-    ],
-)
-def test_old_name_or_use_fails_immediately(kind: type, use: Callable[[Any], object], message: str) -> None:
-    with pytest.raises((TypeError, AttributeError), match=message):
-        use(kind(UNUSED_ADDRESS))
 
 
 def list_public_names(name: str, value: object) -> Iterator[str]:

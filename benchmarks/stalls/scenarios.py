@@ -140,7 +140,12 @@ async def bulk_changes(caller: Caller) -> None:
         ]
     )
     for change in ("cancel", "redrive", "purge"):
-        requests = [pb.ChangeTasksRequest(namespace=name, change=change, all_tasks=True) for name in names]
+        requests = [
+            pb.ChangeTasksRequest(
+                namespace=name, change=change, all_tasks=True, states=["scheduled", "canceled"]
+            )
+            for name in names
+        ]
         await caller.call_all("Collection/ChangeTasks", requests)
 
 

@@ -137,7 +137,7 @@ def test_a_unique_key_has_one_task_at_a_time(run: Run, client: Client) -> None:
     second = client.create("unique", unique_key="index", unique_for=timedelta(days=1))
     assert second != first
     code, _, err = run("dead", "redrive", "unique", first)
-    assert code == 5 and f"already held by task {second}" in err
+    assert code == 5 and f"already held by task {second}" in err and "cancel it and repeat" in err
 
 
 def test_key_limits_are_listed_shown_and_removed(run: Run, client: Client) -> None:

@@ -167,7 +167,11 @@ async def change_all(world: World, size: int, task_ids: list[str]) -> None:
     )
     for change in ("cancel", "redrive", "purge"):
         request = pb.ChangeTasksRequest(
-            namespace="n", change=change, task_ids=task_ids, all_tasks=not task_ids
+            namespace="n",
+            change=change,
+            task_ids=task_ids,
+            all_tasks=not task_ids,
+            states=["scheduled", "canceled"],
         )
         async with asyncio.timeout(120):
             assert (await service.change_tasks(request, LocalCall((), None, "client"))).changed == size

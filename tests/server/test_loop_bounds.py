@@ -364,7 +364,10 @@ def test_concurrent_bulk_changes_put_one_small_step_into_the_log(tmp_path: Path)
         for change in ("cancel", "redrive", "purge"):
             calls = [
                 service.change_tasks(
-                    pb.ChangeTasksRequest(namespace=name, change=change, all_tasks=True), call
+                    pb.ChangeTasksRequest(
+                        namespace=name, change=change, all_tasks=True, states=["scheduled", "canceled"]
+                    ),
+                    call,
                 )
                 for name in names
             ]

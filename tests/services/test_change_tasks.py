@@ -242,6 +242,7 @@ def test_a_dry_run_counts_and_changes_nothing(channel: grpc.Channel, namespace: 
     assert {task.state for task in list_all(channel, namespace, page_size=1_000)} == {"scheduled"}
     assert change_many(channel, namespace, "cancel") == 2_300
     assert change_many(channel, namespace, "redrive", states=["dead"]) == 0
+    assert change_many(channel, namespace, "redrive") == 0
     assert change_many(channel, namespace, "redrive", states=["canceled"]) == 2_300
     with ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) as consumer:
         consumer.wait(2_300)

@@ -191,7 +191,11 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
         for change in ("redrive", "purge"):
             for dry_run in (True, False):
                 request = pb.ChangeTasksRequest(
-                    namespace=namespace, change=change, all_tasks=True, dry_run=dry_run
+                    namespace=namespace,
+                    change=change,
+                    all_tasks=True,
+                    dry_run=dry_run,
+                    states=["scheduled", "canceled"],
                 )
                 secured.call(peer, f"{collection}ChangeTasks", request.SerializeToString(), ADMIN)
         setting = pb.UpdateNamespaceRequest(namespace=namespace, max_attempts=7)

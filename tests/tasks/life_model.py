@@ -201,7 +201,8 @@ class LifecycleModel:
         else:
             task.attempts = 0
             task.note(EventKind.REDRIVEN, now_us)
-            task.state, task.next_attempt_at_us, task.finished_at_us = State.SCHEDULED, now_us, None
+            due_us = now_us if task.state is State.DEAD else max(now_us, task.deliver_at_us)
+            task.state, task.next_attempt_at_us, task.finished_at_us = State.SCHEDULED, due_us, None
             if task.expire_at_us is not None and task.expire_at_us <= now_us:
                 task.expire_at_us = None
         return task

@@ -171,7 +171,7 @@ def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: T
         client.update("kinds.send", ids[0], payload=b"secret")
         client.change_tasks("kinds.send", "run_now", task_ids=ids)
         client.cancel_batch("kinds.send", "b")
-        client.change_tasks("kinds.send", "redrive")
+        client.change_tasks("kinds.send", "redrive", states=["canceled"])
         client.namespaces.set_limit("kinds.send", "key", max_concurrency=1)
         client.quotas.set("kinds.*", max_keys=100)
         for _ in range(2):

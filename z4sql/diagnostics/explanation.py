@@ -121,5 +121,7 @@ def _suggest_remedy(case: Situation) -> str:
     if holder and holder.finished_at is None:
         return f"It cannot be redriven while its unique key is held by {name_task(holder)}."
     purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
+    if task.state != "dead" and task.deliver_at > case.now:
+        purpose += " when it is due"
     steps = f"{'resume the namespace and ' * needs_resume}run `z4t dead redrive {name} {task.id}`"
     return f"{_INTERRUPTED * was_interrupted(task)}{purpose}, {steps}"

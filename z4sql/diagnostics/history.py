@@ -196,7 +196,8 @@ def find_delay(task: Task, history: Sequence[Change], now: datetime) -> Period |
     changes = filter(None, [*list_changes(task, history), find_replacement(task, history)])
     for change in sorted(changes, key=lambda one: one.last_at):
         if change.kind == "redriven":
-            start = change.last_at
+            has_started_early = (task.last_attempt_at or task.deliver_at) < task.deliver_at
+            start = change.last_at if has_started_early else max(task.deliver_at, change.last_at)
         elif change.kind == "run_now":
             start = min(start, change.last_at)
         elif change.kind in ("rescheduled", "replaced"):

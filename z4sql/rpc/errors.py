@@ -207,11 +207,13 @@ def request_id_reused() -> CallError:
     )
 
 
-def unique_key_held(task_id: str, code: StatusCode = StatusCode.ALREADY_EXISTS) -> CallError:
+def unique_key_held(task_id: str, *, is_redrive: bool = False) -> CallError:
     """Return the error for a write that was rejected because task `task_id` holds the unique key."""
-    return CallError(
-        code, f"unique_key: already held by task {task_id}", reason="UNIQUE_KEY_HELD", field="unique_key"
-    )
+    code, message = StatusCode.ALREADY_EXISTS, f"unique_key: already held by task {task_id}"
+    if is_redrive:
+        code = StatusCode.FAILED_PRECONDITION
+        message += ", which has not finished. Let that task do the work, or cancel it and repeat the redrive"
+    return CallError(code, message, reason="UNIQUE_KEY_HELD", field="unique_key")
 
 
 def quota_exceeded(violation: QuotaExceeded, prefix: str = "") -> CallError:

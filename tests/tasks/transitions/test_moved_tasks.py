@@ -158,7 +158,9 @@ class Reminders:
             self.seen["redriven after its replacement"] += self.tasks[task_id].is_replaced
             self.holder, self.tasks[task_id] = (
                 task_id,
-                Reminder(now_us, expire_us if expire_us > now_us else NEVER_US),
+                Reminder(
+                    self.read(task_id).next_attempt_at_us, expire_us if expire_us > now_us else NEVER_US
+                ),
             )
 
     def lease(self) -> None:

@@ -27,7 +27,7 @@ export const BULK_ACTIONS = {
     done: "redriven",
     states: REDRIVABLE_STATES,
     describe: async (names) =>
-      `These tasks become due immediately, and their attempt counts are reset. ${await describeConsumers(names)}`,
+      `Dead tasks become due immediately. Canceled and expired tasks wait until they are due. Attempt counts are reset. ${await describeConsumers(names)}`,
   },
   cancel: {
     button: "Cancel",
@@ -35,7 +35,7 @@ export const BULK_ACTIONS = {
     done: "canceled",
     danger: true,
     states: PENDING_STATES,
-    describe: () => "These tasks will not be delivered. You can redrive them later, which makes them due immediately.",
+    describe: () => "These tasks will not be delivered. You can redrive them later to undo this.",
   },
   purge: {
     button: "Purge",
@@ -60,11 +60,16 @@ async function describeConsumers(names) {
       : "No consumers are connected. The tasks will wait until one connects.";
 }
 
-// Return the tasks that match the searches and whose current state allows the action.
-export function findEligibleTasks(searches, state, change) {
-  const { states } = BULK_ACTIONS[change];
+// Return the tasks that match the searches and whose current state allows the action. A redrive includes
+// canceled or expired tasks only if the search selects that state.
+export async function findEligibleTasks(searches, state, change) {
+  const isDeadOnly = change === "redrive" && !REDRIVABLE_STATES.includes(state),
+    states = isDeadOnly ? ["dead"] : BULK_ACTIONS[change].states;
   const filter = `${stateFilter(state)} AND state IN (${placeholders(states)})`;
-  return fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter, states);
+  const tasks = await fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter, states);
+  if (isDeadOnly && !tasks.length)
+    throw new Error("No matching task is dead. To redrive canceled or expired tasks, filter by that state.");
+  return tasks;
 }
 
 // This is `Map.groupBy`, which Node.js 20 lacks. The tests run the export in Node.js.

@@ -65,7 +65,7 @@ const EVENTS = {
   rescheduled: ["scheduled", () => "Rescheduled"],
   run_now: ["scheduled", () => "Set to run immediately"],
   updated: ["created", () => "Edited"],
-  redriven: ["failing", () => "Redriven: due again, attempt count reset"],
+  redriven: ["failing", () => "Redriven: scheduled again, attempt count reset"],
 };
 const ERROR_EVENTS = ["nacked", "dead", "snoozed"];
 const ATTEMPT_OUTCOMES = {
@@ -457,7 +457,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
   const cancel = () =>
     confirmAndApply(
       "Cancel this task?",
-      "The task will not be delivered. You can redrive it later, which makes it due immediately.",
+      "The task will not be delivered. You can redrive it later to undo this.",
       "Cancel the task",
       { cancel: {} },
       "Canceled",
@@ -465,10 +465,10 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
   const redrive = () =>
     confirmAndApply(
       "Redrive this task?",
-      "The task becomes due immediately, and its attempt count is reset.",
+      `The task ${task.state === "dead" ? "becomes due immediately" : "is delivered when it is due"}, and its attempt count is reset.`,
       "Redrive the task",
       { redrive: {} },
-      "Due now, attempt count reset",
+      "Scheduled again, attempt count reset",
     );
   const remove = () =>
     runAction(

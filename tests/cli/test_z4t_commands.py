@@ -539,8 +539,8 @@ def test_produce_creates_tasks_and_reports_invalid_lines(cluster: TestCluster, c
     assert (
         failed["line 6"].startswith("payload") and "cannot be combined" in failed["line 7"] + failed["line 8"]
     )
-    assert len(states(client, "produced")) == 1502
-    assert [task.payload for task in client.list("produced-too", with_payload=True)] == [b"\x00\xff"]
+    assert len(states(client, "produced")) == 1503
+    assert list(client.list("produced", with_payload=True))[-1].payload == b"\x00\xff"
 
 
 def test_producing_twice_with_request_ids_creates_once(run: Run, client: Client, tmp_path: Path) -> None:

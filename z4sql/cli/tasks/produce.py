@@ -9,14 +9,14 @@ import json
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
 from typing import IO, TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
 from z4sql.cli.base.output import format_count, print_json
-from z4sql.cli.base.parser import Commands, add_command, parse_count_argument
+from z4sql.cli.base.parser import STATES, Commands, add_command, parse_count_argument
 from z4sql.proto.fields import TASK_FIELDS, TASK_OPTIONS, FieldType, OnExisting, TaskField
 from z4sql.times import parse_duration, parse_timestamp
 
@@ -43,6 +43,8 @@ FIELDS: Final = (
     *("expire_at", "request_id", *(row.name for row in TASK_OPTIONS), "unique_for", "on_existing"),
 )
 _FINISHED: Final = ("done", "dead", "canceled", "expired")
+_CLOCK_TOLERANCE: Final = timedelta(minutes=1)
+"""How far a correction of the cluster's clock may separate an exported next_attempt_at from deliver_at."""
 _OUTPUT_ONLY_FIELDS: Final = frozenset(
     {
         *("id", "state", "created_at", "attempts", "last_attempt_at", "next_attempt_at", "lease_owner"),
@@ -50,7 +52,10 @@ _OUTPUT_ONLY_FIELDS: Final = frozenset(
         *(key for row in TASK_FIELDS if not row.is_option for key in row.json_keys),
     }
 )
-"""Output-only fields that ``export`` writes. They are accepted so that its JSON Lines can be imported."""
+"""Output-only fields that ``export`` writes. They are accepted so that its JSON Lines can be imported.
+
+`_check_history` and `_read_due_time` handle those that decide whether or when the task runs.
+"""
 
 
 def add(commands: Commands) -> None:
@@ -84,14 +89,27 @@ def add(commands: Commands) -> None:
         help="also create tasks whose state is done, dead, canceled or expired, so that they run again "
         "(default: reject their lines)",
     )
+    parser.add_argument(
+        "--discard-steps",
+        action="store_true",
+        help="also create tasks that have stored steps, so that the steps run again (default: reject their "
+        "lines)",
+    )
     parser.add_argument("--dry-run", action="store_true", help="validate the input without creating tasks")
 
 
-def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finished: bool = False) -> NewTask:
-    """Parse one line into a task.
+def read_line(
+    text: bytes,
+    namespace: str | None,
+    now: datetime,
+    *,
+    allow_finished: bool = False,
+    discard_steps: bool = False,
+) -> NewTask:
+    """Parse one line into a task. `namespace`, if given, replaces the namespace of the line.
 
     Raises:
-        ValueError: A field is invalid, or the line holds a finished task and `allow_finished` is False.
+        ValueError: A field is invalid, or a new task would not behave like the exported one.
     """
     from z4sql.client import NewTask
 
@@ -106,33 +124,15 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
             matches = get_close_matches(name, FIELDS, n=1)
             hint = f"did you mean {matches[0]!r}?" if matches else f"known: {', '.join(FIELDS)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
-    if not allow_finished and (state := str(fields.get("state")).lower()) in _FINISHED:
-        raise ValueError(
-            f"state: the task is {state} and would run again. Export with --state scheduled,leased, or pass "
-            "--allow-finished."
-        )
-    name = fields.get("namespace") or namespace
-    if not name:
-        raise ValueError("namespace: missing; set it in the line or with -ns")
-    if not isinstance(name, str):
-        raise ValueError("namespace: must be a string")
-    tts_seconds = fields.get("tts_seconds")
-    delay = _read(fields, "delay", parse_duration)
-    if tts_seconds is not None:
-        if not isinstance(tts_seconds, int) or isinstance(tts_seconds, bool) or tts_seconds < 0:
-            raise ValueError("tts_seconds: must be a non-negative integer")
-        if tts_seconds and delay is not None:
-            raise ValueError("tts_seconds: cannot be combined with delay")
-        delay = parse_duration(str(tts_seconds)) if tts_seconds else delay
-    elif delay is not None and fields.get("deliver_at") is not None:
-        raise ValueError("delay: cannot be combined with deliver_at")
+    _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
+    payload = _parse_payload(fields)
     return NewTask(
-        name,
-        None if delay is not None else _read(fields, "deliver_at", lambda at: parse_timestamp(at, now)),
-        delay,
+        _choose_namespace(_read(fields, "namespace", str), namespace, payload),
+        *_read_due_time(fields, now),
         _parse_metadata(fields.get("metadata")),
-        _parse_payload(fields),
-        _read(fields, "request_id", str) or "",
+        payload,
+        # The request ID of an exported task would make this call a retry, which creates nothing.
+        "" if "id" in fields and "etag" in fields else _read(fields, "request_id", str) or "",
         _read(fields, "expire_at", lambda at: parse_timestamp(at, now)),
         unique_for=_read(fields, "unique_for", parse_duration),
         on_existing=cast("OnExisting", _read(fields, "on_existing", str) or "skip"),
@@ -142,6 +142,71 @@ def read_line(text: bytes, namespace: str | None, now: datetime, *, allow_finish
             if fields.get(row.name) is not None
         },
     )
+
+
+def _check_history(fields: dict[str, object], *, allow_finished: bool, discard_steps: bool) -> None:
+    """Raise `ValueError` if an exported task has made progress that a new task would lose."""
+    state = _read(fields, "state", str.lower) or "scheduled"
+    if state not in STATES:
+        raise ValueError(f"state: must be one of {', '.join(STATES)}, got {state!r}")
+    if state in _FINISHED and not allow_finished:
+        raise ValueError(
+            f"state: the task is {state} and would run again. Export with --state scheduled,leased, or pass "
+            "--allow-finished."
+        )
+    if (fields.get("steps") or fields.get("last_step")) and not discard_steps:
+        raise ValueError(
+            "steps: the task's finished steps would run again. Let it finish, or pass --discard-steps."
+        )
+    counts = fields.get("batch_result")
+    if state not in _FINISHED and isinstance(counts, dict) and any(counts.values()):
+        raise ValueError(
+            "batch_result: a new callback would lose the result of its batch. Let it finish, or remove the "
+            "field."
+        )
+
+
+def _choose_namespace(original: str | None, requested: str | None, payload: bytes) -> str:
+    if not (name := requested or original):
+        raise ValueError("namespace: missing; set it in the line or with -ns")
+    if original and original != name:
+        from z4sql.app.encryption import is_sealed
+
+        if is_sealed(payload):
+            raise ValueError(
+                f"namespace: the arguments are encrypted for {original!r}, and could not be decrypted in "
+                f"{name!r}. Enqueue the task again from the application."
+            )
+    return name
+
+
+def _read_due_time(fields: dict[str, object], now: datetime) -> tuple[datetime | None, timedelta | None]:
+    """Return the delivery time and the delay of a line. At most one of them is set."""
+    deliver_at, next_at = (
+        _read(fields, name, lambda text: parse_timestamp(text, now))
+        for name in ("deliver_at", "next_attempt_at")
+    )
+    delay, tts_seconds = _read(fields, "delay", parse_duration), fields.get("tts_seconds")
+    if tts_seconds is not None and (type(tts_seconds) is not int or tts_seconds < 0):
+        raise ValueError("tts_seconds: must be a non-negative integer")
+    if tts_seconds or delay is not None:
+        first, *others = filter(fields.get, ("tts_seconds", "delay", "deliver_at", "next_attempt_at"))
+        if others:
+            raise ValueError(f"{first}: cannot be combined with {others[0]}")
+        return None, parse_duration(str(tts_seconds)) if tts_seconds else delay
+    if next_at is None or _read(fields, "state", str.lower) not in (None, "scheduled"):
+        return deliver_at, None
+    postponement = max(next_at, now) - max(deliver_at or now, now)
+    if postponement < -_CLOCK_TOLERANCE:
+        raise ValueError(
+            "next_attempt_at: is before deliver_at, as after run-now. Remove the one that should not apply."
+        )
+    if postponement > timedelta(0) and fields.get("group") and fields.get("last_attempt_at"):
+        raise ValueError(
+            "next_attempt_at: a new task that waits until then would lose its position in its group. Remove "
+            "the field to make the task due at deliver_at."
+        )
+    return next_at if postponement > timedelta(0) else deliver_at, None
 
 
 def _read_option(fields: dict[str, object], row: TaskField) -> Any:
@@ -236,6 +301,7 @@ class _Producer:
         self._options = options
         self._namespace = options.namespace or options.queue
         self._created = 0
+        self._skipped = 0
         self._too_late = 0
         """The number of tasks that will expire before they can be delivered.
 
@@ -274,11 +340,12 @@ class _Producer:
             await self._send_all(lines, capacity, client)
 
     def format_summary(self) -> str:
-        """Return a summary of how many tasks were created, expired before delivery, or failed."""
+        """Return a summary of how many tasks were created, skipped, expired before delivery, or failed."""
         done = "would be created" if self._options.dry_run else "created"
         too_late = f", {self._too_late} will expire before delivery" if self._too_late else ""
+        skipped = f", {self._skipped} skipped because of a unique key" if self._skipped else ""
         failed = f", {self.failed} failed" if self.failed else ""
-        return f"{format_count(self._created, 'task')} {done}{too_late}{failed}"
+        return f"{format_count(self._created, 'task')} {done}{skipped}{too_late}{failed}"
 
     async def _send_all(
         self,
@@ -307,8 +374,8 @@ class _Producer:
                 if len(batch) >= self._options.batch or size >= _MAX_BATCH_BYTES or lines.empty():
                     break
                 line = lines.get_nowait()
-            if any(task.after_batch for _, task in batch):
-                # A callback must not be created before the members on earlier lines.
+            if any(task.after_batch or task.group or task.on_existing == "replace" for _, task in batch):
+                # Callbacks, members of a group and replacements must not overtake earlier lines.
                 await asyncio.gather(*in_flight)
             if batch:
                 in_flight.add(asyncio.create_task(self._send(client, batch)))
@@ -318,12 +385,22 @@ class _Producer:
         await asyncio.gather(*in_flight)
 
     def _read(self, number: int, text: bytes) -> NewTask | None:
+        from z4sql.client import InvalidArgument
+
         if not text.strip():
             return None
-        now = datetime.now(UTC)
+        now, options = datetime.now(UTC), self._options
         try:
-            task = read_line(text, self._namespace, now, allow_finished=self._options.allow_finished)
-        except (ValueError, RecursionError) as problem:
+            task = read_line(
+                text,
+                self._namespace,
+                now,
+                allow_finished=options.allow_finished,
+                discard_steps=options.discard_steps,
+            )
+            if options.dry_run:
+                task.validate()
+        except (ValueError, InvalidArgument, RecursionError) as problem:
             too_deep = isinstance(problem, RecursionError)
             self._fail(number, "invalid JSON: nested too deeply" if too_deep else str(problem))
             return None
@@ -342,22 +419,34 @@ class _Producer:
         Raises:
             BrokenPipeError: If the reader of the output has closed the pipe.
         """
-        from z4sql.client import Z4Error
+        from dataclasses import replace
+
+        from z4sql.client import UniqueKeyHeld, Z4Error
 
         if client is None:
             self._created += len(batch)
             return
+        # Only a rejection distinguishes a skipped duplicate from a new task.
+        tasks = [
+            replace(task, on_existing="refuse") if task.unique_key and task.on_existing == "skip" else task
+            for _, task in batch
+        ]
         try:
-            results = await client.create_many([task for _, task in batch])
+            results = await client.create_many(tasks)
         except (Z4Error, ValueError) as problem:
             results = [problem if isinstance(problem, Z4Error) else Z4Error(str(problem))] * len(batch)
         for (number, task), result in zip(batch, results, strict=True):
-            if isinstance(result, Z4Error):
+            if isinstance(result, UniqueKeyHeld) and task.on_existing == "skip":
+                self._skipped += 1
+                outcome = {"id": result.task_id, "skipped": True}
+            elif isinstance(result, Z4Error):
                 self._fail(number, str(result))
                 continue
-            self._created += 1
+            else:
+                self._created += 1
+                outcome = {"id": result}
             if self._options.output == "json":
-                print_json({"line": number, "namespace": task.namespace, "id": result}, lines=True)
+                print_json({"line": number, "namespace": task.namespace, **outcome}, lines=True)
 
     def _fail(self, number: int, problem: str) -> None:
         self.failed += 1

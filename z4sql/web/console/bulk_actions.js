@@ -89,11 +89,12 @@ function splitIntoBatches(tasks, limit) {
 }
 
 // The columns of `tasks` that do not describe how to create a task. Every other column is exported. Request IDs are
-// omitted, because recreating the tasks would otherwise be treated as a retry.
+// omitted, because recreating the tasks would otherwise be treated as a retry. `last_step` lets `z4t produce` reject a
+// task whose steps would run again.
 const UNEXPORTED_COLUMNS = [
-  ...["id", "state", "created_at", "attempts", "next_attempt_at", "lease_owner", "lease_until", "lease_token"],
-  ...["last_error", "traceback", "finished_at", "last_attempt_at", "lateness_ms", "request_id", "result", "progress"],
-  ...["batch_result", "error_fingerprint", "failures", "last_step", "steps", "schedule", "created_by"],
+  ...["id", "state", "created_at", "attempts", "lease_owner", "lease_until", "lease_token"],
+  ...["last_error", "traceback", "finished_at", "lateness_ms", "request_id", "result", "progress"],
+  ...["batch_result", "error_fingerprint", "failures", "steps", "schedule", "created_by"],
   ...["producer_host", "producer_process", "producer_release", "worker_name", "worker_release", "error_kind"],
 ];
 // A Date would drop the microseconds, and the recreated task could then be delivered early.
@@ -107,6 +108,8 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
     group: group_name,
     unique_key: PENDING_STATES.includes(columns.state) && unique_key,
     deliver_at: toIsoTimestamp(deliver_at),
+    next_attempt_at: columns.state === "scheduled" && toIsoTimestamp(columns.next_attempt_at),
+    last_attempt_at: columns.last_attempt_at && toIsoTimestamp(columns.last_attempt_at),
     expire_at: parseTimestamp(expire_at) > Date.now() && toIsoTimestamp(expire_at),
     metadata: JSON.parse(metadata ?? "{}"),
     payload_base64: payload,

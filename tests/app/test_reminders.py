@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import shutil
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
+from tests.cli.runner import run_cli
 from tests.client.typescript_package import TYPESCRIPT
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.test_guides import try_execute
@@ -100,23 +102,22 @@ def list_waiting(cluster: TestCluster, namespace: str = "clinic.send_reminder") 
 def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
     cluster: TestCluster, guide: Any
 ) -> None:
-    search, customer = (block.code.split(";") for block in GUIDE.find_examples("sql"))
+    search = GUIDE.find_examples("sql")[0].code.split(";")
     assert search[0] == FIND_TASKS.format(value="nora@example.com")
     starts_at = cluster.clock.now() + 300 * DAY
     guide.prepare_reminder(guide.Visit(2, "bob@example.com", starts_at)).enqueue()
 
-    def cancel_in_shell(references: list[str]) -> None:
-        command = ["xargs", sys.executable, "-m", "z4sql.cli.z4t", "task", "cancel"]
-        subprocess.run(command, input="\n".join(references), text=True, check=True, timeout=HANG_TIMEOUT_S)
+    def cancel_in_shell(email: str) -> int:
+        (command,) = (
+            block.code for block in GUIDE.find_examples("bash") if f"-m customer={email}" in block.code
+        )
+        return int(run_cli(*shlex.split(command)).stdout.split()[0])
 
-    for cancel in (guide.cancel_all, cancel_in_shell):
+    for cancel in (guide.close_account, cancel_in_shell):
         guide.prepare_reminder(guide.Visit(1, "nora@example.com", starts_at)).enqueue()
         assert query(cluster, *search)[0][::2] == ("clinic.send_reminder", "scheduled")
         guide.invite_to_checkup("nora@example.com", starts_at.year)
-        for count in (2, 0):
-            references = [reference for (reference,) in query(cluster, *customer)]
-            assert len(references) == count
-            cancel(references)
+        assert [cancel("nora@example.com") for _ in range(2)] == [2, 0]
         assert list(list_waiting(cluster)) == ["visit-2"]
         assert not list_waiting(cluster, "clinic.invite_to_checkup")
 

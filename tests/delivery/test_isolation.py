@@ -159,7 +159,9 @@ async def old_tasks(world: World, size: int) -> AsyncIterator[None]:
 
 async def change_all(world: World, size: int, task_ids: list[str]) -> None:
     """Cancel, redrive and purge tasks with the handler of ChangeTasks."""
-    forwarding = SimpleNamespace(execute_change=lambda build, *_: world.execute_command(build()))
+    forwarding = SimpleNamespace(
+        execute_change=lambda build, *_: world.execute_command(build()), catch_up=lambda _: asyncio.sleep(0)
+    )
     service = change_tasks.TaskChanges(
         build_context(
             reader=world.reader, builder=world.builder, forwarding=forwarding, metrics=world.observed

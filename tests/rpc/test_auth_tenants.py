@@ -470,3 +470,25 @@ def test_hook_cannot_be_used_to_write_to_another_namespace(peers: list[PeerProce
             assert succeed(peer, "Admin/UpdateNamespace", "team", {"namespace": name, "on_dead": True})[
                 "on_dead"
             ]
+
+
+def test_selection_by_metadata_needs_the_read_role_and_is_not_recorded(peers: list[PeerProcess]) -> None:
+    selection = {"namespace": "a_selected", "metadata": {"customer": MARKER}}
+
+    def send(method: str, user: str, **fields: object) -> tuple[int, str]:
+        return http(peers[1], f"/z4.Collection/{method}", user, selection | fields)
+
+    assert send("CreateTask", "producer")[0] == send("CreateTask", "producer", metadata={})[0] == 200
+    for user in ("producer", "consumer", "owner"):
+        assert send("ListTasks", user)[0] == send("ChangeTasks", user, change="purge", dry_run=True)[0] == 403
+    assert len(json.loads(send("ListTasks", "reader", linearizable=True)[1])["tasks"]) == 1
+    assert json.loads(send("ChangeTasks", "team", change="purge")[1])["changed"] == "1"
+
+    def read_records() -> str:
+        query = {"query": "SELECT * FROM changes WHERE namespace = 'a_selected'"}
+        return http(peers[0], "/v1/sql", "root", query)[1] + "".join(peer.log.read_text() for peer in peers)
+
+    wait_for(
+        lambda: all(map(read_records().count, ('"purged"', '"selected_by"'))), "the history and the audit"
+    )
+    assert MARKER not in read_records()

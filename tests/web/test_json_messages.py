@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import warnings
 from base64 import b64encode
+from itertools import product
 
 import pytest
 from google.protobuf import json_format
@@ -184,8 +185,23 @@ def test_invalid_field_in_batch_is_reported_with_its_index(text: str, field: str
     assert rejected.value.field == field
 
 
-@pytest.mark.parametrize("kind", [pb.ChangeTasksRequest, pb.ListTasksRequest])
-@pytest.mark.parametrize("given", ['"states": []', '"states": null', '"from": null', '"to": null'])
+@pytest.mark.parametrize(
+    ("kind", "given"),
+    [
+        *product(
+            [pb.ChangeTasksRequest, pb.ListTasksRequest],
+            [
+                '"states": []',
+                '"states": null',
+                '"from": null',
+                '"to": null',
+                '"metadata": {}',
+                '"metadata": null',
+            ],
+        ),
+        *product([pb.ChangeTasksRequest], ['"task_ids": []', '"taskIds": null, "allTasks": true']),
+    ],
+)
 def test_empty_selection_is_rejected_instead_of_selecting_all(kind: type[Message], given: str) -> None:
     with raises_api_error(CallError, "INVALID_FIELD", given.split('"')[1]):
         read(f'{{"namespace": "a", {given}}}', kind)

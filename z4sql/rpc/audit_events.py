@@ -74,6 +74,9 @@ def _refine_change_tasks(request: pb.ChangeTasksRequest, response: bytes | None,
     event.details = {
         name: value for name in ("task_name", "error_fingerprint") if (value := getattr(request, name))
     }
+    if request.metadata:
+        # The pairs often identify a person, and erasure does not reach the audit log.
+        event.details = {**event.details, "selected_by": "metadata"}
     if response is not None:
         event.count = pb.ChangeTasksResponse.FromString(response).changed
 

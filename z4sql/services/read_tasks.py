@@ -294,7 +294,7 @@ def parse_states(names: object) -> frozenset[State]:
 
 
 def parse_filter(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> TaskFilter:
-    """Return the fingerprint and the task name that a request selects.
+    """Return the fingerprint, the task name and the metadata that a request selects.
 
     Raises:
         CallError: INVALID_ARGUMENT if the fingerprint is malformed.
@@ -304,7 +304,7 @@ def parse_filter(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> TaskFi
         raise invalid(
             "error_fingerprint", "must be 16 hexadecimal digits. Run `z4t dead groups` to list them"
         )
-    return TaskFilter(fingerprint, request.task_name)
+    return TaskFilter(fingerprint, request.task_name, dict(request.metadata))
 
 
 def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[int, int]:

@@ -49,7 +49,10 @@ _TIME: Final = re.compile(
     r"(Z|[+-]([01][0-9]|2[0-3]):[0-5][0-9])"
 )
 _BASE64: Final = re.compile(r"([A-Za-z0-9+/_-]{2,}={0,2})?")
-_FILTERS: Final = frozenset({"from", "to", "states"})
+_FILTERS: Final = frozenset(
+    {"from", "to", "states", "task_ids", "z4.ListTasksRequest.metadata", "z4.ChangeTasksRequest.metadata"}
+)
+"""The names or full names of the fields that select tasks."""
 _TIMESTAMP: Final = "google.protobuf.Timestamp"
 
 
@@ -190,7 +193,7 @@ def _fill(message: Message, source: object, prefix: str) -> None:
             raise invalid(prefix + truncate(name), f"unknown field; {hint}")
         field = ref.field
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
-        if field.name in _FILTERS and (value is None or value == []):
+        if value in (None, [], {}) and (field.name in _FILTERS or field.full_name in _FILTERS):
             raise invalid(
                 prefix + name, "must not be empty; omit the field if it should not restrict the selection"
             )

@@ -175,6 +175,7 @@ def add_range_flags(
         type=parse_time_argument,
         help="latest delivery time, exclusive (default: no limit)",
     )
+    add_metadata_filter(parser)
     parser.add_argument(
         "--name", dest="task_name", metavar="NAME", help="name of the tasks to select (default: any)"
     )
@@ -195,10 +196,39 @@ def add_range_flags(
         )
 
 
+def add_metadata_filter(parser: argparse.ArgumentParser) -> None:
+    """Add ``--metadata`` to a command that selects tasks."""
+    parser.add_argument(
+        *("-m", "--metadata"),
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="exact metadata entry of the tasks to select, with which NAMESPACE can be a pattern; repeatable "
+        "(default: none)",
+    )
+
+
+def parse_metadata_arguments(pairs: list[str]) -> dict[str, str]:
+    """Parse ``KEY=VALUE`` arguments into a metadata dictionary.
+
+    Raises:
+        CommandError: If an argument is not of the form ``KEY=VALUE``, or if a key has two values.
+    """
+    found: dict[str, str] = {}
+    for pair in pairs:
+        name, equals, value = pair.partition("=")
+        if not equals or not name:
+            raise CommandError(f"invalid metadata {pair!r}: expected KEY=VALUE", USAGE)
+        if found.setdefault(name, value) != value:
+            raise CommandError(f"invalid metadata {pair!r}: the key {name!r} can have only one value", USAGE)
+    return found
+
+
 def read_range_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Return the arguments of `Client.list` and `Client.change_tasks` that select tasks, except states."""
     names = ("deliver_from", "deliver_to", "task_name", "error_fingerprint")
-    return {name: getattr(options, name) for name in names}
+    metadata = parse_metadata_arguments(options.metadata) or "all"
+    return {name: getattr(options, name, None) for name in names} | {"metadata": metadata}
 
 
 def parse_time_argument(text: str) -> datetime:

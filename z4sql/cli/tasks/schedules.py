@@ -17,11 +17,12 @@ from z4sql.cli.base.parser import (
     add_group,
     add_linearizable_flag,
     parse_duration_argument,
+    parse_metadata_arguments,
     read_field_flags,
     read_namespace,
 )
 from z4sql.cli.tasks.declarations import warn_if_declared
-from z4sql.cli.tasks.tasks import add_content_flags, parse_metadata_arguments, read_payload_argument
+from z4sql.cli.tasks.tasks import add_content_flags, read_payload_argument
 from z4sql.proto.fields import SCHEDULE_OPTIONS, CatchUp, Overlap
 from z4sql.times import describe_time, format_duration, format_timestamp
 

@@ -64,7 +64,6 @@ RUN_TIMES: Final = (
     "SELECT {}, COUNT(*), PERCENTILE_CONT(0.95) WITHIN GROUP (ORDER BY duration_ms)"
     f" FROM tasks {LAST_DAY} GROUP BY 1"
 )
-RECENT: Final = "WHERE (state = 'scheduled' OR deliver_at > NOW() - INTERVAL '1' DAY)"
 
 
 class Query(NamedTuple):
@@ -78,13 +77,12 @@ class Query(NamedTuple):
 QUERIES: Final = {
     "README's statement": Query(
         FIND_TASKS.format(value="Customer77@Example.com"),
-        f"SELECT namespace, payload, state FROM tasks {RECENT}"
-        """ AND payload @> '{"email": "customer77@example.com"}' ORDER BY state = 'done',"""
-        " CASE WHEN state <> 'scheduled' THEN deliver_at END DESC NULLS LAST, deliver_at LIMIT 10",
+        "SELECT namespace, COALESCE(payload, metadata), state FROM tasks"
+        """ WHERE payload @> '{"email": "customer77@example.com"}' ORDER BY state = 'done', deliver_at""",
         compared=(0, 2),
     ),
     "Click on the view": Query(
-        "SELECT * FROM recent_tasks LIMIT 200", f"SELECT * FROM tasks {RECENT} LIMIT 200", compared=()
+        "SELECT * FROM recent_tasks LIMIT 200", "SELECT * FROM tasks LIMIT 200", compared=()
     ),
     "Find a customer": Query(
         SEARCH + "'customer77@example.com' MEMBER OF (argument_values)",

@@ -42,7 +42,7 @@ _EXPIRE_LEASES: Final = "UPDATE tasks SET state = 'scheduled' WHERE state = 'lea
 _DELETE: Final = "DELETE FROM tasks WHERE finished_at < now() - %s * interval '1 second'"
 _FIND_CUSTOMER: Final = """
     SELECT namespace, payload, state FROM tasks WHERE metadata->>'user_id' = %s
-    ORDER BY state IN ('done', 'canceled'), deliver_at LIMIT 10"""
+    ORDER BY state = 'done', deliver_at"""
 _NEXT_DAY: Final = """
     SELECT state, metadata FROM tasks
     WHERE namespace = %s AND deliver_at BETWEEN now() AND now() + interval '1 day'

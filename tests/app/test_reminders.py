@@ -156,6 +156,8 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
     with raises_api_error(InvalidArgument, "INVALID_FIELD", "expire_at"):
         client.reschedule(namespace, deliver_at=now + 40 * DAY, unique_key="visit-1")
     assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
+    settings = cluster.client.namespaces.get("clinic.send_reminder")
+    assert settings.retention == settings.dead_retention == 90 * DAY
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):
         await until(lambda: client.get(namespace, unique_key="visit-1").state == "done", "the reminder")
@@ -207,6 +209,8 @@ async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
         f"INVALID_ARGUMENT {name}" for name in fields
     ]
     assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
+    settings = cluster.client.namespaces.get("clinic.send_reminder")
+    assert settings.retention == settings.dead_retention == 90 * DAY
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):
         await until(lambda: guide.lines, "the reminder")

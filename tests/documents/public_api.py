@@ -41,7 +41,6 @@ from z4sql.rpc.audit_events import AuditEvent
 from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
-from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.tasks.formats.record import RECORD_VERSION
 
 # isort: split
@@ -214,7 +213,7 @@ def _list_columns() -> Iterator[str]:
         for column in table.columns:
             yield f"{table.name}.{column.name} {column.column_type}" + " not null" * (not column.nullable)
         yield from (f"{table.name}.{one.name} {one.column_type} computed" for one in table.computed)
-    for view in build_views(DEFAULT_RECENT_HOURS):
+    for view in build_views():
         assert len(view.columns) == len(view.base.columns) + len(view.base.computed)
         yield f"{view.name} is a view with all columns of {view.base.name}"
 

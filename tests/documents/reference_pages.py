@@ -29,7 +29,6 @@ from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
-from z4sql.sql.options import DEFAULT_RECENT_HOURS
 
 # isort: split
 from google.protobuf.descriptor_pb2 import (
@@ -256,9 +255,7 @@ def _render_sql_tables() -> Iterator[str]:
     )
     yield "## Views"
     yield "A view has all columns of its table, covers all namespaces and needs no bounds."
-    rows = [
-        (f"`{view.name}`", f"`{view.base.name}`", view.comment) for view in build_views(DEFAULT_RECENT_HOURS)
-    ]
+    rows = [(f"`{view.name}`", f"`{view.base.name}`", view.comment) for view in build_views()]
     yield _render_table(("View", "Table", "Description"), rows)
     for topic in (BOUNDS, RECIPES):
         yield f"## `HELP '{topic.name}'`"

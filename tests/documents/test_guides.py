@@ -61,7 +61,7 @@ class Examples:
     def _run_statements(self, guide: Page) -> Iterator[str]:
         with wait_for(self._connect, "the SQL port") as connection, connection.cursor() as cursor:
             for block in guide.find_examples("sql"):
-                statements = re.split(r"(?:;|\\G) *(?:-- .*)?$", block.code, flags=re.MULTILINE)
+                statements = re.split(r"; *(?:-- .*)?$", block.code, flags=re.MULTILINE)
                 for statement in filter(str.strip, statements):
                     try:
                         wait_for(partial(try_execute, cursor, statement), "the SQL replica")

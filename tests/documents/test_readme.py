@@ -127,7 +127,7 @@ def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
         yield terminal
 
 
-@pytest.mark.parametrize("client", ["mysql", "PyMySQL"])
+@pytest.mark.parametrize("client", ["mysql", "Oracle", "PyMySQL"])
 @pytest.mark.parametrize(
     ("statement", "documented"),
     [(FIND, FOUND), (SCAN, REJECTION), (EXPLAIN, EXPLANATION)],
@@ -138,11 +138,12 @@ def test_statement_has_the_documented_output(
 ) -> None:
     if client == "PyMySQL":
         output = terminal.query(statement)
-    elif shutil.which("mysql"):
-        output = terminal.run(f"{terminal.replace_ports(MYSQL)} --table", statement, int(statement == SCAN))
+    elif prefix := os.getenv("Z4_MYSQL_CLIENTS") if client == "Oracle" else shutil.which("mysql") and "env":
+        command = f"{prefix} {terminal.replace_ports(MYSQL)} --table"
+        output = terminal.run(command, statement, int(statement == SCAN))
         output = output.replace(" (42000) at line 1", "")
     else:
-        pytest.skip("mysql is not installed")
+        pytest.skip("mysql is not installed, or Z4_MYSQL_CLIENTS is not set")
     pattern = ".*".join(map(re.escape, mask_output(documented).split("...")))
     assert re.search(pattern, mask_output(output)), output
     assert statement != EXPLAIN or mask_output(output) == mask_output(documented)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pymysql
 import pytest
 
 from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
@@ -17,7 +18,6 @@ pytestmark = pytest.mark.system
 def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: TestCluster) -> None:  # noqa: F811
     client, metadata = cluster.client, {"user": "Ada@example.com"}
     client.create("renew", deliver_at=datetime.now(UTC) - timedelta(days=30), metadata=metadata)
-    # These newer tasks would fill the statement's limit.
     client.create_many([NewTask("audit", metadata=metadata)] * 10)
     with client.consume("audit", limit=10) as deliveries:
         for delivery in deliveries:
@@ -27,7 +27,7 @@ def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: 
         rows = query(cluster, FIND_TASKS.format(value="ada@example.com"))
         assert [(row["task_name"], row["state"]) for row in rows] == [
             ("renew", state),
-            *[("audit", "done")] * 9,
+            *[("audit", "done")] * 10,
         ]
         for columns in ("error", "error, traceback"):
             failures = query(cluster, f"SELECT {columns} FROM recent_failures ORDER BY first_at")
@@ -49,3 +49,27 @@ def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: 
         for delivery in deliveries:
             delivery.dead("account closed")
     check("dead", "card declined", "account closed")
+
+
+def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluster: TestCluster) -> None:  # noqa: F811
+    client, metadata = cluster.client, {"user": "bob"}
+    client.create_many([NewTask("remind", delay=timedelta(days=60), metadata=metadata)] * 10)
+    client.create("refund", metadata=metadata)
+    with client.consume("refund", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.dead("account closed")
+    cluster.clock.advance(timedelta(days=8))
+    client.create("receipt", metadata=metadata)
+    with client.consume("receipt", limit=1) as deliveries:
+        for delivery in deliveries:
+            delivery.ack()
+    with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection:
+        cursor = connection.cursor()
+        # NOW() does not follow the test cluster's clock.
+        cursor.execute(
+            "SET z4_consistency = 'linearizable', timestamp = %s", int(cluster.clock.now().timestamp())
+        )
+        assert not cursor.execute("SELECT error FROM recent_failures WHERE namespace = 'refund'")
+        cursor.execute(FIND_TASKS.format(value="Bob"))
+        names = ["refund", *["remind"] * 10, "receipt"]
+        assert [row[:2] for row in cursor] == [(name, '{"user": "bob"}') for name in names]

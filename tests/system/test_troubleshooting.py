@@ -42,7 +42,8 @@ STATEMENTS = {
     int(section.partition(".")[0]): re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
     for section in re.split(r"^## (?=\d+\.)", GUIDE, flags=re.MULTILINE)[1:]
 }
-"""The statements of the guide, by the number of their question."""
+"""The statements of the guide, by the number of their question. The search at its top counts as 1."""
+STATEMENTS[1] = [re.search(r"```sql\n(.*?)```", GUIDE, re.DOTALL)[1].replace("Ada@Example", "ada@example")]
 TOKEN, PASSWORD = new_token(), "secret"
 CUSTOMERS = [f"customer{number}@example.com" for number in range(MIN_FAILING_TASKS + 1)]
 TRACE_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736
@@ -294,7 +295,7 @@ def test_guide_has_no_untested_statements() -> None:
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
-    sql = re.search(r"```sql\n(.*?)\\G", GUIDE, re.DOTALL)[1].replace("Ada@Example.com", CUSTOMERS[1].upper())
+    sql = STATEMENTS[1][0].replace("ada@example.com", CUSTOMERS[1].upper())
     rows = pick(run_statement(session.peer.ports.sql, sql), "task_name state explanation")
     (text,) = (row[2] for row in rows if row[:2] == (session.shop.name, "dead"))
     assert re.search(f"/v2, .*GatewayError.*\n{len(CUSTOMERS) - 1} other tasks", check_brevity(text))
@@ -304,7 +305,7 @@ def test_tasks_are_found_by_a_customer_at_any_depth(session: Investigation) -> N
     shop, rows = session.shop, session.ask(1, CUSTOMERS[1])
     assert pick(rows, "task_name state") == [(shop.name, "dead"), (shop.checkout_name, "done")]
     assert f"redrive {shop.namespace} {shop.ids[CUSTOMERS[1]]}" in rows[0]["explanation"]
-    assert all(CUSTOMERS[1] in row["arguments"] for row in rows)
+    assert all(CUSTOMERS[1] in row["input"] for row in rows)
 
 
 def test_waiting_task_is_explained_by_the_pause(incidents: Incidents) -> None:

@@ -44,6 +44,7 @@ async def get_response(error: RaftError) -> tuple[int, dict[str, Any]]:
         bodies=BodyReader(),
         name="peer1",
         cluster_name="",
+        recent_hours=24,
         handlers={"/v1/page": respond},
         hosts=("localhost",),
         origins=(),

@@ -32,7 +32,7 @@ class ProcessOptions:
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_s: The time without queries after which replication from the peer is paused, or 0 for never.
         preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
-        recent_hours: How long a finished task stays in ``recent_tasks`` and ``recent_failures``.
+        recent_hours: How long a finished task stays in the recent views, or 0 for their defaults.
         archive_location: The directory or URL of the archive to serve as ``archived_tasks``, if any.
         tls_required: Whether to reject logins without TLS.
         tls_required_remotely: Whether to reject logins without TLS, except from loopback.
@@ -46,7 +46,7 @@ class ProcessOptions:
     max_queries: int = 8
     idle_s: float = 0
     preview_rows: int = 0
-    recent_hours: int = DEFAULT_RECENT_HOURS
+    recent_hours: int = 0
     timeout_ms: int = DEFAULT_TIMEOUT_MS
     max_scanned_rows: int = DEFAULT_MAX_SCANNED_ROWS
     archive_location: str | None = None

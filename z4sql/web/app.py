@@ -63,6 +63,7 @@ class ServiceApp:
         bodies: BodyReader,
         name: str,
         cluster_name: str,
+        recent_hours: int,
         handlers: Mapping[str, Handler],
         routes: Sequence[Route] = (),
         hosts: Collection[str],
@@ -79,6 +80,7 @@ class ServiceApp:
             bodies: Reads request bodies within a shared memory limit.
             name: The ID of this peer.
             cluster_name: The name of the cluster that the console displays.
+            recent_hours: How long a finished task stays in the console's summaries.
             handlers: Handlers for GET requests, by path. Each must authorize its own requests.
             routes: Additional routes to serve.
             hosts: The host names of this peer. See `OriginCheck`.
@@ -90,7 +92,7 @@ class ServiceApp:
         calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MAX_MESSAGE_BYTES)
         pages = Starlette(
             routes=[
-                *Console(name, cluster_name, guard).routes(),
+                *Console(name, cluster_name, recent_hours, guard).routes(),
                 Route(SQL, queries.respond, methods=["POST"]),
                 Route(METRICS, self._metrics),
                 *(Route(path, _require_available(methods, handler)) for path, handler in handlers.items()),

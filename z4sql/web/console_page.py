@@ -49,12 +49,12 @@ class Console:
     Args:
         peer: The ID of this peer.
         cluster: The display name of the cluster.
+        recent_hours: How long a finished task stays in the views Errors and Names.
         guard: Authenticates users, or None if authentication is disabled.
     """
 
-    def __init__(self, peer: str, cluster: str, guard: Guard | None) -> None:
-        self._peer = peer
-        self._cluster = cluster
+    def __init__(self, peer: str, cluster: str, recent_hours: int, guard: Guard | None) -> None:
+        self._facts = {"peer": peer, "cluster": cluster, "version": RELEASE, "recent_hours": recent_hours}
         self._guard = guard
         self._files = {
             file.name: file.read_bytes()
@@ -94,7 +94,7 @@ class Console:
 
         Without an access file, there are no users and the caller has every role.
         """
-        session: dict[str, object] = {"peer": self._peer, "cluster": self._cluster, "version": RELEASE}
+        session: dict[str, object] = dict(self._facts)
         if self._guard is None:
             session |= {"user": None, "roles": list(UserRole), "namespaces": ["*"]}
         else:

@@ -206,7 +206,7 @@ async def test_namespace_list_needs_no_bounds(server: Server, sql: str, names: l
 
 async def test_documented_query_finds_a_task_of_the_current_second(server: Server) -> None:
     text = (Path(__file__).parents[3] / "docs/quickstart.md").read_text()
-    sql = text.split("```sql")[1].split("\\G")[0].replace(", explanation", "")
+    sql = text.split("```sql")[1].split(";")[0].replace(", explanation", "")
     assert NOW_US % 10**6
     add_tasks(server.machine, [NewTask("demo.greet", {}, b'{"name": "Ada"}', NOW_US)])
     assert len(await server.rows(sql)) == 1

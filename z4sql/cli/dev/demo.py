@@ -202,7 +202,7 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
         for query in _UNBOUNDED_QUERIES:
             _show_statement(cursor, query, expected="ERROR 1104")
         print("\n4. A passenger got no boarding pass. One statement explains why the typed task failed.")
-        _show_statement(cursor, FIND_TASKS.format(value=email) + r"\G", expected="ValueError")
+        _show_statement(cursor, FIND_TASKS.format(value=email) + ";", expected="ValueError")
 
 
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
@@ -217,22 +217,22 @@ def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
 
 
 def run_statement(cursor: Cursor, statement: str) -> str:
-    """Run a statement, and return its rows or its error in the style of the ``mysql`` command."""
+    """Run a statement, and return its rows or its error like ``mysql --auto-vertical-output``."""
     try:
-        cursor.execute(statement.removesuffix(r"\G"))
+        cursor.execute(statement)
     except pymysql.DatabaseError as error:
         return "ERROR {}: {}".format(*error.args)
     names = [column[0] for column in cursor.description]
     rows = [list(map(str, row)) for row in cursor.fetchall()]
-    if statement.endswith(r"\G"):
+    widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
+    rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
+    if len(rule) > _SCREEN_COLUMNS:
         width = max(map(len, names))
         lines = []
         for number, row in enumerate(rows, 1):
             lines.append(_ROW_HEADING.format(number))
             lines += (f"{name:>{width}}: {cell}" for name, cell in zip(names, row, strict=True))
         return "\n".join(lines)
-    widths = [max(map(len, column)) for column in zip(names, *rows, strict=True)]
-    rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     header, *lines = (f"| {' | '.join(map(str.ljust, row, widths))} |" for row in (names, *rows))
     return "\n".join((rule, header, rule, *lines, rule))
 
@@ -240,7 +240,7 @@ def run_statement(cursor: Cursor, statement: str) -> str:
 def _print_next_steps(cluster: LocalCluster) -> None:
     peer = cluster.peers[0]
     print("\n5. Connect as root, without a password, and open the view recent_tasks.")
-    print(f"Shell:    mysql -h 127.0.0.1 -P {peer.ports.sql} -u root z4")
+    print(f"Shell:    mysql -h 127.0.0.1 -P {peer.ports.sql} -u root z4 --auto-vertical-output")
     print(f"DBeaver:  jdbc:mysql://127.0.0.1:{peer.ports.sql}/z4?connectionTimeZone=UTC")
     print(f"Console:  http://{peer.service_address}/")
     print(f"Programs: export Z4_ENDPOINT={peer.service_address}")

@@ -94,7 +94,7 @@ def _print_when_ready(ports: PeerPorts, banner: str) -> None:
     # The SQL process takes as long again to start, and applications need not wait for it.
     while not is_serving_sql(ports.sql):
         time.sleep(_POLL_S)
-    print(f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4", flush=True)
+    print(f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4 --auto-vertical-output", flush=True)
 
 
 @contextmanager

@@ -11,7 +11,6 @@ from typing import Final
 from z4sql.sql.catalog.definitions import read_tables
 from z4sql.sql.catalog.views import build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TABLE_ALIASES, TABLES
-from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.sql.values.types import TableDefinition
 
 _VIEWS: Final = ("information_schema", "sys")
@@ -51,7 +50,7 @@ class Z4Catalog:
     Database and table names are case-insensitive.
     """
 
-    def __init__(self, *, has_archive: bool = False, recent_hours: int = DEFAULT_RECENT_HOURS) -> None:
+    def __init__(self, *, has_archive: bool = False, recent_hours: int = 0) -> None:
         """Build the catalog. It includes the table ``archived_tasks`` only if ``has_archive`` is true."""
         own = (*TABLES, *build_views(recent_hours), *[ARCHIVED_TASKS] * has_archive)
         self._tables = {**SYSTEM_TABLES, DATABASE: own}

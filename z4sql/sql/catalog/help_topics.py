@@ -21,10 +21,12 @@ class HelpTopic(NamedTuple):
 
 
 FIND_TASKS: Final = """\
-SELECT task_name, arguments, state, explanation FROM recent_tasks
-WHERE LOWER('{value}') MEMBER OF (keywords)
-ORDER BY state IN ('done', 'canceled'), last_attempt_at DESC, deliver_at LIMIT 10"""
-"""The statement that finds tasks by an argument or a metadata value. Failed and waiting tasks come first."""
+SELECT task_name, IFNULL(arguments, metadata) AS input, state, explanation FROM recent_tasks
+WHERE LOWER('{value}') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at"""
+"""The statement that finds tasks by an argument or a metadata value. Completed tasks come last.
+
+It has no LIMIT, because any order would then hide some task that the reader might be looking for.
+"""
 
 BOUNDS: Final = HelpTopic(
     "bounds",

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from z4sql.sql.catalog.z4_tables import DATABASE, TASK_FAILURES, TASKS
+from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.formats.record import STATE_NAMES, State
 
@@ -27,7 +28,7 @@ class View(TableDefinition):
     """A view that selects the rows of ``base`` either by their recency or by their state.
 
     Attributes:
-        window_hours: The maximum time since a finished task's ``finished_at``, or 0 for a view by state.
+        window_hours: The maximum time since a finished task's ``finished_at``, or 0 for no maximum.
         states: The task states that a view by state includes.
         time: The timestamp column by which a view by state chooses its first `NEAREST_ROWS` tasks.
         failed: Whether to include only tasks that have had at least one attempt.
@@ -54,17 +55,18 @@ class View(TableDefinition):
         """The view's defining query, in the format in which MySQL displays view definitions."""
         table = f"`{DATABASE}`.`{self.base.name}`"
         columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
+        select = f"select {columns} from {table}"  # noqa: S608 - shown
+        is_recent = f"(`finished_at` is null or `finished_at` >= (now() - interval {self.window_hours} hour))"
         if self.base is TASK_FAILURES:
-            terms = ["`task_id` in (select `id` from `z4`.`recent_tasks`)"]
-        elif self.window_hours:
-            since = f"(now() - interval {self.window_hours} hour)"
-            terms = [f"`finished_at` is null or {table}.`finished_at` >= {since}"]
+            terms = [f"`task_id` in (select `id` from `z4`.`recent_tasks` where {is_recent})"]  # noqa: S608
+        elif not self.states:
+            return f"{select} where {is_recent}" if self.window_hours else select
         else:
             names = ",".join(map(repr, self.names))
             terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
             terms += ["`attempts` > 0"] * self.failed
         condition = " and ".join(f"({table}.{term})" for term in terms)
-        return f"select {columns} from {table} where {f'({condition})' if terms[1:] else condition}"  # noqa: S608 - shown
+        return f"{select} where {f'({condition})' if terms[1:] else condition}"
 
 
 def _define(name: str, comment: str, base: TableDefinition = TASKS) -> View:
@@ -90,11 +92,14 @@ RECENT_VIEWS: Final = {TASKS.name: "recent_tasks", TASK_FAILURES.name: "recent_f
 """The names of the views of recent tasks, keyed by the name of their base table."""
 
 
-def build_views(recent_hours: int) -> list[View]:
-    """Return all views. The recent ones omit the tasks that finished more than ``recent_hours`` ago."""
-    condition = f"that are unfinished, or finished in the last {recent_hours} hours"
-    recent = (
-        _define(RECENT_VIEWS[base.name], f"{rows} {condition}", base)
-        for base, rows in ((TASKS, "Tasks"), (TASK_FAILURES, "Failures of the tasks"))
-    )
-    return [*(replace(view, window_hours=recent_hours) for view in recent), *STATE_VIEWS.values()]
+def build_views(recent_hours: int = 0) -> list[View]:
+    """Return all views. The recent ones omit the tasks that finished more than ``recent_hours`` ago.
+
+    If that is 0, ``recent_tasks`` omits nothing, and ``recent_failures`` covers `DEFAULT_RECENT_HOURS`.
+    """
+    hours = recent_hours or DEFAULT_RECENT_HOURS
+    condition = f"that are unfinished, or finished in the last {hours} hours"
+    tasks = _define(RECENT_VIEWS[TASKS.name], f"Tasks {condition}" if recent_hours else "All stored tasks")
+    failures = _define(RECENT_VIEWS[TASK_FAILURES.name], f"Failures of the tasks {condition}", TASK_FAILURES)
+    recent = replace(tasks, window_hours=recent_hours), replace(failures, window_hours=hours)
+    return [*recent, *STATE_VIEWS.values()]

@@ -114,7 +114,13 @@ async function sendRequest(
   if (!response.ok) throw new ApiError(response.status, content);
   return content;
 }
-export const fetchSession = () => sendRequest("v1/session");
+// How long a finished task stays in the SQL view `recent_failures` of this peer.
+export let recentHours;
+export async function fetchSession() {
+  const session = await sendRequest("v1/session");
+  recentHours = session.recent_hours;
+  return session;
+}
 export const fetchOverview = () => sendRequest("v1/overview", undefined, { cancelWithView: true });
 export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${brief ? "?points=0" : ""}`);
 export const fetchExplanation = (namespace, id) =>

@@ -46,9 +46,8 @@ class Failures {
 
   // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
   clauses(fingerprints = []) {
-    const { bounds, boundParams, where, params, failuresTable } = this.search,
+    const { bounds, boundParams, where, params, failuresTable, hasTerms } = this.search,
       selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
-    const hasTerms = where !== bounds;
     return [
       `FROM ${failuresTable} WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
       [...boundParams, ...fingerprints, ...(hasTerms ? params : [])],
@@ -206,8 +205,8 @@ async function fetchWorkers(failures, fingerprint) {
   const found = await failures.select("DISTINCT namespace", [fingerprint], ""),
     names = found.map(({ namespace }) => namespace),
     [clauses, params] = failures.clauses([fingerprint]),
-    { bounds, boundParams, isRecent } = failures.search,
-    onlyRecent = isRecent ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM recent_tasks WHERE namespace IN (${placeholders(names)}))` : "";
+    { bounds, boundParams, recentFilter } = failures.search,
+    onlyRecent = recentFilter ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM recent_tasks WHERE namespace IN (${placeholders(names)})${recentFilter})` : "";
   if (!found.length) return found;
   return queryRows(
     `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
@@ -218,7 +217,7 @@ FROM (SELECT worker, COUNT(*) AS attempts, SUM(kind <> 'acked' AND at >= first_a
     AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
   GROUP BY worker) AS workers
 GROUP BY host, app_release ORDER BY failed DESC`,
-    [...params, ...boundParams, ...names, ...(isRecent ? names : [])],
+    [...params, ...boundParams, ...names, ...(recentFilter ? names : [])],
     SUMMARY_OPTIONS,
   );
 }

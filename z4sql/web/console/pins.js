@@ -37,7 +37,7 @@ async function updateCount(href, onChange) {
     const { parts } = await planSearch(query);
     if (parts.length !== 1) return;
     const [{ n }] = await queryRows(
-      `SELECT COUNT(*) AS n FROM ${parts[0].isRecent ? "recent_tasks" : "tasks"} WHERE ${parts[0].where}${stateFilter(query.get("state"))}`,
+      `SELECT COUNT(*) AS n FROM tasks WHERE ${parts[0].where}${stateFilter(query.get("state"))}`,
       parts[0].params,
       { cancelWithView: false },
     );

@@ -2,7 +2,7 @@
 
 import { decodeList } from "./links.js";
 import { ARCHIVE_QUERY_OPTIONS, hasArchive } from "./archive.js";
-import { LONG_TIMEOUT_MS, placeholders, queryRows, queryPage } from "./api.js";
+import { LONG_TIMEOUT_MS, placeholders, queryRows, queryPage, recentHours } from "./api.js";
 import { parseTimeInput, toSqlTimestamp } from "./times.js";
 
 export const STATES = ["scheduled", "failing", "leased", "done", "dead", "expired", "canceled"];
@@ -182,19 +182,20 @@ const NOT_PAUSED =
 // A condition on `table`. `bounds` is its part on the namespace and the due time, which applies to related tables too.
 export class Search {
   constructor(names, from, to, texts, filter, isRecent) {
-    const [table, failuresTable] = isRecent ? ["recent_tasks", "recent_failures"] : ["tasks", "task_failures"];
-    Object.assign(this, { names, from, to, table, failuresTable, isRecent });
+    const failuresTable = isRecent ? "recent_failures" : "task_failures";
+    Object.assign(this, { names, from, to, table: "tasks", failuresTable, hasTerms: Boolean(filter || texts.length) });
+    this.recentFilter = isRecent ? ` AND COALESCE(finished_at, NOW()) >= NOW() - INTERVAL ${recentHours} HOUR` : "";
     this.bounds = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?`;
     this.boundParams = [...names, toSqlTimestamp(from), toSqlTimestamp(to)];
     const results = texts.map((text) => searchCondition(this, text));
-    this.where = `${this.bounds}${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
+    this.where = `${this.bounds}${this.recentFilter}${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
     this.params = [...this.boundParams, ...results.flatMap(([, values]) => values)];
   }
 }
 
 // Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
 // only the tasks closest to now, unless `all` is set. A search for text covers all time by default. Without a time
-// range, the parameter `recent` selects the tasks of the SQL view `recent_tasks`.
+// range, the parameter `recent` selects the tasks that the SQL view `recent_failures` covers.
 export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),

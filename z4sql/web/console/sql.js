@@ -10,7 +10,7 @@ const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERV
 const exampleQueries = (name) => [
   [
     "Find a user's tasks",
-    `SELECT task_name, arguments, state, explanation FROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords)\nORDER BY state IN ('done', 'canceled'), last_attempt_at DESC, deliver_at LIMIT 10`,
+    `SELECT task_name, IFNULL(arguments, metadata) AS input, state, explanation FROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at`,
   ],
   [
     "List overdue tasks",

@@ -49,6 +49,8 @@ class Compactor:
         self._reclaimed_s = 0.0
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
+        self._erasure_targets: dict[ShardId, Index] = {}
+        """The applied index of each shard when the purge that is in progress became due."""
         self._rewrite_targets: dict[ShardId, Index] = {}
         """The log index to which each shard must be compacted before deleted data is purged from disk.
 
@@ -210,7 +212,7 @@ class Compactor:
         """Purge deleted data from disk by compacting the logs and rewriting the log and state files.
 
         All applied entries are dropped from the logs first. If a follower still needs some of these entries,
-        the method returns early, and a later call continues the work.
+        or a machine has not erased the data yet, the method returns early, and a later call continues.
         """
         runners = [each for each in self._context.runners.values() if each.find_damage() is None]
         if self._context.config.scrub_interval_s and any(math.isinf(each.scrubbed_s) for each in runners):
@@ -218,6 +220,11 @@ class Compactor:
             return
         targets = self._rewrite_targets
         try:
+            for runner in runners:
+                if not await runner.has_erased(
+                    self._erasure_targets.setdefault(runner.shard, runner.applied)
+                ):
+                    return
             for runner in runners:
                 if not runner.stopped and runner.durable < targets.get(runner.shard, math.inf):
                     targets.setdefault(runner.shard, await runner.sync())
@@ -239,6 +246,7 @@ class Compactor:
         finally:
             self._loop.wake_applier()
         targets.clear()
+        self._erasure_targets.clear()
 
     def _schedule_rewrite(self) -> None:
         self._rewrite_due_s = time.monotonic() + self._context.config.rewrite_interval_s

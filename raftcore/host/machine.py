@@ -164,6 +164,21 @@ class StoreMachine(Protocol):
 
 
 @runtime_checkable
+class ErasingMachine(Protocol):
+    """A `StoreMachine` in which later commands remove the last traces of deleted data.
+
+    The host waits for those commands before it rewrites its files.
+    """
+
+    def has_erased(self, index: Index, /) -> bool:
+        """Return True if the state has no trace of the data that was deleted up to a log index.
+
+        The host calls this method in a thread, while entries are applied.
+        """
+        ...
+
+
+@runtime_checkable
 class VersionedMachine(Protocol):
     """A `StateMachine` that cannot apply the commands of all its earlier versions.
 

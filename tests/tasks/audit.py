@@ -13,6 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import InvariantViolation, Store
+from tests.tasks.search_index import audit_search_index
 from z4sql.proto.fields import Extra
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.formats.events import decode_events
@@ -100,6 +101,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     yield from _audit_lanes(store, in_lanes, indexed=indexed)
     yield from _audit_batches(store, members)
     yield from _audit_scopes(store)
+    yield from audit_search_index(store)
     yield from _audit_counters(store, counts)
     yield from _check_quotas(store, counts)
 

@@ -61,6 +61,8 @@ _HYSTERESIS_DIVISOR: Final = 16
 The free space must exceed the reserve by 1/N of the reserve, where N is this number. The margin keeps the
 status from flapping.
 """
+_INDEXING_MARGIN_BYTES: Final = 1 << 30
+"""Background indexing leaves a second reserve free, up to this size, for its flushes and compactions."""
 _MAX_DAMAGE_BYTES: Final = 250
 _MB: Final = 1_000_000
 
@@ -167,6 +169,17 @@ class MemberReports:
     def has_disk_space(self) -> bool:
         """True if enough peers have free disk space for the cluster to accept new tasks."""
         return not self._rejection
+
+    def describe_indexing_pause(self) -> str:
+        """Return why the leader must not add stored tasks to the search index, or an empty string."""
+        short = [
+            report
+            for report in filter(None, map(self.of, sorted(self._reports)))
+            if report.disk_low
+            or report.disk_free_bytes - report.disk_reserve_bytes
+            < min(report.disk_reserve_bytes, _INDEXING_MARGIN_BYTES)
+        ]
+        return _describe_low_disks(short)
 
     def check_disk_space(self, shard: ShardId = TASKS, *, may_use_reserve: bool = False) -> None:
         """Check that there is enough disk space to add data to `shard`.

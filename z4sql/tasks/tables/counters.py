@@ -78,6 +78,9 @@ class CounterTable:
         counts = self._counts.get(name)
         return decoded_counts(None if counts is None else _VALUE.pack(*counts))
 
+    def count_all(self) -> int:
+        return sum(map(sum, self._counts.values()))
+
     def total(self, quota: Quota) -> int:
         """Return the number of tasks in all namespaces that a quota covers."""
         return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(name[1:]))

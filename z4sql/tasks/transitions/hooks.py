@@ -8,6 +8,7 @@ from z4sql.proto.fields import Extra
 from z4sql.proto.hooks import HOOK_SUFFIX, build_hook_metadata
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, format_id, namespace_prefix
 from z4sql.tasks.formats.record import Record, metadata_json, new_record
+from z4sql.tasks.formats.terms import PENDING_TERMS
 from z4sql.tasks.transitions.creation import count_new_tasks
 from z4sql.tasks.transitions.state import Tables
 from z4sql.tasks.transitions.table import get_id_key
@@ -36,6 +37,7 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     ns_prefix = namespace_prefix((namespace + HOOK_SUFFIX).encode())
     key = ns_prefix + encode_suffix(clock_us, tables.sequences.take(1))
     tables.tasks.add([key], [data], [b""])
+    tables.search.add([key], [PENDING_TERMS])
     if dead.has_external_payload:
         tables.tasks.put_large_payload(key, payload)
         tables.tasks.unwritten_bytes += len(payload)

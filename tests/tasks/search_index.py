@@ -14,7 +14,9 @@ from z4sql.arguments import format_argument_values
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.indexing import build_backfill, build_pending
 from z4sql.tasks.formats import keys, runs
+from z4sql.tasks.formats.failures import decode_failures
 from z4sql.tasks.formats.record import Record
+from z4sql.tasks.formats.summaries import encode_summary
 from z4sql.tasks.formats.terms import FAILED, PENDING_TERMS, UNREAD_ARGUMENTS, compute_digests
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
@@ -65,6 +67,12 @@ def audit_search_index(store: Store) -> Iterator[str]:
         needed = compute_digests(values) | ({FAILED} if has_failed(record) else set())
         if not row.startswith(task_key) or (terms != PENDING_TERMS and needed - digests):
             yield f"the slot of task {task_key!r} has another key or lacks a digest"
+        summary = encode_summary(task_key, record, decode_failures(record)) if has_failed(record) else None
+        if store.get(keys.SUMMARY + task_key) != summary:
+            yield f"the failure summary of task {task_key!r} is missing or outdated"
+    for key in store.keys(keys.SUMMARY, keys.SUMMARY + b"\xff\xff"):
+        if store.get(keys.TASK + key[1:]) is None:
+            yield f"the failure summary {key!r} has no task"
     counts = [sum(1 for _ in store.keys(kind, kind + b"\xff")) for kind in (keys.SLOT, keys.SLOT_OF)]
     if [state.missing, *counts] != [missing, indexed, indexed]:
         yield f"the index has {counts} rows for {indexed} tasks, and misses {state.missing} of {missing}"

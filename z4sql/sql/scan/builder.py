@@ -29,14 +29,14 @@ from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeR
 from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.record_columns import FAILURE_ROWS, ExtractorSource
+from z4sql.sql.scan.record_columns import ExtractorSource
 from z4sql.sql.scan.search_index import IndexSegment
 from z4sql.tasks.formats.keys import namespace_prefix
 from z4sql.tasks.reading.reader import TaskReader
 
 _DEFAULT_COLUMNS: Final = (
     *("state", "attempts", "last_attempt_at", "finished_at", "error_fingerprint"),
-    *(FAILURE_ROWS, member_column("task")),
+    member_column("task"),
 )
 """The columns that are always prefetched. The console's pages Errors and Names read them."""
 _STOP_TIMEOUT_S: Final = 1.0

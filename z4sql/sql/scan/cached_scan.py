@@ -49,8 +49,6 @@ from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import Part, TopNSelector
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import (
-    FAILURE_ROW,
-    FAILURE_ROWS,
     KEY_COLUMNS,
     MAX_PYTHON_PARSED_DOCUMENTS,
     MEMBER_TYPE,
@@ -940,8 +938,6 @@ def _type(name: str) -> pa.DataType:
         return _NAME_TYPE
     if name == ROWS:
         return pa.int64()
-    if name == FAILURE_ROWS:
-        return pa.list_(FAILURE_ROW)
     if stored_column(name) == "deliver_at":
         return TYPES["deliver_at"]
     return MEMBER_TYPE if is_member(name) else TYPES[name]

@@ -8,12 +8,9 @@ from typing import ClassVar, Final
 
 import pyarrow as pa
 
-from z4sql.sql.planner.requests import AccessPath, ScanRequest
+from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.record_columns import (
     CALL_COLUMNS,
-    FAILURE_ROW,
-    FAILURE_ROWS,
-    KEY_COLUMNS,
     LISTS,
     TYPES,
     RecordList,
@@ -38,8 +35,6 @@ _TYPES: Final = {
     **{name: TYPES[column] for name, column in _TASK_COLUMNS.items()},
 }
 """The types of the columns that are not strings."""
-CACHED_FAILURE_COLUMNS: Final = KEY_COLUMNS.union(FAILURE_ROW.names)
-"""The columns of ``task_failures`` that the column cache can serve."""
 
 
 class _ListSource:
@@ -79,32 +74,6 @@ class FailureSource(_ListSource):
     """The source of ``task_failures``."""
 
     _list = LISTS["failures"]
-
-    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
-        if AccessPath.COLUMN_CACHE not in request.paths:
-            return super().scan(request)
-        columns, schema = (
-            (FAILURE_ROWS, *KEY_COLUMNS.intersection(request.columns)),
-            self.schema(request.columns),
-        )
-        batches = self._tasks.scan(
-            ScanRequest(
-                request.ranges,
-                columns,
-                batch_rows=request.batch_rows,
-                min_finished_us=request.min_finished_us,
-            )
-        )
-        return (_flatten(batch, schema) for batch in batches if batch[FAILURE_ROWS].null_count < len(batch))
-
-
-def _flatten(batch: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
-    """Return one row for each item in the column `FAILURE_ROWS` of a batch of tasks."""
-    failures, rows = batch[FAILURE_ROWS].flatten(), batch[FAILURE_ROWS].value_parent_indices()
-    arrays = [
-        batch[name].take(rows) if name in KEY_COLUMNS else failures.field(name) for name in schema.names
-    ]
-    return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
 
 class StepSource(_ListSource):

@@ -102,19 +102,6 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
 _DERIVED: Final = frozenset(row.column for row in TASK_FIELDS if row.extra is Extra.DERIVED)
 _EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
-FAILURE_ROWS: Final = "failure rows"
-"""The internal column that lists a task's rows of ``task_failures``, without the largest values.
-
-It takes little memory for tasks that have not failed, so the column cache can hold it for many tasks.
-"""
-_FAILURE_FIELDS: Final = {
-    **dict.fromkeys(("fingerprint", "error_type", "error", "worker", "last_worker"), pa.string()),
-    **dict.fromkeys(("occurrences", "first_attempt"), pa.uint64()),
-    **dict.fromkeys(("first_at", "last_at"), _TIMESTAMP),
-}
-FAILURE_ROW: Final = pa.struct(
-    {**dict.fromkeys(("task_id", "state", "metadata"), pa.string()), **_FAILURE_FIELDS}
-)
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
     "id": pa.string(),
@@ -305,8 +292,6 @@ class Rows:
                 return self._payload(payloads)
             case "metadata" | "lease_owner" | "last_error" | "request_id":
                 return self._text(name)
-            case _ if name == FAILURE_ROWS:
-                return self._build_failure_rows()
             case _ if name in _LIST_COLUMNS:
                 return self._list_column(name)
             case _ if name in _EXTRAS:
@@ -448,22 +433,6 @@ class Rows:
         for row, record in self._slice_listing_records():
             values[row] = _read_list_column(name, record, self._clock)
         return pa.array(values, TYPES[name])
-
-    def _build_failure_rows(self) -> pa.Array:
-        rows, failures = [], []
-        for row, record in self._slice_listing_records():
-            for failure in read_failures(Record(record), self._clock):
-                rows.append(row)
-                failures.append(failure)
-        if not rows:
-            return pa.nulls(self.count, pa.list_(FAILURE_ROW))
-        indexes = pa.array(rows)
-        arrays = [
-            take_rows(self.column(name), indexes).cast(pa.string()) for name in ("id", "state", "metadata")
-        ]
-        arrays += [build_item_column(failures, FAILURE_ROW.field(name)) for name in _FAILURE_FIELDS]
-        offsets = np.searchsorted(rows, np.arange(self.count + 1)).astype(np.int32)
-        return pa.ListArray.from_arrays(offsets, pa.StructArray.from_arrays(arrays, type=FAILURE_ROW))
 
     def _events_at(self) -> NDArray[np.int64]:
         at = self._extras_at()

@@ -1,0 +1,118 @@
+"""Reads ``task_failures`` from the failure summaries, at a cost in proportion to the failed tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from itertools import chain
+from typing import Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from raftcore import Item, Scan, StoreSnapshot
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange
+from z4sql.sql.scan.column_cache import ReplicaView
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.list_scan import FailureSource
+from z4sql.sql.scan.record_columns import KEY_COLUMNS, Rows, join_key_suffixes
+from z4sql.sql.scan.store_scan import MAX_OPEN_RANGES, TaskSource
+from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps, read_clock
+from z4sql.tasks.formats.failures import read_failures
+from z4sql.tasks.formats.keys import SUMMARY, TASK
+from z4sql.tasks.formats.record import NONE, Record
+from z4sql.tasks.formats.runs import IndexState
+from z4sql.tasks.formats.summaries import (
+    FAILURE_COLUMNS,
+    SEPARATOR,
+    TASK_COLUMNS,
+    UNCLASSIFIED,
+    encode_summary,
+)
+from z4sql.tasks.reading.reader import task_bounds
+
+SUMMARY_COLUMNS: Final = KEY_COLUMNS.union(TASK_COLUMNS, FAILURE_COLUMNS) - {"finished_at"}
+"""The columns of ``task_failures`` that the summaries can serve."""
+
+
+class SummarySource(FailureSource):
+    """A source of `SUMMARY_COLUMNS`. It reads the tasks instead until the search index is complete."""
+
+    def __init__(self, view: ReplicaView, limits: QueryLimits) -> None:
+        super().__init__(TaskSource(view.store, limits, view.segments))
+        self._view = view
+        self._limits = limits
+
+    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        with self._tasks.translate_errors(), self._view.segments.reading():
+            if (state := IndexState.read(self._view.store)) is None or state.missing:
+                return super().scan(request)
+            self._limits.used_paths.add(AccessPath.FAILURE_SUMMARIES)
+            first, later = request.ranges[:MAX_OPEN_RANGES], request.ranges[MAX_OPEN_RANGES:]
+            opened = chain([*map(self._open, first)], map(self._open, later))
+            batches = self._read(replace(request, needles=()), opened, read_clock(self._view.store))
+        return self._tasks.with_translated_errors(batches)
+
+    def _open(self, wanted: TimeRange) -> tuple[Scan, StoreSnapshot]:
+        lo, hi = task_bounds(wanted.namespace, wanted.from_us, wanted.to_us)
+        with self._view.segments.reading():
+            return self._view.store.scan(SUMMARY + lo[1:], SUMMARY + hi[1:]), self._view.store.snapshot()
+
+    def _read(
+        self, request: ScanRequest, opened: Iterator[tuple[Scan, StoreSnapshot]], clock: ClockSteps
+    ) -> Generator[pa.RecordBatch, None, None]:
+        for wanted, (scan, snapshot) in zip(request.ranges, opened, strict=True):
+            with closing(scan):
+                for found in self._tasks.parts(request, scan):
+                    columns = _Summaries(wanted.namespace, found, snapshot, clock)
+                    schema = self.schema(request.columns)
+                    batch = pa.RecordBatch.from_arrays([*map(columns.build_column, schema)], schema=schema)
+                    if request.min_finished_us is not None:
+                        finished_us = columns.read_times("finished_at")
+                        batch = batch.filter((finished_us == NONE) | (finished_us >= request.min_finished_us))
+                    if len(batch):
+                        yield batch
+
+
+class _Summaries:
+    """Some summaries of one namespace, as columns that have one value for each failure."""
+
+    def __init__(
+        self, namespace: str, found: Sequence[Item], snapshot: StoreSnapshot, clock: ClockSteps
+    ) -> None:
+        rows = [_classify(key[1:], snapshot) if row == UNCLASSIFIED else row for key, row in found]
+        lists = pc.split_pattern(pa.array(rows, pa.large_binary()), SEPARATOR)
+        offsets = lists.offsets.to_numpy()
+        counts = (np.diff(offsets) - len(TASK_COLUMNS)) // len(FAILURE_COLUMNS)
+        self._keys = Rows(namespace, join_key_suffixes([key for key, _ in found]))
+        self._values, self._clock = lists.values, clock
+        self._owners = owners = np.repeat(np.arange(len(rows)), counts)
+        self._task_starts = offsets[owners]
+        self._failure_starts = (owners + 1) * len(TASK_COLUMNS) + np.arange(len(owners)) * len(
+            FAILURE_COLUMNS
+        )
+
+    def build_column(self, field: pa.Field) -> pa.Array:
+        if field.name in KEY_COLUMNS:
+            return self._keys.column(field.name).take(self._owners)
+        if pa.types.is_timestamp(field.type):
+            return pa.array(self.read_times(field.name), field.type)
+        texts = self._read_texts(field.name)
+        return pc.if_else(pc.equal(texts, ""), None, texts).cast(field.type)
+
+    def read_times(self, name: str) -> NDArray[np.int64]:
+        return self._clock.to_wall_clock_array(self._read_texts(name).cast(pa.int64()).to_numpy())
+
+    def _read_texts(self, name: str) -> pa.Array:
+        if name in TASK_COLUMNS:
+            return self._values.take(self._task_starts + TASK_COLUMNS.index(name)).cast(pa.string())
+        return self._values.take(self._failure_starts + FAILURE_COLUMNS.index(name)).cast(pa.string())
+
+
+def _classify(task_key: bytes, snapshot: StoreSnapshot) -> bytes:
+    """Return the summary of a task, with the fingerprints that its record lacks."""
+    record = Record(snapshot.get(TASK + task_key) or b"")
+    return encode_summary(task_key, record, read_failures(record, NEVER_SET))

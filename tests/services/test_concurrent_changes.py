@@ -17,7 +17,8 @@ from tests.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import LocalCall
-from z4sql.services import change_tasks
+from z4sql.services import change_tasks, metadata_search
+from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading import reader
@@ -35,6 +36,8 @@ async def world(
     monkeypatch.setattr(change_tasks, "_PART_S", 0)
     monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 2)
     monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
+    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     world = World(tmp_path, 1, getattr(request, "param", 9))
     world.log_delay_s = (0, 0)
     yield world
@@ -68,8 +71,13 @@ async def move(world: World, *ids: str) -> None:
     await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
 
 
-@pytest.mark.parametrize(("world", "path"), [(8, "ids"), (9, "ids"), (9, "scan")], indirect=["world"])
+@pytest.mark.parametrize(
+    ("world", "path"), [(8, "ids"), (9, "ids"), (9, "scan"), (9, "index")], indirect=["world"]
+)
 async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: World, path: str) -> None:
+    if path == "index":
+        await world.execute_command(world.builder.start_index(b"secret"))
+        world.reader.search_ids = lambda *_: pytest.fail("the change must not scan")
     others = [BOB, {"customer": "Ada"}, {"friend": "ada"}, {'x"customer': "ada"}]
     ids = await world.create([NewTask("n", metadata) for metadata in (ADA, *others)] * 12)
     selection = {"task_ids": ids[::5]} if path == "ids" else {"metadata": ADA}
@@ -93,6 +101,20 @@ async def test_task_that_stops_matching_before_its_change_is_not_purged(world: W
     }[field]
     assert await change_all(world, lambda: world.execute_command(command), change="purge", **selection) == 1
     assert [one for one in ids if world.reader.get("n", one)] == ids[:1]
+
+
+async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -> None:
+    await world.execute_command(world.builder.start_index(b"secret"))
+    ids = await world.create([NewTask("n", metadata, bytes(100_000)) for metadata in (ADA, ADA, BOB)])
+    candidates = await metadata_search.MetadataSearch(build_context(reader=world.reader)).find_candidates(
+        "n", ADA
+    )
+    await move(world, ids[0])
+    await world.change("n", ids[1], ChangeKind.REMOVE)
+    page = world.reader.page(
+        "n", 0, 1 << 62, limit=9, wanted=reader.TaskFilter(metadata=ADA), candidates=candidates
+    )
+    assert [(task.id, len(task.payload)) for task in page.tasks] == [(one, 100_000) for one in ids[:2]]
 
 
 async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:

@@ -21,6 +21,7 @@ from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, InvalidArgument, NewTask, PreconditionFailed, current_attempt
 from z4sql.proto import z4_pb2 as pb
+from z4sql.tasks.reading.reader import MAX_EXAMINED
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -37,7 +38,7 @@ def cluster() -> Iterator[TestCluster]:
         yield started
 
 
-@pytest.mark.parametrize("unrelated", [0, 2_100])
+@pytest.mark.parametrize("unrelated", [0, 4_100])
 def test_selection_equals_a_filtered_listing(cluster: TestCluster, unrelated: int) -> None:
     client, name = cluster.client, f"exact{unrelated}"
     values = ["ada", "Ada", "ada ", "adä", "", 'a"\\\n\0', "😀", "1", "1.0", "x" * 3_000]
@@ -60,6 +61,14 @@ def test_selection_equals_a_filtered_listing(cluster: TestCluster, unrelated: in
         )
         assert {task.id for task in narrowed} == {task.id for task in expected} - {ids[1], ids[2], ids[4]}
     assert client.change_tasks(name, "cancel", metadata={"part": "c"}) == unrelated
+
+
+def test_first_page_finds_a_task_beyond_the_reach_of_a_scan(cluster: TestCluster) -> None:
+    cluster.client.create_many([NewTask("large", DUE)] * (MAX_EXAMINED + 1))
+    task_id = cluster.client.create("large", deliver_at=DUE + DAY, metadata=ADA)
+    with grpc.insecure_channel(cluster.address) as channel:
+        data = call(channel, "Collection/ListTasks", pb.ListTasksRequest(namespace="large", metadata=ADA))
+    assert [task.id for task in pb.ListTasksResponse.FromString(data).tasks] == [task_id]
 
 
 def test_z4t_changes_the_matching_tasks_of_a_pattern(cluster: TestCluster) -> None:

@@ -24,6 +24,7 @@ from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, requ
 from z4sql.rpc.paging import page_limit
 from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
+from z4sql.services.metadata_search import MetadataSearch
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
@@ -61,6 +62,7 @@ class TaskReads:
         self._host = context.host
         self._clock = context.clock
         self._forwarding = context.forwarding
+        self._search = MetadataSearch(context)
         self._waiting = 0
 
     def register(self, methods: Methods) -> None:
@@ -125,6 +127,8 @@ class TaskReads:
         if request.linearizable:
             await self._forwarding.catch_up(context)
         reject_pattern(require_open(self._state.reader()), request.namespace)
+        wanted = parse_filter(request)
+        candidates = await self._search.find_candidates(request.namespace, wanted.metadata)
         try:
             page = require_open(self._state.reader()).page(
                 request.namespace,
@@ -133,7 +137,8 @@ class TaskReads:
                 limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
                 after=request.page_token or None,
                 states=parse_states(request.states) or frozenset(State),
-                wanted=parse_filter(request),
+                wanted=wanted,
+                candidates=candidates,
                 with_payload=request.with_payload,
             )
         except InvalidTask as problem:

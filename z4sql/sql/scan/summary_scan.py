@@ -64,17 +64,14 @@ class SummarySource(FailureSource):
     def _read(
         self, request: ScanRequest, opened: Iterator[tuple[Scan, StoreSnapshot]], clock: ClockSteps
     ) -> Generator[pa.RecordBatch, None, None]:
+        schema = self.schema(request.columns)
         for wanted, (scan, snapshot) in zip(request.ranges, opened, strict=True):
             with closing(scan):
                 for found in self._tasks.parts(request, scan):
                     columns = _Summaries(wanted.namespace, found, snapshot, clock)
-                    schema = self.schema(request.columns)
-                    batch = pa.RecordBatch.from_arrays([*map(columns.build_column, schema)], schema=schema)
                     if request.min_finished_us is not None:
-                        finished_us = columns.read_times("finished_at")
-                        batch = batch.filter((finished_us == NONE) | (finished_us >= request.min_finished_us))
-                    if len(batch):
-                        yield batch
+                        columns.drop_finished_before(request.min_finished_us)
+                    yield pa.RecordBatch.from_arrays([*map(columns.build_column, schema)], schema=schema)
 
 
 class _Summaries:
@@ -89,26 +86,29 @@ class _Summaries:
         counts = (np.diff(offsets) - len(TASK_COLUMNS)) // len(FAILURE_COLUMNS)
         self._keys = Rows(namespace, join_key_suffixes([key for key, _ in found]))
         self._values, self._clock = lists.values, clock
-        self._owners = owners = np.repeat(np.arange(len(rows)), counts)
-        self._task_starts = offsets[owners]
-        self._failure_starts = (owners + 1) * len(TASK_COLUMNS) + np.arange(len(owners)) * len(
-            FAILURE_COLUMNS
-        )
+        self._offsets, self._owners = offsets, np.repeat(np.arange(len(rows)), counts)
+        task_values = (self._owners + 1) * len(TASK_COLUMNS)
+        self._failure_starts = task_values + np.arange(len(self._owners)) * len(FAILURE_COLUMNS)
+
+    def drop_finished_before(self, at_us: int) -> None:
+        finished_us = self._read_times("finished_at")
+        is_recent = (finished_us == NONE) | (finished_us >= at_us)
+        self._owners, self._failure_starts = self._owners[is_recent], self._failure_starts[is_recent]
 
     def build_column(self, field: pa.Field) -> pa.Array:
         if field.name in KEY_COLUMNS:
             return self._keys.column(field.name).take(self._owners)
         if pa.types.is_timestamp(field.type):
-            return pa.array(self.read_times(field.name), field.type)
+            return pa.array(self._read_times(field.name), field.type)
         texts = self._read_texts(field.name)
         return pc.if_else(pc.equal(texts, ""), None, texts).cast(field.type)
 
-    def read_times(self, name: str) -> NDArray[np.int64]:
+    def _read_times(self, name: str) -> NDArray[np.int64]:
         return self._clock.to_wall_clock_array(self._read_texts(name).cast(pa.int64()).to_numpy())
 
     def _read_texts(self, name: str) -> pa.Array:
         if name in TASK_COLUMNS:
-            return self._values.take(self._task_starts + TASK_COLUMNS.index(name)).cast(pa.string())
+            return self._values.take(self._offsets[self._owners] + TASK_COLUMNS.index(name)).cast(pa.string())
         return self._values.take(self._failure_starts + FAILURE_COLUMNS.index(name)).cast(pa.string())
 
 

@@ -3,29 +3,55 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+import json
+import os
+import subprocess
+import sys
+import tempfile
 from pathlib import Path
 
 import uvloop
 
 from benchmarks import far_ahead
 from benchmarks.apps.servers import PROGRAMS
-from benchmarks.far_ahead.on_postgresql import PostgreSql, start_postgresql
+from benchmarks.far_ahead.on_postgresql import start_postgresql
 from benchmarks.far_ahead.on_z4 import start_z4
 from benchmarks.far_ahead.phases import Plan, Run
-from benchmarks.far_ahead.system import System
+from benchmarks.releases import CURRENT, Release, add_release_argument
 from benchmarks.report import Report, print_environment
 from z4sql.times import parse_duration
 
-_Starter = Callable[[], AbstractAsyncContextManager[System]]
-_SYSTEMS: dict[str, _Starter] = {"z4": start_z4, "postgresql": start_postgresql}
+_POSTGRESQL = "PostgreSQL"
+_SYSTEMS = {"z4": CURRENT.name, "postgresql": _POSTGRESQL}
 _MAX_BURST_TASKS = 200_000
 
 
-async def measure(start: _Starter, plan: Plan, report: Report) -> None:
-    async with start() as system:
-        await Run(system, plan).run_all(report)
+async def _measure(name: str, plan: Plan, path: Path) -> None:
+    report = Report()
+    try:
+        async with start_postgresql() if name == _POSTGRESQL else start_z4() as system:
+            await Run(name, system, plan).run_all(report)
+    finally:
+        report.save(path)
+
+
+def _measure_in_child(name: str, release: Release, report: Report) -> bool:
+    """Measure a system in a process that imports z4 from `release`. Return False if that has failed."""
+    with tempfile.NamedTemporaryFile() as file:
+        command = [
+            sys.executable,
+            "-m",
+            far_ahead.__name__,
+            *sys.argv[1:],
+            "--child",
+            name,
+            "--json",
+            file.name,
+        ]
+        child = subprocess.run(command, env=os.environ | release.environment, check=False)
+        for phase, systems in json.loads(file.read() or "{}").items():
+            report.record(phase, name, {figure: value for figure, (value,) in systems[name].items()})
+    return child.returncode == 0
 
 
 def main() -> None:
@@ -34,29 +60,37 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--tasks", type=int, default=1_000_000, help="number of tasks to load (default: %(default)s)")
-    add("--duration", type=parse_duration, default="2m", help="duration of the steady load (default: 2m)")
+    add("--duration", type=parse_duration, default="7m", help="duration of the steady load (default: 7m)")
     add("--rate", type=float, default=50, help="operations of each kind per second (default: %(default)s)")
     add("--burst", type=int, help="tasks that fall due together (default: a fifth, at most 200000)")
-    add("--seed", type=int, default=0, help="seed of the due times and the changes (default: %(default)s)")
-    add("--systems", nargs="+", choices=_SYSTEMS, default=list(_SYSTEMS), help="systems (default: all)")
+    add("--seed", type=int, default=0, help="seed of the times and the changes (default: %(default)s)")
+    add("--systems", nargs="*", choices=_SYSTEMS, default=list(_SYSTEMS), help="systems (default: all)")
     add("--json", type=Path, metavar="FILE", help="file to which the figures are written")
+    add("--child", help=argparse.SUPPRESS)
+    add_release_argument(parser)
     options = parser.parse_args()
     burst_tasks = options.burst or min(options.tasks // 5, _MAX_BURST_TASKS)
     plan = Plan(options.tasks, burst_tasks, options.duration.total_seconds(), options.rate, options.seed)
     if plan.tasks < 1_000 + 2 * plan.per_second * plan.steady_s:
         parser.error("the steady load would cancel most tasks; increase --tasks, or reduce --duration")
+    if options.child:
+        uvloop.run(_measure(options.child, plan, options.json))
+        return
     if "postgresql" in options.systems and not (PROGRAMS / "postgres").exists():
         print("PostgreSQL is not installed, so it is skipped. Run `make rivals`.")
         options.systems.remove("postgresql")
     print_environment(*[[str(PROGRAMS / "postgres"), "--version"]] * ("postgresql" in options.systems))
     print(plan, flush=True)
+    releases = {release.name: release for release in options.releases}
+    systems = {_SYSTEMS[name]: CURRENT for name in options.systems} | releases
     report = Report()
     try:
-        for name in options.systems:
-            uvloop.run(measure(_SYSTEMS[name], plan, report))
+        failed = [name for name, release in systems.items() if not _measure_in_child(name, release, report)]
     finally:
-        report.print_summary(PostgreSql.name)
         report.save(options.json)
+        report.print_summary(_POSTGRESQL, *releases)
+    if failed:
+        sys.exit(f"the run failed for {', '.join(failed)}")
 
 
 if __name__ == "__main__":

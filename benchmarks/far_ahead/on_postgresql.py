@@ -1,4 +1,4 @@
-"""A table of tasks in PostgreSQL with a synchronous standby, as an application would write it by hand."""
+"""A table of tasks in PostgreSQL with two standbys, as an application would write it by hand."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SCHEMA: Final = """
     CREATE INDEX ON tasks (namespace, deliver_at) WHERE state = 'scheduled';
     CREATE INDEX ON tasks ((metadata->>'user_id'));
     CREATE INDEX ON tasks (leased_until) WHERE state = 'leased';
-    CREATE INDEX ON tasks (finished_at) WHERE finished_at IS NOT NULL"""
+    CREATE INDEX ON tasks (namespace, finished_at) WHERE finished_at IS NOT NULL"""
 _CREATE: Final = """
     INSERT INTO tasks (namespace, unique_key, deliver_at, metadata, payload)
     SELECT row->>0, row->>1, to_timestamp((row->2)::bigint / 1000.0), row->3, convert_to(row->>4, 'UTF8')
@@ -39,7 +39,9 @@ _LEASE: Final = """
     RETURNING id, unique_key, metadata, payload"""
 _FINISH: Final = "UPDATE tasks SET state = 'done', finished_at = now() WHERE id = ANY(%s)"
 _EXPIRE_LEASES: Final = "UPDATE tasks SET state = 'scheduled' WHERE state = 'leased' AND leased_until < now()"
-_DELETE: Final = "DELETE FROM tasks WHERE finished_at < now() - %s * interval '1 second'"
+_DELETE: Final = (
+    "DELETE FROM tasks WHERE namespace = ANY(%s) AND finished_at < now() - %s * interval '1 second'"
+)
 _FIND_CUSTOMER: Final = """
     SELECT namespace, payload, state FROM tasks WHERE metadata->>'user_id' = %s
     ORDER BY state = 'done', deliver_at"""
@@ -59,8 +61,8 @@ _Rows = list[tuple[Any, ...]]
 @asynccontextmanager
 async def start_postgresql() -> AsyncIterator[PostgreSql]:
     with closing(PostgresCluster(is_synchronous=True)) as cluster:
-        cluster.add_server()
-        cluster.add_server()
+        for _ in range(3):
+            cluster.add_server()
         system = PostgreSql(cluster)
         try:
             await system.execute(_SCHEMA)
@@ -72,7 +74,7 @@ async def start_postgresql() -> AsyncIterator[PostgreSql]:
 class PostgreSql:
     """Implements `benchmarks.far_ahead.system.System`. The searches run on the primary."""
 
-    name = "PostgreSQL"
+    searched = "server0"
 
     def __init__(self, cluster: PostgresCluster) -> None:
         self._cluster = cluster
@@ -104,6 +106,8 @@ class PostgreSql:
         rows = [(task.namespace, task.key, task.due_ms, task.metadata, task.payload) for task in tasks]
         await self.execute(_CREATE, json.dumps(rows))
 
+    backfill = create
+
     async def move(self, task: Task) -> None:
         await self._update(task, "deliver_at = to_timestamp(%s / 1000.0)", task.due_ms)
 
@@ -125,9 +129,12 @@ class PostgreSql:
     async def retain(self, namespaces: Sequence[str], retention_s: int) -> None:
         while True:
             with suppress(psycopg.OperationalError):
-                await self.execute(_DELETE, retention_s)
+                await self.execute(_DELETE, list(namespaces), retention_s)
                 await self.execute(_EXPIRE_LEASES)
             await asyncio.sleep(1)
+
+    async def connect(self) -> None:
+        self._idle.append(await self._connect(0))
 
     async def find_customer(self, customer: str) -> int:
         return len(await self.execute(_FIND_CUSTOMER, customer))

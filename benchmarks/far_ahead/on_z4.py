@@ -7,8 +7,8 @@ import json
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
-from datetime import UTC, datetime
+from contextlib import asynccontextmanager, closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,8 +16,9 @@ import pymysql
 
 from benchmarks.far_ahead.ledger import KEY_PREFIX, MODULUS, Summary, Task
 from benchmarks.far_ahead.system import SearchFailed, Server
+from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AsyncClient, NewTask, Z4Error
+from z4sql.client import AsyncClient, Client, NewTask, Z4Error
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 
 _PREFETCH: Final = 1_000
@@ -32,6 +33,13 @@ _SUMMARY: Final = f"""
                                       * CAST(UNIX_TIMESTAMP(deliver_at) AS SIGNED), {MODULUS})), 0)
     FROM tasks WHERE namespace LIKE '%' AND state = 'scheduled'
       AND deliver_at >= '{{:%F %T}}' AND deliver_at < '{{:%F %T}}'"""
+
+app = App("clinic")
+
+
+@app.task
+def send_reminder(email: str, visit_id: int) -> None:
+    """Do nothing, because the backfill's tasks do not fall due during a run."""
 
 
 @asynccontextmanager
@@ -51,7 +59,9 @@ async def start_z4() -> AsyncIterator[Z4]:
             addresses = [peer.service_address for peer in cluster.peers]
             async with AsyncClient(addresses, rpc_timeout=_RPC_TIMEOUT_S) as client:
                 leader = (await client.cluster_info()).leader_id
-                yield Z4(cluster, client, next(peer for peer in cluster.peers if peer.name != leader))
+                follower = next(peer.name for peer in cluster.peers if peer.name != leader)
+                with closing(Z4(cluster, client, follower)) as system:
+                    yield system
         finally:
             for peer in cluster.peers:
                 _print_warnings(peer)
@@ -64,14 +74,18 @@ def _print_warnings(peer: PeerProcess) -> None:
 
 
 class Z4:
-    """Implements `benchmarks.far_ahead.system.System`. The searches run on the peer `searched`."""
+    """Implements `benchmarks.far_ahead.system.System`."""
 
-    name = "z4"
-
-    def __init__(self, cluster: LocalCluster, client: AsyncClient, searched: PeerProcess) -> None:
+    def __init__(self, cluster: LocalCluster, client: AsyncClient, searched: str) -> None:
         self.client = client
+        self.searched = searched
         self._cluster = cluster
-        self._searched = searched
+        self._blocking_client = Client([peer.service_address for peer in cluster.peers])
+        self._connection: pymysql.Connection[Any] | None = None
+
+    def close(self) -> None:
+        self._disconnect()
+        self._blocking_client.close()
 
     def list_servers(self) -> Mapping[str, Server]:
         return {peer.name: Server(peer.pid, peer.directory) for peer in self._cluster.peers if peer.pid}
@@ -87,9 +101,22 @@ class Z4:
             )
             for task in tasks
         )
-        for result in results:
-            if isinstance(result, Z4Error):
-                raise result
+        _check_results(results)
+
+    async def backfill(self, tasks: Sequence[Task]) -> None:
+        prepared = [
+            send_reminder.using(
+                unique_key=task.key,
+                on_existing="skip",
+                deliver_at=(due := _to_datetime(task.due_ms)),
+                expire_at=due + timedelta(days=1),
+                metadata={"customer": (email := task.metadata["user_id"])},
+            )
+            .prepare(email, task.number)
+            .task
+            for task in tasks
+        ]
+        _check_results(await asyncio.to_thread(self._blocking_client.create_many, prepared))
 
     async def move(self, task: Task) -> None:
         await self.client.reschedule(
@@ -112,6 +139,12 @@ class Z4:
         for namespace in namespaces:
             await self.client.namespaces.set(namespace, retention=retention_s)
 
+    async def connect(self) -> None:
+        self._disconnect()
+        peer = self._find_peer(self.searched)
+        await asyncio.to_thread(self._cluster.wait_sql, peer)
+        self._connection = await asyncio.to_thread(_connect, peer)
+
     async def find_customer(self, customer: str) -> int:
         return len(await self._search(FIND_TASKS.format(value=customer)))
 
@@ -127,7 +160,7 @@ class Z4:
         # The SQL replica of a peer that has just started may need a while to catch up.
         for retries_left in reversed(range(20)):
             try:
-                ((count, checksum),) = await asyncio.to_thread(_query, peer, statement, "linearizable")
+                ((count, checksum),) = await asyncio.to_thread(_query_linearizably, peer, statement)
                 break
             except pymysql.OperationalError as error:
                 if not retries_left:
@@ -138,14 +171,16 @@ class Z4:
 
     async def restart(self) -> None:
         leader = self._find_peer((await self.client.cluster_info()).leader_id)
+        self.searched = leader.name
         leader.kill()
         leader.start()
         await _wait_until_ready(leader)
 
     async def join(self) -> None:
-        (ports,), directory = free_ports(1), self._searched.directory.with_name("peer4")
+        member = self._cluster.peers[0]
+        (ports,), directory = free_ports(1), member.directory.with_name("peer4")
         peer = PeerProcess(directory.name, ports, directory, bootstrap=False)
-        peer.environment, peer.exits_with_parent = dict(self._searched.environment), True
+        peer.environment, peer.exits_with_parent = dict(member.environment), True
         self._cluster.peers.append(peer)
         peer.start()
         await _wait_until_ready(peer)
@@ -153,9 +188,15 @@ class Z4:
     def _find_peer(self, name: str) -> PeerProcess:
         return next(peer for peer in self._cluster.peers if peer.name == name)
 
+    def _disconnect(self) -> None:
+        if self._connection is not None and self._connection.open:
+            self._connection.close()
+
     async def _search(self, statement: str) -> Sequence[Sequence[Any]]:
+        while self._connection is None or not self._connection.open:
+            await self.connect()
         try:
-            return await asyncio.to_thread(_query, self._searched, statement)
+            return await asyncio.to_thread(_query, self._connection, statement)
         except pymysql.OperationalError as error:
             raise SearchFailed(str(error)) from error
 
@@ -164,13 +205,24 @@ def _to_datetime(time_ms: int) -> datetime:
     return datetime.fromtimestamp(time_ms / 1_000, UTC)
 
 
-def _query(peer: PeerProcess, statement: str, consistency: str = "") -> Sequence[Sequence[Any]]:
-    with (
-        pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection,
-        connection.cursor() as cursor,
-    ):
-        if consistency:
-            cursor.execute("SET SESSION z4_consistency = %s", (consistency,))
+def _check_results(results: Sequence[object]) -> None:
+    for result in results:
+        if isinstance(result, Z4Error):
+            raise result
+
+
+def _connect(peer: PeerProcess) -> pymysql.Connection[Any]:
+    return pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4", autocommit=True)
+
+
+def _query_linearizably(peer: PeerProcess, statement: str) -> Sequence[Sequence[Any]]:
+    with _connect(peer) as connection:
+        _query(connection, "SET SESSION z4_consistency = 'linearizable'")
+        return _query(connection, statement)
+
+
+def _query(connection: pymysql.Connection[Any], statement: str) -> Sequence[Sequence[Any]]:
+    with connection.cursor() as cursor:
         cursor.execute(statement)
         return cursor.fetchall()
 

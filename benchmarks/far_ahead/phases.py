@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import accumulate, count
 from typing import Final
 
 from benchmarks.far_ahead.ledger import (
@@ -29,7 +31,8 @@ from benchmarks.report import Report, describe_latencies
 
 _BURST: Final = "newsletter"
 _LIGHT: Final = "password_resets"
-_ALL_NAMESPACES: Final = (*NAMESPACES, _BURST, _LIGHT)
+_BACKFILL: Final = "clinic"
+_MAX_BACKFILL_TASKS: Final = 50_000
 _BATCH_TASKS: Final = 1_000
 _BATCH_CALLERS: Final = 4
 _PACED_CALLERS: Final = 16
@@ -37,9 +40,12 @@ _LIGHT_PER_SECOND: Final = 10
 _SOON_MS: Final = 1_000
 _SEARCH_PAUSE_S: Final = 5.0
 _MAX_QUIET_S: Final = 25
-_MAX_INDEX_S: Final = 1_800.0
-_MAX_START_S: Final = 1_800.0
 _SAMPLE_S: Final = 30.0
+_MINUTE_S: Final = 60.0
+_AGED_MINUTE: Final = 6
+"""The first minute in which a full lease duration of acknowledged leases has accumulated."""
+_FIND: Final = "Search for a customer"
+_NEXT_DAY: Final = "Search in the next day"
 
 Figures = dict[str, float]
 
@@ -52,7 +58,7 @@ class Plan:
         tasks: The number of tasks to load.
         burst_tasks: The number of tasks that fall due at one instant.
         steady_s: The duration of the steady load.
-        per_second: The rate of each kind of operation in the steady load.
+        per_second: The rate of each kind of operation in the steady load, and of loaded tasks falling due.
         lost_after_s: How long to wait for the next due task before it counts as lost. The default exceeds
             the duration of a lease.
     """
@@ -68,25 +74,37 @@ class Plan:
     def retention_s(self) -> int:
         return max(1, min(60, int(self.steady_s / 4)))
 
+    @property
+    def timeout_s(self) -> float:
+        """How long to wait for a server to start, or for its background work to end."""
+        return max(120, self.tasks / 5_000)
+
 
 class Run:
     """One run of the phases on one system. Each phase returns its figures."""
 
-    def __init__(self, system: System, plan: Plan) -> None:
+    def __init__(self, name: str, system: System, plan: Plan) -> None:
+        self._name = name
         self.ledger = Ledger(plan.seed)
         self._system = system
         self._plan = plan
         self._started_s = time.monotonic()
         self._load_per_second = math.nan
         self._searches = count()
+        self._random = random.Random(plan.seed)
+        self._latencies_s: defaultdict[str, list[float]] = defaultdict(list)
+        """The latencies of the current minute, by operation."""
+        self._peak_usage: Figures = {}
+        """The highest memory and disk usage that was sampled in the current phase."""
 
     async def run_all(self, report: Report) -> None:
         """Run all phases, and print and record the figures of each when it ends."""
-        phases = (self.load, self.search, self.steady, self.burst, self.restart, self.join)
+        phases = (self.load, self.search, self.steady, self.burst, self.backfill, self.restart, self.join)
         async with self.run_workers():
             for phase in phases:
+                self._peak_usage = {}
                 figures = await phase() | await self._sample_usage()
-                report.record(phase.__name__, self._system.name, figures)
+                report.record(phase.__name__, self._name, figures)
                 self._print(phase.__name__, _format_figures(figures))
             await self.check()
 
@@ -95,10 +113,10 @@ class Run:
         """Run a worker for each namespace, retention, and a periodic report of memory and disk usage."""
         async with asyncio.TaskGroup() as group:
             tasks = [
-                group.create_task(self._system.retain(_ALL_NAMESPACES, self._plan.retention_s)),
+                group.create_task(self._system.retain(NAMESPACES, self._plan.retention_s)),
                 group.create_task(self._sample_periodically()),
             ]
-            for namespace in _ALL_NAMESPACES:
+            for namespace in (*NAMESPACES, _BURST, _LIGHT):
                 on_delivery = partial(self.ledger.record_delivery, namespace)
                 tasks.append(group.create_task(self._system.work(namespace, on_delivery)))
             yield
@@ -114,69 +132,63 @@ class Run:
 
     async def search(self) -> Figures:
         """Search immediately after the load, and again when background work such as indexing has ended."""
-        started_s = searched_s = time.monotonic()
-        first_s, first_day_s = await self._search()
-        # z4 pauses between the steps of indexing, for longer if the steps are large.
-        quiet_s, min_quiet_s = 0, min(2 + self._plan.tasks // 20_000, _MAX_QUIET_S)
-        while quiet_s < min_quiet_s:
-            quiet_s = quiet_s + 1 if await is_idle(self._system.list_servers().values(), 1) else 0
-            if time.monotonic() - started_s > _MAX_INDEX_S:
-                self._print("search", f"the servers are still busy after {_MAX_INDEX_S:.0f} s")
-                break
-            if time.monotonic() - searched_s > 4 * _SAMPLE_S:
-                self._print("search", f"finding a customer takes {(await self._search())[0]:.1f} s")
-                searched_s = time.monotonic()
-        idle_s = time.monotonic() - started_s - quiet_s
-        found_s, day_s = zip(*[await self._search() for _ in range(5)], strict=True)
-        return {
-            "First search for a customer, ms": first_s * 1_000,
-            "First search in the next day, ms": first_day_s * 1_000,
+        first = await self._search_first()
+        idle_s = await self._wait_until_idle()
+        found_s, day_s = zip(*[await self._search() for _ in range(9)], strict=True)
+        return first | {
             "Until idle, ms": idle_s * 1_000,
-            "Search for a customer, ms": statistics.median(found_s) * 1_000,
-            "Search in the next day, ms": statistics.median(day_s) * 1_000,
+            f"{_FIND}, ms": statistics.median(found_s) * 1_000,
+            f"{_NEXT_DAY}, ms": statistics.median(day_s) * 1_000,
         }
 
     async def steady(self) -> Figures:
-        plan, started_s, cpu_s = self._plan, time.monotonic(), self._read_cpu_s()
+        plan = self._plan
+        await self._load_due_tasks(int(plan.per_second * plan.steady_s), plan.steady_s)
+        started_s, cpu_s = time.monotonic(), self._read_cpu_s()
         end_s = started_s + plan.steady_s
-        self.ledger.lateness_s.clear()
-
-        def is_over() -> bool:
-            return time.monotonic() >= end_s
-
-        operations = (self._create_far, self._move, self._cancel, self._create_soon)
-        paced = asyncio.gather(*(_pace(one, plan.per_second, is_over) for one in operations))
-        (found_s, day_s), (create_s, move_s, cancel_s, _) = await asyncio.gather(
-            self._search_until(end_s), paced
-        )
+        operations: dict[str, Callable[[], Awaitable[None]]] = {
+            "Create": self._create_far,
+            "Move": self._move,
+            "Cancel": self._cancel,
+            "Create soon": self._create_soon,
+        }
+        minutes: list[Figures] = []
+        all_s: defaultdict[str, list[float]] = defaultdict(list)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._search_until(end_s))
+            for name, operation in operations.items():
+                group.create_task(
+                    self._pace(name, operation, plan.per_second, lambda: time.monotonic() >= end_s)
+                )
+            for minute in range(1, math.ceil(plan.steady_s / _MINUTE_S)):
+                await asyncio.sleep(started_s + minute * _MINUTE_S - time.monotonic())
+                minutes.append(self._finish_minute(minute, all_s))
         elapsed_s = time.monotonic() - started_s
         cores = (self._read_cpu_s() - cpu_s) / elapsed_s
         await self.wait_until_delivered()
-        lateness_s = [late_s for one in self.ledger.lateness_s.values() for late_s in one]
-        finished = len(cancel_s) + len(lateness_s)
-        retained = await self._count_finished()
+        minutes.append(self._finish_minute(len(minutes) + 1, all_s))
+        finished, retained = len(all_s["Cancel"]) + len(all_s["Lateness"]), await self._count_finished()
         self._print("steady", f"retention has left {retained:,.0f} of {finished:,} finished tasks")
-        return {
-            "Moves per second": len(move_s) / max(elapsed_s, plan.steady_s),
-            **describe_latencies("Create", create_s, 50, 99),
-            **describe_latencies("Move", move_s, 50, 99),
-            **describe_latencies("Cancel", cancel_s, 50, 99),
-            **describe_latencies("Lateness", lateness_s, 50, 99),
-            **describe_latencies("Search for a customer", found_s, 50, 100),
-            **describe_latencies("Search in the next day", day_s, 50),
+        figures = {
+            "Moves per second": len(all_s["Move"]) / max(elapsed_s, plan.steady_s),
+            **_describe_steady_load(all_s),
             "CPU with the client, % of a core": cores * 100,
         }
+        if len(minutes) >= _AGED_MINUTE:
+            for name in ("Create", "Lateness", _FIND):
+                first_ms, aged_ms = (minutes[at][f"{name} p50, ms"] for at in (0, _AGED_MINUTE - 1))
+                figures[f"{name} p50 in minute {_AGED_MINUTE}, % of minute 1"] = (
+                    100 * aged_ms / (first_ms or math.nan)
+                )
+        return figures
 
     async def burst(self) -> Figures:
         total = self._plan.burst_tasks
-        lead_s = 1 + 1.5 * total / self._load_per_second
-        due_ms = read_clock_ms() + int(lead_s * 1_000)
-        await self._create_batches(total, lambda: due_ms, _BURST)
-        if (wait_ms := due_ms - read_clock_ms()) < 0:
-            self._print("burst", f"creating the tasks ended {-wait_ms:,} ms late, which the figures include")
-        await asyncio.sleep(wait_ms / 1_000)
+        await self._load_due_tasks(total, 0, _BURST)
         delivered = asyncio.create_task(self.wait_until_delivered(set(self.ledger.undelivered)))
-        await _pace(partial(self._create_soon, _LIGHT, 0), _LIGHT_PER_SECOND, delivered.done)
+        await self._pace(
+            "Create now", partial(self._create_soon, _LIGHT, 0), _LIGHT_PER_SECOND, delivered.done
+        )
         await delivered
         await self.wait_until_delivered()
         lateness_s = self.ledger.lateness_s
@@ -186,18 +198,33 @@ class Run:
             **describe_latencies("Other namespace's lateness", lateness_s.get(_LIGHT, []), 50, 100),
         }
 
+    async def backfill(self) -> Figures:
+        ledger, started_s = self.ledger, time.monotonic()
+        batches = math.ceil(min(self._plan.tasks / 10, _MAX_BACKFILL_TASKS) / _BATCH_TASKS)
+        for _ in range(batches):
+            await self._system.backfill(
+                [ledger.add(ledger.choose_far_due_ms(), _BACKFILL) for _ in range(_BATCH_TASKS)]
+            )
+        return {"Tasks per second": batches * _BATCH_TASKS / (time.monotonic() - started_s)}
+
     async def restart(self) -> Figures:
         self.ledger.lateness_s.clear()
         await self._create_batches(100, lambda: read_clock_ms() + _SOON_MS // 2, _LIGHT)
-        ready_s = await _time(asyncio.wait_for(self._system.restart(), _MAX_START_S))
+        ready_s = await _time(asyncio.wait_for(self._system.restart(), self._plan.timeout_s))
+        first = await self._search_first()
         await self.wait_until_delivered()
         return {
             "Until ready, ms": ready_s * 1_000,
+            **first,
             **describe_latencies("Lateness", self.ledger.lateness_s[_LIGHT], 100),
         }
 
     async def join(self) -> Figures:
-        return {"Until ready, ms": await _time(asyncio.wait_for(self._system.join(), _MAX_START_S)) * 1_000}
+        await self._wait_until_idle()
+        return {
+            "Until ready, ms": await _time(asyncio.wait_for(self._system.join(), self._plan.timeout_s))
+            * 1_000
+        }
 
     async def check(self) -> None:
         """Raise `CheckFailed` unless every server stores exactly the waiting tasks, with their due times."""
@@ -232,6 +259,63 @@ class Run:
             else:
                 await asyncio.sleep(0.05)
 
+    async def _wait_until_idle(self) -> float:
+        """Wait until the servers' background work has ended, and return its duration."""
+        # Background work pauses between its steps, for longer if the steps are large.
+        quiet_s, min_quiet_s = 0, min(1 + self._plan.tasks // 200_000, _MAX_QUIET_S)
+        started_s = time.monotonic()
+        while quiet_s < min_quiet_s:
+            quiet_s = quiet_s + 1 if await is_idle(self._system.list_servers().values(), 1) else 0
+            if time.monotonic() - started_s > self._plan.timeout_s:
+                self._print("idle", f"the servers are still busy after {self._plan.timeout_s:.0f} s")
+                break
+        return max(time.monotonic() - started_s - quiet_s, 0)
+
+    async def _load_due_tasks(self, total: int, span_s: float, namespace: str = "") -> None:
+        """Create tasks that fall due at random times in the `span_s` after this method returns."""
+        first_ms = read_clock_ms() + int((1 + 1.5 * total / self._load_per_second) * 1_000)
+        await self._create_batches(
+            total, lambda: first_ms + int(self._random.uniform(0, span_s) * 1_000), namespace
+        )
+        if (wait_ms := first_ms - read_clock_ms()) < 0:
+            self._print("load", f"creating the tasks ended {-wait_ms:,} ms late, which the figures include")
+        await asyncio.sleep(wait_ms / 1_000)
+
+    async def _pace(
+        self,
+        name: str,
+        operation: Callable[[], Awaitable[None]],
+        per_second: float,
+        is_over: Callable[[], bool],
+    ) -> None:
+        """Run `operation` with Poisson arrivals, and record its latencies under `name`.
+
+        A latency counts from the planned start, so it includes any wait for a free caller.
+        """
+        generator = random.Random(f"{self._plan.seed} {name}")
+        planned = accumulate((generator.expovariate(per_second) for _ in count()), initial=time.monotonic())
+
+        async def call() -> None:
+            for planned_s in planned:
+                await asyncio.sleep(planned_s - time.monotonic())
+                if is_over():
+                    return
+                await operation()
+                self._latencies_s[name].append(time.monotonic() - planned_s)
+
+        await asyncio.gather(*(call() for _ in range(_PACED_CALLERS)))
+
+    def _finish_minute(self, minute: int, all_s: defaultdict[str, list[float]]) -> Figures:
+        """Print and return the figures of the current minute, and move its latencies to `all_s`."""
+        latencies_s, self._latencies_s = self._latencies_s, defaultdict(list)
+        for namespace in NAMESPACES:
+            latencies_s["Lateness"] += self.ledger.lateness_s.pop(namespace, [])
+        for name, values_s in latencies_s.items():
+            all_s[name] += values_s
+        figures = _describe_steady_load(latencies_s)
+        self._print("steady", f"minute {minute}: {_format_figures(figures)}")
+        return figures
+
     async def _create_batches(
         self, total: int, choose_due_ms: Callable[[], int], namespace: str = ""
     ) -> None:
@@ -264,28 +348,31 @@ class Run:
         customer = format_customer(next(self._searches) % SEARCHED_CUSTOMERS)
         found_s = day_s = math.inf
         try:
-            day_s = await _time(self._system.find_next_day(NAMESPACES[0], customer))
             started_s = time.monotonic()
             if (found := await self._system.find_customer(customer)) != TASKS_PER_CUSTOMER:
                 raise CheckFailed(f"the search found {found} of {TASKS_PER_CUSTOMER} tasks of {customer}")
             found_s = time.monotonic() - started_s
+            day_s = await _time(self._system.find_next_day(NAMESPACES[0], customer))
         except SearchFailed as error:
             self._print("search", f"failed: {error}")
         return found_s, day_s
 
-    async def _search_until(self, end_s: float) -> tuple[list[float], list[float]]:
-        found_s, day_s, printed, printed_s = [], [], 0, time.monotonic()
+    async def _search_first(self) -> Figures:
+        """Connect, and measure the time until the first search succeeds, including any failed attempts."""
+        connect_s, started_s = await _time(self._system.connect()), time.monotonic()
+        while True:
+            waited_s = time.monotonic() - started_s
+            found_s, _ = await self._search()
+            if found_s < math.inf or waited_s > self._plan.timeout_s:
+                return {"Connecting, ms": connect_s * 1_000, "First search, ms": (waited_s + found_s) * 1_000}
+            await asyncio.sleep(0.1)
+
+    async def _search_until(self, end_s: float) -> None:
         while time.monotonic() < end_s:
-            durations_s = await self._search()
-            found_s.append(durations_s[0])
-            day_s.append(durations_s[1])
-            if time.monotonic() - printed_s > 2 * _SAMPLE_S:
-                self._print(
-                    "steady", _format_figures(describe_latencies("Search", found_s[printed:], 50, 100))
-                )
-                printed, printed_s = len(found_s), time.monotonic()
+            found_s, day_s = await self._search()
+            self._latencies_s[_FIND].append(found_s)
+            self._latencies_s[_NEXT_DAY].append(day_s)
             await asyncio.sleep(min(_SEARCH_PAUSE_S, end_s - time.monotonic()))
-        return found_s, day_s
 
     async def _count_finished(self) -> float:
         try:
@@ -300,7 +387,7 @@ class Run:
             await self._sample_usage()
 
     async def _sample_usage(self) -> Figures:
-        """Print the memory and disk usage of each server, and return that of the largest."""
+        """Print the memory and disk usage of each server, and return the figures of the current phase."""
         servers = self._system.list_servers()
         usage = await asyncio.to_thread(
             lambda: {name: (read_memory_mib(one), read_disk_mib(one)) for name, one in servers.items()}
@@ -308,14 +395,20 @@ class Run:
         parts = (f"{name} {memory:,.0f} / {disk:,.0f}" for name, (memory, disk) in usage.items())
         self._print("usage", f"{len(self.ledger):,} tasks created. Memory / disk in MiB: {', '.join(parts)}")
         memory_mib, disk_mib = map(max, zip(*usage.values(), strict=True))
-        return {"Largest server's memory, MiB": memory_mib, "Largest server's disk, MiB": disk_mib}
+        for name, mib in (
+            ("Searched server's peak memory, MiB", usage[self._system.searched][0]),
+            ("Any server's peak memory, MiB", memory_mib),
+            ("Peak disk, MiB", disk_mib),
+        ):
+            self._peak_usage[name] = max(mib, self._peak_usage.get(name, 0))
+        return self._peak_usage | {"Final disk, MiB": disk_mib}
 
     def _read_cpu_s(self) -> float:
         return read_cpu_s(self._system.list_servers().values()) + time.process_time()
 
     def _print(self, phase: str, text: str) -> None:
         elapsed_s = time.monotonic() - self._started_s
-        print(f"{self._system.name:<10} {elapsed_s:5.0f} s  {phase:<8}{text}", flush=True)
+        print(f"{self._name:<11} {elapsed_s:5.0f} s  {phase:<9}{text}", flush=True)
 
 
 def _format_figures(figures: Mapping[str, float]) -> str:
@@ -328,23 +421,8 @@ async def _time(operation: Awaitable[object]) -> float:
     return time.monotonic() - started_s
 
 
-async def _pace(
-    operation: Callable[[], Awaitable[None]], per_second: float, is_over: Callable[[], bool]
-) -> list[float]:
-    """Run `operation` at a fixed rate, and return its latencies.
-
-    A latency counts from the planned start, so it includes the wait for a caller if the system falls behind.
-    """
-    first_s, latencies_s = time.monotonic(), list[float]()
-    planned = (first_s + number / per_second for number in count())
-
-    async def call() -> None:
-        for planned_s in planned:
-            await asyncio.sleep(planned_s - time.monotonic())
-            if is_over():
-                return
-            await operation()
-            latencies_s.append(time.monotonic() - planned_s)
-
-    await asyncio.gather(*(call() for _ in range(_PACED_CALLERS)))
-    return latencies_s
+def _describe_steady_load(latencies_s: Mapping[str, list[float]]) -> Figures:
+    figures: Figures = {}
+    for name in ("Create", "Move", "Cancel", "Lateness", _FIND, _NEXT_DAY):
+        figures |= describe_latencies(name, latencies_s[name], 50, 99)
+    return figures

@@ -23,13 +23,17 @@ class SearchFailed(Exception):
 class System(Protocol):
     """A running cluster and its client. A write returns after two servers have synced it."""
 
-    name: str
+    searched: str
+    """The name of the server on which the searches run."""
 
     def list_servers(self) -> Mapping[str, Server]:
         """Return the running servers by name."""
 
     async def create(self, tasks: Sequence[Task]) -> None:
         """Create each task, unless an unfinished task holds its key."""
+
+    async def backfill(self, tasks: Sequence[Task]) -> None:
+        """Create the tasks in the way that an application's script would."""
 
     async def move(self, task: Task) -> None:
         """Give the waiting task with this key the due time of `task`. Raise an error if there is none."""
@@ -42,6 +46,9 @@ class System(Protocol):
 
     async def retain(self, namespaces: Sequence[str], retention_s: int) -> None:
         """Have finished tasks deleted after `retention_s`. This may run until it is canceled."""
+
+    async def connect(self) -> None:
+        """Open the connection for the searches, as soon as the server `searched` accepts it."""
 
     async def find_customer(self, customer: str) -> int:
         """Find a customer's tasks in all namespaces, and return their number."""
@@ -56,7 +63,7 @@ class System(Protocol):
         """Return a summary of the waiting tasks that one server stores for a range of due times."""
 
     async def restart(self) -> None:
-        """Kill the leader and start it again. Return when it serves requests."""
+        """Kill the leader, start it again, and make it `searched`. Return when it serves requests."""
 
     async def join(self) -> None:
         """Add an empty server. Return when it has caught up."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from benchmarks.far_ahead import phases
 from benchmarks.far_ahead.ledger import CheckFailed, State, read_clock_ms
 from benchmarks.far_ahead.on_z4 import start_z4
 from benchmarks.far_ahead.phases import Plan, Run
@@ -19,10 +20,11 @@ PLAN = Plan(tasks=1_000, burst_tasks=100, steady_s=1, per_second=10)
 
 
 async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
-    capsys: pytest.CaptureFixture[str],
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(phases, "_MINUTE_S", PLAN.steady_s / 7)
     async with start_z4() as system:
-        run = Run(system, PLAN)
+        run = Run("z4", system, PLAN)
         await run.run_all(Report())
         ledger = run.ledger
 
@@ -38,8 +40,10 @@ async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
                 await asyncio.sleep(HANG_TIMEOUT_S)
         assert failure.group_contains(CheckFailed, match="early")
 
-        impatient = Run(system, replace(PLAN, lost_after_s=0))
+        impatient = Run("z4", system, replace(PLAN, lost_after_s=0))
         impatient.ledger.add(read_clock_ms())
         with pytest.raises(CheckFailed, match="lost"):
             await impatient.wait_until_delivered()
-    assert "stream_rejected" not in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "minute 7: Create" in output and "% of minute 1" in output
+    assert "stream_rejected" not in output

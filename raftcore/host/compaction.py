@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,12 @@ log = structlog.get_logger()
 _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
 _MIN_RECLAIM_BYTES = 8 << 20
+_MIN_RECLAIM_RATIO = 4
+"""The minimum ratio of dropped to retained log bytes for a periodic reclamation.
+
+Reclaiming rewrites all retained entries, which delays every fsync on that disk. After a bulk load, they are
+large, and will be dropped soon.
+"""
 _REWRITE_RETRY_S = 600.0
 _PRESENT_ELECTION_TIMEOUTS = 10
 """How long the leader retains log entries for an unresponsive follower, in election timeouts."""
@@ -45,7 +52,7 @@ class Compactor:
         self._loop = loop
         self._snapshots = snapshots
         self._dropped_bytes = 0
-        self._log_reclaimed_s = time.monotonic()
+        self._reclaim_due_s = 0.0
         self._reclaimed_s = 0.0
         self._reminders = Reminders()
         self._rewrite_due_s = 0.0
@@ -119,8 +126,14 @@ class Compactor:
     def _should_reclaim(self) -> bool:
         """Return True if the log's files should be compacted to free the space of dropped entries."""
         config = self._context.config
-        is_due = time.monotonic() - self._log_reclaimed_s >= config.reclaim_interval_s
-        return self._dropped_bytes >= min(config.reclaim_bytes, _MIN_RECLAIM_BYTES if is_due else math.inf)
+        if self._dropped_bytes >= config.reclaim_bytes:
+            return True
+        if (now_s := time.monotonic()) < self._reclaim_due_s:
+            return False
+        # All members drop the same entries. The jitter keeps a majority from being slow at the same time.
+        self._reclaim_due_s = now_s + config.reclaim_interval_s * random.uniform(0.5, 1)  # noqa: S311
+        retained_bytes = sum(runner.log_sizes.above(Index(0)) for runner in self._context.runners.values())
+        return self._dropped_bytes >= max(_MIN_RECLAIM_BYTES, _MIN_RECLAIM_RATIO * retained_bytes)
 
     def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
         """Log a warning that the store has rejected an operation.
@@ -262,7 +275,7 @@ class Compactor:
         full.
         """
         self._dropped_bytes = 0
-        started_s = self._log_reclaimed_s = time.monotonic()
+        started_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
         try:
             await asyncio.shield(reclaiming)

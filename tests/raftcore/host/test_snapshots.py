@@ -124,6 +124,24 @@ async def test_log_space_is_reclaimed_periodically_under_a_light_load(peers: lis
             await asyncio.sleep(0.1)
 
 
+async def test_periodic_reclamation_does_not_rewrite_a_log_that_is_mostly_retained(peers: list[Peer]) -> None:
+    settings = SETTINGS | {"reclaim_bytes": 1 << 30, "reclaim_interval_s": 0.1}
+    settings |= {"trailing_entries": 20, "trailing_bytes": 1 << 30}
+    leader = peers[0]
+    await leader.start(bootstrap=True, **ENVIRONMENT | {"HOST_CONFIG": json.dumps(settings)})
+    await leader.until(lambda status: status["role"] == "LEADER")
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        # A reclamation would finish before the next compaction.
+        for count, first_index in ((45, 25), (5, 30)):
+            for _ in range(count):
+                await leader.call("propose", [["set", "padding", PADDING]])
+            while (await leader.call("report"))["first_index"] < first_index:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        assert "log_space_reclaimed" not in leader.log_text()
+        while "log_space_reclaimed" not in leader.log_text():
+            await leader.call("propose", [["set", "padding", ""]])
+
+
 async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
     await write(leader, 0, 1_000)

@@ -20,6 +20,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import Corrupt, DataLost, RaftError, ReadFailed, StateDamaged
 from raftcore.host.host import Host
 from raftcore.host.runner import ReplicaRunner
+from raftcore.host.snapshots import Manifest, OutgoingSnapshots
 from raftcore.host.states import state_directory
 from raftcore.storage.tables import RocksTable
 from tests.ports import free_address
@@ -264,27 +265,41 @@ async def test_single_host_reports_an_unusable_state_and_deletes_nothing(tmp_pat
 
 
 @pytest.mark.scenario
-@pytest.mark.parametrize("sender_verifies", [True, False])
+@pytest.mark.parametrize("moment", ["before the CRCs", "after the verification", "in transit"])
 async def test_damaged_snapshot_is_never_installed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sender_verifies: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: str
 ) -> None:
-    """The receiver of a damaged snapshot does not install it.
+    """The sender's verification finds earlier damage, and the receiver's check of the CRCs finds the rest."""
+    build_manifest, verify, read_chunks = Manifest.of, ReplicaRunner.verify, OutgoingSnapshots.chunks
 
-    The receiver must verify snapshots itself, because files can be damaged after the sender's check.
-    """
+    def damage_and_build(path: Path) -> Manifest:
+        flip_table(path)
+        return build_manifest(path)
 
-    async def skip(*_: object) -> None: ...
+    async def verify_and_damage(runner: ReplicaRunner, path: Path) -> None:
+        await verify(runner, path)
+        flip_table(path)
 
-    if not sender_verifies:
-        monkeypatch.setattr(ReplicaRunner, "verify", skip)
+    async def read_and_damage(*arguments: Any) -> AsyncIterator[bytes]:
+        async for data in read_chunks(*arguments):
+            yield bytes([data[0] ^ (len(data) > 50_000)]) + data[1:]
+
     async with cluster_of(tmp_path, 1, scrub_interval_s=0) as cluster:
-        flip_table(cluster.store(0))
+        if moment == "before the CRCs":
+            monkeypatch.setattr(Manifest, "of", damage_and_build)
+        elif moment == "after the verification":
+            monkeypatch.setattr(ReplicaRunner, "verify", verify_and_damage)
+        else:
+            monkeypatch.setattr(OutgoingSnapshots, "chunks", read_and_damage)
         leader, joiner = cluster.hosts[0], cluster._create("peer2", free_address())
         cluster.hosts.append(joiner)
         await joiner.start()
         adding = asyncio.create_task(leader.add_learner("peer2", joiner.config.address, 60))
         pulls = joiner._snapshots.incoming._pulls
-        await until(leader.damage if sender_verifies else lambda: FIRST in pulls and pulls[FIRST]._failures)
+        if moment != "in transit":
+            await until(leader.damage)
+        if moment != "before the CRCs":
+            await until(lambda: FIRST in pulls and pulls[FIRST]._failures)
         assert joiner.machine().applied == 0
         adding.cancel()
         await asyncio.gather(adding, return_exceptions=True)

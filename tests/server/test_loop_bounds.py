@@ -232,6 +232,7 @@ def purge(log: TaskLog) -> bytes:
     ("build", "per_entry"),
     [
         (lambda log: create(log, lambda _: NewTask("a")), 4),
+        (lambda log: create(log, lambda key: NewTask(key[-1])), 4),
         (lambda log: create(log, NewTask), 1),
         (lambda log: create(log, lambda key: NewTask("a", unique_key=key)), 1),
         (lambda log: create(log, lambda key: NewTask("a", limit_key=key)), 1),
@@ -241,7 +242,18 @@ def purge(log: TaskLog) -> bytes:
         (lambda log: log.builder.delete_namespace("a"), 1),
         (lambda log: log.builder.set_namespace("a", SettingsChange(paused=True)), 8),
     ],
-    ids=["plain", "namespaces", "unique", "limited", "request IDs", "purge", "pattern", "delete", "cheap"],
+    ids=[
+        "plain",
+        "mixed",
+        "namespaces",
+        "unique",
+        "limited",
+        "request IDs",
+        "purge",
+        "pattern",
+        "delete",
+        "cheap",
+    ],
 )
 def test_expensive_commands_do_not_share_an_entry(build: Callable[[TaskLog], bytes], per_entry: int) -> None:
     cluster, calls, data = Cluster(1), Calls(), build(TaskLog())

@@ -359,7 +359,7 @@ class History:
                 task = tasks.task_at(item.task_key)
                 assert task is not None
                 self.judge(task.id, self.wanted.pop(task.id), delivered=True)
-        next_us = reader.next_due_us(b"n", after=None)
+        next_us = reader.first_waiting_us(b"n")
         return None if next_us is None else max(next_us - now_us, 1)
 
     def judge(self, task_id: str, wanted: ExpectedDelivery, *, delivered: bool) -> None:

@@ -80,7 +80,7 @@ def test_next_due_time_is_never_later_than_first_task(tmp_path: Path, seed: int)
         first_us = min(index.live, default=None)
         if first_us is None:
             continue
-        assert reported_us is not None and now_us < reported_us <= first_us
+        assert now_us < reported_us <= first_us
     index.store.close()
 
 
@@ -91,10 +91,9 @@ class CountingReader(DueReader):
         super().__init__(store)
         self.scan_starts: list[bytes] = []
 
-    def next_due_us(self, namespace: bytes, after: bytes | None = None) -> int | None:
-        assert after is not None
+    def find_wake_us(self, level: bytes, after: bytes) -> int | None:
         self.scan_starts.append(after)
-        return super().next_due_us(namespace, after)
+        return super().find_wake_us(level, after)
 
 
 def test_deleted_entries_of_acked_leases_are_scanned_once(tmp_path: Path) -> None:

@@ -49,10 +49,11 @@ class _Backlog:
 class DueCounter:
     """Counts the tasks that are due for delivery in the local replica.
 
-    All time arguments are in monotonic cluster time.
+    All time arguments are in monotonic cluster time. The leader passes its ``reader``, which has floors.
     """
 
-    def __init__(self, state: ReplicatedState) -> None:
+    def __init__(self, state: ReplicatedState, reader: DueReader | None = None) -> None:
+        self._reader = reader
         self._state = state
         self._backlogs: dict[str, _Backlog] = {}
 
@@ -74,7 +75,7 @@ class DueCounter:
             return 0
         backlog = self._backlogs.get(namespace) or _Backlog()
         if backlog.scan is None and time.monotonic() >= backlog.reuse_until_s:
-            reader, applied_index = DueReader(store), self._state.applied_index()
+            reader, applied_index = self._reader or DueReader(store), self._state.applied_index()
             if (
                 applied_index == backlog.applied_index
                 and now_us >= backlog.counted_us

@@ -20,9 +20,9 @@ from zlib import crc32
 
 from raftcore import Store
 from z4sql.tasks.formats.clock_steps import ClusterMoment
-from z4sql.tasks.formats.keys import BIAS, LANE, SUFFIX_BYTES, TIME_BYTES, level_prefix, time_bytes
+from z4sql.tasks.formats.keys import LANE, SUFFIX_BYTES, level_prefix, time_bytes
 from z4sql.tasks.formats.record import NONE, STATE_AT, State, decode_order, read_wait_times
-from z4sql.tasks.ordering.due import Due, DueReader
+from z4sql.tasks.ordering.due import Due, DueReader, get_cursor_us
 from z4sql.tasks.ordering.lanes import LEVELS, LIMIT_KEY, Lane
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import NamespaceSettings
@@ -68,7 +68,7 @@ class Level:
                 self._cursor = found[-1]
             else:
                 self._cursor = self._ns_prefix + time_bytes(now_us + 1)
-                next_us = self._due.next_level_due_us(self._ns_prefix, self._cursor)
+                next_us = self._due.find_wake_us(self._ns_prefix, self._cursor)
                 self._wake_us = NEVER_US if next_us is None else next_us
         return self._ahead[0] if self._ahead else None
 
@@ -83,8 +83,7 @@ class Level:
             # key.
             self._cursor = min([cursor, *(first[:-1] for first in list(self._ahead)[:1])])
             self._ahead.clear()
-        at = len(self._ns_prefix)
-        self._wake_us = min(self._wake_us, int.from_bytes(cursor[at : at + TIME_BYTES], "big") - BIAS)
+        self._wake_us = min(self._wake_us, get_cursor_us(self._ns_prefix, cursor))
 
     @property
     def wake_us(self) -> int:

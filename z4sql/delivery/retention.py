@@ -73,13 +73,13 @@ _ARCHIVE_LATE_S: Final = 60
 """How long archiving may delay a task's deletion before a warning is logged, in seconds."""
 _SURVEY_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
-_RECENT_US: Final = 600_000_000
+_RECENT_US: Final = 120_000_000
 _CHECK_SPAN_US: Final = 4_000_000
 """The span of due times that one step of the search for missed tasks covers, in microseconds.
 
 The search yields to the event loop between steps. Only the most recent `_RECENT_US` of the index is divided
 into steps, because recent deliveries leave tombstones that slow a scan down. The older part is scanned in a
-single step.
+single step, which starts at the floor.
 """
 
 _log = structlog.get_logger()
@@ -120,12 +120,6 @@ class Retention:
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._examined: dict[bytes, _Examined] = {}
         """For each namespace's key prefix, the part of its backlog that the next scan can skip."""
-        self._floors: dict[bytes, bytes] = {}
-        """A position in the due-time index that precedes all due tasks, for each namespace's key prefix.
-
-        Scans start there to skip the tombstones of tasks that were already delivered. If the namespace has a
-        delivery queue, the queue's position is used instead.
-        """
         self._expiring: dict[bytes, Level] = {}
         """For each namespace's key prefix, a reader for the index that orders tasks by expiry time.
 
@@ -164,7 +158,6 @@ class Retention:
     def reset(self) -> None:
         """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
         self._positions.clear()
-        self._floors.clear()
         self._examined.clear()
         self._expiring.clear()
         self.sweep_list.resume_all()
@@ -175,14 +168,13 @@ class Retention:
         self.sweep_list.resume(namespace_of_level(level))
         if examined := self._examined.get(level):
             examined.cursor = min(examined.cursor, insertion.cursor)
-        if level in self._floors:
-            self._floors[level] = min(self._floors[level], insertion.cursor)
-        elif not level[0] and level[-1] == EXPIRING and namespace_of_level(level) in self._expiring:
+        if not level[0] and level[-1] == EXPIRING and namespace_of_level(level) in self._expiring:
             self._expiring[namespace_of_level(level)].on_insert(insertion.cursor)
 
     def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
-        return self._queues.get_cursor(name) or self._floors.get(namespace_prefix(name.encode()))
+        floor = self._context.due.get_floor(namespace_prefix(name.encode()))
+        return max(self._queues.get_cursor(name) or b"", floor or b"") or None
 
     async def _guard(self, loop: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -248,7 +240,8 @@ class Retention:
                 self._holding.discard(name)
                 for by_name in (self._positions, self.overdue_us, self._key_limits, self._lane_cursors):
                     by_name.pop(name, None)
-                for by_prefix in (self._floors, self._examined, self._expiring):
+                self._context.due.discard_floors(namespace_prefix(name.encode()))
+                for by_prefix in (self._examined, self._expiring):
                     by_prefix.pop(namespace_prefix(name.encode()), None)
             self._context.observer.on_survey_complete()
 
@@ -377,11 +370,12 @@ class Retention:
     def _start_scan(self, name: str, now: ClusterMoment) -> bytes | None:
         """Return the cursor after which a namespace's due tasks must be examined, or None if it has none."""
         ns_prefix, end = namespace_prefix(name.encode()), cursor_before(name.encode(), now.monotonic_us + 1)
+        previous = self._examined.pop(ns_prefix, None)
+        if self._context.due.advance_floor(ns_prefix, now.monotonic_us) is None:
+            return None
         _, first, _ = self._context.due.find_expirable(
             name.encode(), after=self._scan_start(name), until_us=now.monotonic_us, max_examined=1
         )
-        self._floors[ns_prefix] = first or end
-        previous = self._examined.pop(ns_prefix, None)
         if first is None:
             return None
         if previous is None or previous.until_us <= now.clock_us:
@@ -400,7 +394,8 @@ class Retention:
         now = ClusterMoment(now_us, context.clock_us(now_us))
         expiring = self._expiring.get(ns_prefix)
         if expiring is None:
-            expiring = self._expiring[ns_prefix] = Level(context.due, level_prefix(ns_prefix, EXPIRING))
+            context.due.advance_floor(level := level_prefix(ns_prefix, EXPIRING), now_us)
+            expiring = self._expiring[ns_prefix] = Level(context.due, level)
         expired: list[bytes] = []
         while len(expired) < MAX_RETIRED and expiring.first(now_us) is not None:
             expired.append(ns_prefix + expiring.take()[-SUFFIX_BYTES:])
@@ -507,15 +502,13 @@ class Retention:
         The age is reported as 0 while the namespace is paused.
         """
         context = self._context
-        now_us = context.builder.stamp_us()
-        first_us = None
+        now_us, ns_prefix, age_us = context.builder.stamp_us(), namespace_prefix(name.encode()), 0
+        levels = range(1, LEVELS) if context.due.has_levels(ns_prefix, LEVELS) else ()
+        firsts_us = [context.due.advance_floor(level_prefix(ns_prefix, level), now_us) for level in levels]
         if not settings.is_paused(context.clock_us(now_us)):
             first = context.due.due(name.encode(), after=self._scan_start(name), until_us=now_us, limit=1)
-            first_us = first[0].due_us if first else None
-            if context.due.has_levels(namespace_prefix(name.encode()), LEVELS):
-                waiting_us = context.due.first_waiting_us(name.encode())
-                first_us = min((us for us in (first_us, waiting_us) if us is not None), default=None)
-        age_us = 0 if first_us is None else max(now_us - first_us, 0)
+            firsts_us += [due.due_us for due in first]
+            age_us = now_us - min((us for us in firsts_us if us is not None), default=now_us)
         self.overdue_us[name] = age_us
         counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
         if counts["leased"]:

@@ -25,6 +25,8 @@ from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.new_tasks import NewTaskLeases
 from z4sql.tasks.commands.schedules import ON_TIME_US, SET_BACK_US, ScheduleCommands, find_due_occurrences
 from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.keys import BIAS
+from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.schedules import Schedule, load_schedule, scan_occurrences, schedule_names
 
 _POLL_S: Final = 0.5
@@ -89,6 +91,8 @@ class Scheduler:
         self._in_flight_bytes = 0
         self._cursor: tuple[int, bytes] | None = None
         """The due time and key of the last schedule read from the index. The next scan resumes there."""
+        self._floor_us = -BIAS
+        """A lower bound for the run times in the index. Every earlier run has left a tombstone."""
         self._rewind_at_s = 0.0
         self._steps: ClockSteps | None = None
         self._reads_whole_index = False
@@ -106,6 +110,9 @@ class Scheduler:
     def stop(self) -> None:
         if self._running is not None:
             self._running.cancel()
+
+    def on_applied(self, effects: Effects) -> None:
+        self._floor_us = min([self._floor_us, *effects.run_times_us])
 
     async def _run(self) -> None:
         while True:
@@ -141,11 +148,12 @@ class Scheduler:
         """
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
-            oldest_us, _ = next(scan_occurrences(self._context.store), (now_us, b""))
-            self._context.observer.record_schedule_lateness(max(now_us - oldest_us, 0) / 1e6)
+            runs = scan_occurrences(self._context.store, (self._floor_us, b""))
+            self._floor_us, _ = next(runs, (BIAS - 1, b""))
+            self._context.observer.record_schedule_lateness(max(now_us - self._floor_us, 0) / 1e6)
             self._rewind_at_s = self._loop.time() + _POLL_S
         wait_s = _POLL_S
-        for at_us, key in scan_occurrences(self._context.store, self._cursor):
+        for at_us, key in scan_occurrences(self._context.store, self._cursor or (self._floor_us, b"")):
             if at_us > now_us and not self._reads_whole_index:
                 wait_s = min((at_us - now_us) / 1e6, _POLL_S)
                 break

@@ -354,9 +354,9 @@ def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
     cursor = cursor_before(b"n", START_US + 2)
     found = reader.due(b"n", after=cursor, until_us=START_US + 2, limit=9)
     assert [due.next_attempt_at_us - START_US for due in found] == [2, 2]
-    assert reader.next_due_us(b"n", cursor) == START_US + 2
-    assert reader.next_due_us(b"n", found[-1].cursor) == START_US + 3
-    assert reader.next_due_us(b"nn") is None
+    assert reader.find_wake_us(b"\1n", cursor) == START_US + 2
+    assert reader.find_wake_us(b"\1n", found[-1].cursor) == START_US + 3
+    assert reader.first_waiting_us(b"nn") is None
 
 
 def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench: Bench) -> None:

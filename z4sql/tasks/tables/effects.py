@@ -53,6 +53,7 @@ class Effects:
         index_keys: The keys that were written to the due-time indexes.
         namespaces: The namespaces that were created or changed (True) or deleted (False).
         recounted: The namespaces whose number of tasks in some state, or of revoked leases, has changed.
+        run_times_us: The next run times that were written to the index of schedules.
     """
 
     def __init__(self) -> None:
@@ -60,15 +61,17 @@ class Effects:
         self.index_keys: list[bytes] = []
         self.namespaces: dict[bytes, bool] = {}
         self.recounted: set[bytes] = set()
+        self.run_times_us: list[int] = []
 
     @property
     def is_empty(self) -> bool:
-        return not (self.index_keys or self.namespaces or self.recounted)
+        return not (self.index_keys or self.namespaces or self.recounted or self.run_times_us)
 
     def clear(self) -> None:
         self.index_keys.clear()
         self.namespaces.clear()
         self.recounted.clear()
+        self.run_times_us.clear()
 
     def group_insertions(self, offset_us: int) -> Iterator[Insertion]:
         """Yield the new index entries by index and level. ``offset_us`` is the current clock offset."""

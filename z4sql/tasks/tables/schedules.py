@@ -27,6 +27,7 @@ from z4sql.tasks.formats.keys import (
     namespace_prefix,
     time_bytes,
 )
+from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.history import HistoryTable, compare
 from z4sql.tasks.tables.quotas import QuotaTable
 
@@ -147,7 +148,8 @@ def _count_plan_records(encoded: bytes) -> int:
 class ScheduleTable:
     """The schedules of a task state machine, including changes that are not written yet."""
 
-    def __init__(self, quotas: QuotaTable, history: HistoryTable) -> None:
+    def __init__(self, effects: Effects, quotas: QuotaTable, history: HistoryTable) -> None:
+        self._effects = effects
         self._quotas = quotas
         self._history = history
         self._store: Store
@@ -273,4 +275,5 @@ class ScheduleTable:
             self._batch.put(key, value)
             if (index_time_us := _STATE.unpack_from(value)[0]) != NO_RUN:
                 self._batch.put(OCCURRENCE + time_bytes(index_time_us) + key[1:], b"")
+                self._effects.run_times_us.append(index_time_us)
         self._unwritten[key] = value

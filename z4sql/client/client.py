@@ -76,6 +76,9 @@ class _InlineClient(AsyncClient):
     def _add_to_batch(self, request: pb.CreateTaskRequest) -> Awaitable[str]:
         return self._thread_batcher.add(request)
 
+    def _take_batch_slot(self) -> AbstractAsyncContextManager[None]:
+        return self._thread_batcher.take_slot()
+
     def create_for_loops(self) -> AsyncClient:
         """Return a client with the same settings whose unary methods suspend. `close` also closes it."""
         access, discovery = self._connection.access, self._connection.discovery

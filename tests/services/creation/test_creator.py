@@ -13,7 +13,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftcore import NotLeader
+from raftcore import NotLeader, OutcomeUnknown
+from tests.delivery.world import run
 from tests.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
@@ -25,7 +26,7 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.rpc.write_window import WINDOW_ITEMS
 from z4sql.services import create_tasks
 from z4sql.services.create_tasks import TaskCreates
-from z4sql.services.creation import admission, forwarder
+from z4sql.services.creation import admission, forwarder, resends
 from z4sql.services.creation.creator import MAX_GATHERED_TASKS, Creator
 from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
@@ -76,7 +77,7 @@ class Leader:
         self.log, self.machine = TaskLog(), opened(path)
         self.log.execute_command(self.machine, self.log.builder.set_quota("full", max_tasks=2))
         self.commands = 0
-        self._proposed: list[tuple[bytes, Callable[[bytes], None]]] = []
+        self._proposed: list[tuple[bytes, Callable[[Any], None]]] = []
         dispatcher: Any = SimpleNamespace(propose_create=lambda *item: self._proposed.append(item))
         host = SimpleNamespace(on_apply=lambda _: None)
         forwarding = SimpleNamespace(is_ready_leader=True)
@@ -404,3 +405,49 @@ async def test_streamed_create_does_not_overtake_an_undecided_one(is_leader_agai
         while order.diverted_count:
             await asyncio.sleep(0)
     assert [task.namespace for tasks in sent for task in tasks] == ["a", "b", "c"]
+
+
+def encode_large_batch(request_id: str = "id", namespace: str = "a", count: int = 10) -> bytes:
+    tasks = [Task(namespace=namespace, payload=bytes(3_000))] * count
+    return pb.CreateTasksRequest(request_id=request_id, tasks=tasks).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "resent_s", "commands"),
+    [
+        pytest.param(encode_large_batch(), None, 3, 1, id="in progress"),
+        pytest.param(encode_large_batch(count=1), None, 3, 1, id="one task"),
+        pytest.param(encode_large_batch(), None, 5, 1, id="just finished"),
+        pytest.param(encode_large_batch(), None, 5 + resends.RETENTION_S, 2, id="finished long ago"),
+        pytest.param(encode_large_batch(namespace="full"), None, 5, 2, id="rejected"),
+        pytest.param(encode_large_batch(""), None, 3, 2, id="no request ID"),
+        pytest.param(encode_large_batch(), encode_large_batch(namespace="b"), 3, 2, id="other content"),
+    ],
+)
+def test_batch_that_is_resent_through_a_follower_is_not_proposed_again(
+    tmp_path: Path, first: bytes, second: bytes | None, resent_s: float, commands: int
+) -> None:
+    async def check() -> None:
+        leader, results, loop = Leader(tmp_path), list[Any](), asyncio.get_running_loop()
+        leader.creator.create_batch(first, results.append, 3, "@1", creator="ada")
+        forwarded = (second or first) + forwarder.encode_creators(["ada"])
+        loop.call_later(resent_s, leader.creator.create_batch, forwarded, results.append, None, "@2")
+        for _ in range(5):
+            await asyncio.sleep(4)
+            leader.commit()
+        assert leader.commands == commands
+        assert [type(result) for result in results] == [BatchResponse] * 2
+        assert commands == 2 or results[0] == results[1]
+
+    run(check())
+
+
+async def test_resent_batch_shares_an_unknown_outcome_and_can_be_retried(tmp_path: Path) -> None:
+    leader, results = Leader(tmp_path), list[Any]()
+    for _ in range(2):
+        leader.creator.create_batch(encode_large_batch(), results.append, None)
+    leader._proposed.pop()[1](OutcomeUnknown())
+    assert [result.reason for result in results] == ["OUTCOME_UNKNOWN"] * 2
+    leader.creator.create_batch(encode_large_batch(), results.append, None)
+    leader.commit()
+    assert results[2].counts == {"a": 10}

@@ -940,3 +940,17 @@ async def test_flooding_client_that_does_not_read_is_disconnected() -> None:
             async with asyncio.timeout(HANG_TIMEOUT_S):
                 while listener.connections_count:
                     await asyncio.sleep(0.01)
+
+
+@pytest.mark.parametrize("state", ["idle", "unauthenticated", "open stream"])
+async def test_only_an_idle_authenticated_client_may_ignore_pings_for_long(state: str) -> None:
+    limits = ConnectionLimits(ping_s=0.2, frozen_s=1.0 if state == "idle" else 2 * HANG_TIMEOUT_S)
+    config = ListenerConfig(limits=limits, is_authenticated=lambda _: state != "unauthenticated")
+    body = b"" if state == "open stream" else frame(DATA, END_STREAM, 1, message(b"x"))
+    async with serving(config) as listener, asyncio.timeout(HANG_TIMEOUT_S):
+        started_s = asyncio.get_running_loop().time()
+        reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
+        writer.write(OPENING + header(1, request(b"/test.Service/Echo")) + body)
+        assert await reader.read()
+        writer.close()
+        assert state != "idle" or asyncio.get_running_loop().time() - started_s > 0.9

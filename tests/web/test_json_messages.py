@@ -37,7 +37,7 @@ _requests = st.builds(
     metadata=st.dictionaries(_text, _text, max_size=3),
     payload=st.binary(max_size=8),
     tts_seconds=_int64,
-    tts_ms=st.integers(0, (1 << 32) - 1),
+    tts_ms=st.integers(0, (1 << 64) - 1),
 )
 
 

@@ -25,6 +25,7 @@ from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
 from tests.follower_lag import sitecustomize
+from tests.quick_release import sitecustomize as quick_release
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client.runtime.worker_log import log as worker_log
@@ -107,6 +108,25 @@ def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(LocalCluster, "__enter__", enter)
         patch.setattr("raftcore.host.replicas.Replica", sitecustomize.LaggingReplica)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def quick_releases() -> Iterator[None]:
+    """Make all peers release the tasks of a crashed worker early. See `tests.quick_release.sitecustomize`."""
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(quick_release.__file__).parent)])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", os.pathsep.join(paths))
+        patch.setenv(quick_release.VARIABLE, "1")
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def real_reconnect_timeouts(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Exempt the peers that a module starts from `quick_releases`, if the module has the marker."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("real_reconnect_timeout"):
+            patch.delenv(quick_release.VARIABLE)
         yield
 
 

@@ -13,9 +13,15 @@ import pytest
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
+from tests.waiting import until
 from z4sql.delivery.consumer import CloseReason, Consumer, SessionClaim
 from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, RECONNECT_TIMEOUT_S, SessionTakenOver
+from z4sql.delivery.sessions import (
+    FAILOVER_RECONNECT_TIMEOUT_S,
+    RECONNECT_TIMEOUT_S,
+    SessionTakenOver,
+    get_long_reconnect_s,
+)
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
@@ -40,7 +46,8 @@ class Client:
         self._session = session
         self._by_calls = is_unary
         self._report_start = report_start
-        self.stream = 0
+        self.stream = self.timeout_ms = 0
+        self.long_reconnect = False
         self.tokens: dict[str, int] = {}
         """The lease tokens of the tasks that this client holds, by task ID."""
         self.received: list[str] = []
@@ -61,6 +68,8 @@ class Client:
                 frozenset(self.tokens.values()),
                 self._by_calls,
                 self._report_start,
+                self.timeout_ms,
+                long_reconnect=self.long_reconnect,
             ),
             listener=Listener(on_closed=self.closed.append),
         )
@@ -380,5 +389,71 @@ def test_session_keeps_its_leases_when_it_adds_a_namespace(tmp_path: Path) -> No
         owner.namespaces = ("m", "n*")
         await owner.connect(0)
         assert owner.closed == [CloseReason.TAKEN_OVER] and len(owner.consumer.held) == 10
+
+    run(check())
+
+
+@pytest.mark.parametrize(
+    ("version", "events", "confirmed_s", "released_s"),
+    [
+        (9, "break", 30, 30),
+        (9, "close", 30, 0),
+        (9, "depose", 30, 45),
+        (9, "break wait depose wait depose", 30, 45),
+        (9, "depose wait connect break wait connect break", 30, 30),
+        (8, "break", 0, 3),
+        (8, "depose", 0, 30),
+        (8, "upgrade break", 30, 30),
+        (8, "upgrade depose", 30, 45),
+        (8, "depose wait upgrade connect break", 30, 30),
+    ],
+)
+def test_every_leader_honors_the_confirmed_reconnect_timeout(
+    tmp_path: Path, version: int, events: str, confirmed_s: int, released_s: int
+) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1, cluster_version=version)
+        own, other = Client(world, b"m" * 16), Client(world)
+        own.long_reconnect = True
+        await deliver(world, own, count=3, received=3)
+        for event in events.split():
+            match event:
+                case "break" | "close":
+                    own.consumer.leave(broken=event == "break")
+                case "depose":
+                    world.depose(from_snapshot=True)
+                case "wait":
+                    await asyncio.sleep(28)
+                case "connect":
+                    await own.connect(0)
+                case _:
+                    await world.execute_command(world.builder.raise_cluster_version(9))
+        assert get_long_reconnect_s(own.consumer) == confirmed_s
+        started_s = world.loop.time()
+        await other.connect(3)
+        await until(lambda: other.consumer.has_ready)
+        assert released_s <= world.loop.time() - started_s < released_s + 1
+
+    run(check())
+
+
+@pytest.mark.parametrize("has_crashed", [True, False])
+def test_attempt_of_a_disconnected_worker_times_out_only_if_the_worker_returns(
+    tmp_path: Path, has_crashed: bool
+) -> None:
+    """A crash costs the tasks of a worker no attempt, even if their timeout is shorter than its session."""
+
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        own = Client(world, b"m" * 16)
+        own.long_reconnect, own.timeout_ms = True, 10_000
+        ids = await deliver(world, own, count=3, received=3)
+        own.consumer.leave(broken=True)
+        await asyncio.sleep(30 if has_crashed else 20)
+        if not has_crashed:
+            await own.connect(0)
+        await asyncio.sleep(1)
+        assert attempts(world, ids) == {0 if has_crashed else 1}
+        assert len(world.revoked().leases) == (0 if has_crashed else 3)
 
     run(check())

@@ -7,7 +7,9 @@ imports this module at startup.
 
 from __future__ import annotations
 
+import runpy
 from collections import deque
+from pathlib import Path
 
 import raftcore.replica
 from raftcore.core.raft import RaftCore
@@ -62,3 +64,5 @@ class LaggingReplica(Replica):
 
 if __name__ == "sitecustomize":
     raftcore.replica.Replica = LaggingReplica  # type: ignore[misc]  # before the host imports it
+    # Python imports only the first module of this name.
+    runpy.run_path(str(Path(__file__).parents[1] / "quick_release" / "sitecustomize.py"), run_name=__name__)

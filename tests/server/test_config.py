@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.client.consumer import stream
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
+from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
+from z4sql.rpc import forwarding
 from z4sql.server.config import (
     ConfigError,
     check_setting,
@@ -26,12 +26,14 @@ def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None
     new leader releases them to other consumers. The consumer does not notice the failover while the old
     leader keeps responding. That can last for an election timeout plus a heartbeat interval after the old
     leader loses its quorum. Meanwhile, a peer with a much shorter election timeout can become the new leader
-    almost immediately.
+    almost immediately. A follower that relays the stream may need its keepalive to notice the end.
     """
-    slack_s = FAILOVER_RECONNECT_TIMEOUT_S - stream._CONTACT_S - stream._RECONNECT_S
-    for name in ("election_timeout", "heartbeat_interval"):
+    options = dict(forwarding._CHANNEL)
+    relay_s = sum(int(str(options[f"grpc.keepalive_{name}_ms"])) for name in ("time", "timeout")) / 1000
+    slack_s = FAILOVER_RECONNECT_TIMEOUT_S - LONG_RECONNECT_TIMEOUT_S - relay_s
+    for name, share in (("election_timeout", 0.8), ("heartbeat_interval", 0.2)):
         with pytest.raises(ValueError, match="must be a duration from"):
-            check_setting(name, f"{slack_s / 2}s")
+            check_setting(name, f"{slack_s * share:.1f}s")
 
 
 def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Path) -> None:

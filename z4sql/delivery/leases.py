@@ -153,6 +153,11 @@ class TaskLease:
     """True if the task was delivered by a unary call, so that its consumer has no connection."""
     timeout_ms: int = 0
     """The attempt's time limit in milliseconds, or 0 if it had none when the task was leased."""
+    is_timeout_deferred: bool = False
+    """True while the leader waits for the consumer to reconnect, during which the attempt cannot time out.
+
+    If the worker has crashed, a timeout would hide the cause and cost each of its tasks an attempt.
+    """
     losses: int = 0
     """The number of earlier attempts at this task that ended because the worker was lost."""
     had_companion: bool = False
@@ -569,7 +574,11 @@ class LeaseTable:
 
     def time_out(self, lease: TaskLease, timeout_ms: int) -> None:
         """Fail an attempt that has exceeded its timeout, and revoke its lease."""
-        if lease not in self or self._is_ending(lease.task_key, lease.started_us):
+        if (
+            lease not in self
+            or lease.is_timeout_deferred
+            or self._is_ending(lease.task_key, lease.started_us)
+        ):
             return
         error = f"the attempt timed out after {timeout_ms / 1000:g} s"
         item = Settlement(

@@ -32,12 +32,18 @@ from z4sql.tasks.tables.namespaces import ANY
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
-FAILOVER_RECONNECT_TIMEOUT_S: Final = 30.0
+LONG_RECONNECT_TIMEOUT_S: Final = 30.0
+"""The same timeout for a consumer that requests `SessionClaim.long_reconnect`, in seconds."""
+FAILOVER_RECONNECT_TIMEOUT_S: Final = 45.0
 """How long a consumer has to reconnect to a new leader after a failover, in seconds.
 
-This timeout is longer than `RECONNECT_TIMEOUT_S`, because a client may not notice that the old leader is
-unreachable until a keepalive ping times out.
+It exceeds `LONG_RECONNECT_TIMEOUT_S` by the time for which a deposed leader, and then a follower that relays
+its stream, can still confirm contact. It applies to every stream, because a grant cannot show which timeout
+its consumer relies on: the consumer may have obtained the longer one after the grant.
 """
+_VERSION_8_FAILOVER_TIMEOUT_S: Final = 30.0
+_LONG_RECONNECT_SINCE: Final = 9
+"""The cluster version from which every future leader waits for `FAILOVER_RECONNECT_TIMEOUT_S`."""
 _SWEEP_S: Final = 30.0
 """The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""
 _SESSIONS_PER_SWEEP: Final = 2_500
@@ -50,6 +56,15 @@ Only a client that uses one session ID for many different subscriptions reaches 
 
 class SessionTakenOver(Exception):
     """The stream was rejected because the client has already opened a newer stream for the same session."""
+
+
+def get_long_reconnect_s(consumer: Consumer) -> float:
+    """Return `LONG_RECONNECT_TIMEOUT_S` if it applies to ``consumer``, or 0 otherwise.
+
+    The cluster version never decreases, so the client may rely on a positive result from then on.
+    """
+    is_granted = consumer.claim.long_reconnect and consumer.cluster_version >= _LONG_RECONNECT_SINCE
+    return LONG_RECONNECT_TIMEOUT_S if is_granted else 0.0
 
 
 @dataclass(slots=True)
@@ -93,9 +108,9 @@ class Sessions:
             if session.is_unary:
                 self._inherited.append((terms.session, scope, session))
             else:
-                session.timer = self._loop.call_later(
-                    FAILOVER_RECONNECT_TIMEOUT_S, self._expire, terms.session, scope, session
-                )
+                is_upgraded = self._context.builder.cluster_version() >= _LONG_RECONNECT_SINCE
+                timeout_s = FAILOVER_RECONNECT_TIMEOUT_S if is_upgraded else _VERSION_8_FAILOVER_TIMEOUT_S
+                session.timer = self._loop.call_later(timeout_s, self._expire, terms.session, scope, session)
         session.stream = max(session.stream, terms.session_stream)
         session.leases.append(lease)
 
@@ -195,7 +210,8 @@ class Sessions:
         if session is not None and session.consumer is consumer:
             session.consumer = None
             session.leases += leases
-            session.timer = self._loop.call_later(RECONNECT_TIMEOUT_S, self._expire, name, scope, session)
+            timeout_s = max(RECONNECT_TIMEOUT_S, get_long_reconnect_s(consumer) if leases else 0.0)
+            session.timer = self._loop.call_later(timeout_s, self._expire, name, scope, session)
         elif session is not None and session.consumer is None and session.timer is None:
             # The last lease of a unary caller has ended.
             self._expire(name, scope, session)

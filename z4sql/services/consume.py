@@ -21,7 +21,7 @@ from z4sql.delivery.consumer import (
 )
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
 from z4sql.delivery.leases import TaskLease
-from z4sql.delivery.sessions import SessionTakenOver
+from z4sql.delivery.sessions import SessionTakenOver, get_long_reconnect_s
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
@@ -90,6 +90,7 @@ class ConsumeStream:
         self._own_address = own_address
         self._context = context
         self._end = StreamEnd()
+        self._is_long_reconnect_confirmed = False
 
     async def run(self) -> None:
         """Serve the stream until the client has stopped sending and all of its acks and nacks are confirmed.
@@ -119,7 +120,8 @@ class ConsumeStream:
                 leader_service_address=self._own_address,
                 cluster_version=consumer.cluster_version,
             )
-            await self._context.write(pb.ConsumeResponse(started=started).SerializeToString())
+            response = pb.ConsumeResponse(started=started).SerializeToString()
+            await self._context.write(response + self._confirm_long_reconnect(consumer))
             await self._process_message(consumer, settler, request)
             self._end.track_reader(call_task(self._read(consumer, settler)))
             await self._write(consumer, settler)
@@ -127,6 +129,13 @@ class ConsumeStream:
         finally:
             self._end.cancel()
             consumer.leave(broken=broken)
+
+    def _confirm_long_reconnect(self, consumer: Consumer) -> bytes:
+        """Return the field that confirms the request, once. An upgrade can grant it on an open stream."""
+        if self._is_long_reconnect_confirmed or not (timeout_s := get_long_reconnect_s(consumer)):
+            return b""
+        self._is_long_reconnect_confirmed = True
+        return pb.ConsumeResponse(reconnect_timeout_ms=int(timeout_s * 1000)).SerializeToString()
 
     async def _read(self, consumer: Consumer, settler: Settler) -> None:
         """Process the messages of the client until it closes its side of the stream."""
@@ -164,7 +173,7 @@ class ConsumeStream:
                     parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
                 parts.append(settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE))
                 if data := b"".join(parts):
-                    await self._context.write(data)
+                    await self._context.write(data + self._confirm_long_reconnect(consumer))
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)
             if self._end.is_input_closed() and not settler.pending:
@@ -232,6 +241,8 @@ def _claim(start: pb.ConsumeStart) -> SessionClaim:
         raise invalid(
             "start.session_stream", "must be at least 1, and must increase with each stream of the session"
         )
+    if start.long_reconnect and not start.session:
+        raise invalid("start.long_reconnect", "requires a session")
     return SessionClaim(
         start.session,
         start.session_stream,
@@ -239,6 +250,7 @@ def _claim(start: pb.ConsumeStart) -> SessionClaim:
         report_start=start.report_start,
         timeout_ms=start.timeout_ms,
         process_id=start.process_id,
+        long_reconnect=start.long_reconnect,
     )
 
 

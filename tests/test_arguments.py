@@ -7,35 +7,19 @@ import time
 import timeit
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import Any
 from uuid import UUID
 
 import pytest
-from celery import Celery
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kombu.compression import compress
-from kombu.serialization import dumps
 
+from tests.celery_payloads import celery_payload
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.contrib.celery import envelopes
 
 pytestmark = pytest.mark.fast
 
-APP = Celery(set_as_current=False)
 ORDER = UUID(int=7)
-
-
-def celery_payload(
-    *args: object, protocol: int = 2, serializer: str = "json", compression: str = "", **options: Any
-) -> bytes:
-    """Return the payload that the transport stores for the message that Celery builds."""
-    headers, properties, body, _ = APP.amqp.task_protocols[protocol]("the-id", "charge", args, **options)
-    content_type, encoding, data = dumps(body, serializer)
-    if compression:
-        data, headers["compression"] = compress(data, compression)
-    envelope = {"body": data, "content-type": content_type, "content-encoding": encoding}
-    return envelopes.encode(envelope | {"headers": headers, "properties": properties | {"delivery_info": {}}})
 
 
 def read_values(payload: bytes) -> list[str]:

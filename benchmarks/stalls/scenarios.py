@@ -14,6 +14,7 @@ from urllib.error import HTTPError
 import grpc
 from google.protobuf.message import Message
 
+from benchmarks.stalls.payloads import build_hostile_payloads
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import StepSuffix
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
@@ -88,6 +89,26 @@ async def large_metadata(caller: Caller) -> None:
     await caller.fetch("/z4.Collection/ListTasks", {"namespace": "metadata", "page_size": 1_000})
     await caller.call("Queue/Lease", pb.LeaseRequest(namespaces=["metadata"], max_tasks=1_000, wait_ms=5_000))
     await caller.call("Admin/GetRows", pb.GetRowsRequest(table="leases"))
+
+
+async def hostile_payloads(caller: Caller) -> None:
+    """Create tasks whose terms are expensive, both for the create command and for the background job."""
+    for size_bytes, count in ((150, 1_000), (2_000, 100), (100_000, 2), (1_000_000, 1)):
+        for payload in build_hostile_payloads(size_bytes).values():
+            await caller.create([pb.CreateTaskRequest(namespace="hostile", payload=payload)] * count)
+    await asyncio.sleep(5)
+    purge = pb.ChangeTasksRequest(namespace="hostile", change="purge", all_tasks=True)
+    await caller.call("Collection/ChangeTasks", purge)
+
+
+async def index_packing(caller: Caller) -> None:
+    """Fill runs of the search index with the most terms, and delete half of each so that it is repacked."""
+    payloads = [json.dumps([*range(31 * n, 31 * n + 31)]).encode() for n in range(10_000)]
+    await caller.create(
+        [pb.CreateTaskRequest(namespace=f"packed{n % 2}", payload=each) for n, each in enumerate(payloads)]
+    )
+    purge = pb.ChangeTasksRequest(namespace="packed0", change="purge", all_tasks=True)
+    await caller.call("Collection/ChangeTasks", purge)
 
 
 async def rejected_input(caller: Caller) -> None:
@@ -463,7 +484,15 @@ SCENARIOS: Final[dict[str, Scenario]] = {
         *(keyed_tasks, large_metadata, rejected_input, json_bodies, bulk_changes, delete_namespace),
         *(settlements, departing_consumers, many_consumers, key_batches, watchers, disconnect),
         *(tiny_tasks, suspects, polling_process, automatic_renewals, throttled_namespaces, pattern_credit),
-        *(expiring_leases, many_steps, heavy_records, single_changes, takeover),
+        *(
+            expiring_leases,
+            many_steps,
+            heavy_records,
+            single_changes,
+            takeover,
+            hostile_payloads,
+            index_packing,
+        ),
         *(write_flood, payload_flood, forwarded_batches, many_connections, large_values),
         # new_namespaces creates the namespaces that the three scenarios after it use.
         *(new_namespaces, list_namespaces, pattern_settings, pattern_lease),

@@ -234,9 +234,11 @@ class Compactor:
         targets = self._rewrite_targets
         try:
             for runner in runners:
-                if not await runner.has_erased(
-                    self._erasure_targets.setdefault(runner.shard, runner.applied)
-                ):
+                is_first = runner.shard not in self._erasure_targets
+                index = self._erasure_targets.setdefault(runner.shard, runner.applied)
+                if not await runner.has_erased(index):
+                    if is_first:
+                        log.info("rewrite_waits_for_leader", shard=runner.shard)
                     return
             for runner in runners:
                 if not runner.stopped and runner.durable < targets.get(runner.shard, math.inf):

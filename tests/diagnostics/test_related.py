@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from tests.celery_payloads import celery_payload
 from tests.cli.base.test_output import TASK
-from tests.test_arguments import celery_payload
 from z4sql.arguments import format_arguments
 from z4sql.diagnostics.related import name_task
 

@@ -20,6 +20,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from tests.celery_payloads import celery_payload
 from tests.sql.planner_tables import NOW_US
 from tests.sql.scan.test_saved_columns import start_process
 from tests.sql.scan.test_search_index import (
@@ -34,7 +35,6 @@ from tests.sql.scan.test_search_index import (
 )
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog
-from tests.test_arguments import celery_payload
 from z4sql import arguments
 from z4sql.arguments import format_argument_values
 from z4sql.sql.context import StatementContext

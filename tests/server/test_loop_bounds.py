@@ -231,8 +231,8 @@ def purge(log: TaskLog) -> bytes:
 @pytest.mark.parametrize(
     ("build", "per_entry"),
     [
-        (lambda log: create(log, lambda _: NewTask("a")), 4),
-        (lambda log: create(log, lambda key: NewTask(key[-1])), 4),
+        (lambda log: create(log, lambda _: NewTask("a")), 3),
+        (lambda log: create(log, lambda key: NewTask(key[-1])), 3),
         (lambda log: create(log, NewTask), 1),
         (lambda log: create(log, lambda key: NewTask("a", unique_key=key)), 1),
         (lambda log: create(log, lambda key: NewTask("a", limit_key=key)), 1),
@@ -240,7 +240,7 @@ def purge(log: TaskLog) -> bytes:
         (purge, 1),
         (lambda log: log.builder.set_namespace("a*", SettingsChange(paused=True)), 1),
         (lambda log: log.builder.delete_namespace("a"), 1),
-        (lambda log: log.builder.set_namespace("a", SettingsChange(paused=True)), 8),
+        (lambda log: log.builder.set_namespace("a", SettingsChange(paused=True)), 9),
     ],
     ids=[
         "plain",
@@ -258,10 +258,10 @@ def purge(log: TaskLog) -> bytes:
 def test_expensive_commands_do_not_share_an_entry(build: Callable[[TaskLog], bytes], per_entry: int) -> None:
     cluster, calls, data = Cluster(1), Calls(), build(TaskLog())
     cluster.elect(1)
-    for number in range(8):
+    for number in range(9):
         cluster[1].propose(data, calls.done(number), estimate_cost_us(data))
     cluster.settle()
-    assert cluster.nodes[1].groups == [per_entry] * (8 // per_entry)
+    assert cluster.nodes[1].groups == [per_entry] * (9 // per_entry)
 
 
 def test_expensive_entries_are_applied_one_at_a_time(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 Half of the tasks are done, 45% wait, and 5% have failed with a traceback. Both servers have their default
 settings, and their files are in the page cache. Each query is measured in these situations:
 
-- cold: The first query on a server that has no index. z4 has just started, and has cached nothing.
+- cold: The first query. z4 has just started, and has cached nothing. PostgreSQL has no index yet.
 - warm: The median of three runs with moving time bounds, after both servers have built their indexes.
 - during writes: The median of five runs one second apart, while each server creates and finishes 200 tasks
   per second in the ten largest namespaces.
@@ -18,6 +18,7 @@ queries must skip most of them.
 from __future__ import annotations
 
 import argparse
+import itertools
 import random
 import shutil
 import statistics
@@ -34,21 +35,23 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import grpc
 import psycopg
 
 from benchmarks.apps.servers import start_postgresql
-from benchmarks.reads import wait_until_idle, wait_until_indexed, z4_server
+from benchmarks.reads import wait_until_cached, wait_until_idle, z4_server
 from benchmarks.releases import CURRENT, add_release_argument
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.cluster.shards import TASKS
 from z4sql.proto.fields import Extra
+from z4sql.proto.z4_pb2 import ClusterInfo
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.events import EventKind
 from z4sql.tasks.formats.failures import add_failure
-from z4sql.tasks.formats.keys import COUNTER, TASK, encode_suffix, namespace_prefix
+from z4sql.tasks.formats.keys import COUNTER, SEARCH_STATE_KEY, TASK, encode_suffix, namespace_prefix
 from z4sql.tasks.formats.record import NONE, STATE_NAMES, Record, State, new_record
 
 NAMESPACES: Final = [f"shop.function_{number:02}" for number in range(100)]
@@ -165,6 +168,7 @@ def generate_tasks(count: int, customers: int, finished_days: int, choose: rando
 def load(store: Store, cursor: psycopg.Cursor[Any], count: int, finished_days: int) -> None:
     """Write the same tasks to both servers. The sizes of the namespaces follow Zipf's law."""
     cursor.execute(TABLES)
+    sequences = itertools.count(1 << 50)  # Later tasks must not get the same numbers.
     choose, weights = random.Random(1), [1 / rank for rank, _ in enumerate(NAMESPACES, 1)]
     for name, weight in zip(NAMESPACES, weights, strict=True):
         tasks = sorted(
@@ -172,8 +176,8 @@ def load(store: Store, cursor: psycopg.Cursor[Any], count: int, finished_days: i
         )
         batch, space, failures = Batch(), namespace_prefix(name.encode()), []
         with cursor.copy("COPY tasks FROM STDIN") as copy:
-            for number, task in enumerate(tasks):
-                batch.put(TASK + space + encode_suffix(task.due_us, number), task.encode())
+            for task in tasks:
+                batch.put(TASK + space + encode_suffix(task.due_us, next(sequences)), task.encode())
                 due = datetime.fromtimestamp(task.due_us / 1e6, UTC)
                 copy.write_row(
                     (name, due, STATE_NAMES[task.state], task.metadata, task.payload, task.duration_ms)
@@ -185,9 +189,17 @@ def load(store: Store, cursor: psycopg.Cursor[Any], count: int, finished_days: i
                 copy.write_row(row)
         counts = Counter(task.state for task in tasks)
         batch.put(COUNTER + space, b"".join(struct.pack("<Q", counts[state]) for state in State))
+        batch.delete(SEARCH_STATE_KEY)  # The peer then indexes the tasks, as after an upgrade.
         store.write(batch)
         store.flush()
     cursor.execute("VACUUM ANALYZE")
+
+
+def wait_until_indexed(address: str) -> None:
+    with grpc.insecure_channel(address) as channel:
+        get_info = channel.unary_unary("/z4.Admin/GetClusterInfo", None, ClusterInfo.FromString)
+        while not (info := get_info(b"")).HasField("search_index") or info.search_index.missing_tasks:
+            time.sleep(1)
 
 
 @contextmanager
@@ -265,13 +277,15 @@ def measure(
     cluster.stop()
     with closing(Store.open(next(peer.directory.glob(f"db/state-{TASKS}-*")), wal=False)) as store:
         load(store, postgresql, options.tasks, options.finished_days)
+    cluster.form()
+    wait_until_indexed(peer.service_address)
     for title in QUERIES:
         cluster.stop()
         shutil.rmtree(peer.directory / "db" / "sql")
         cluster.form()
         compare(cluster, postgresql, title, "cold")
     postgresql.execute(INDEXES)
-    wait_until_indexed(z4_server(cluster))
+    wait_until_cached(z4_server(cluster))
     for title in QUERIES:
         compare(cluster, postgresql, title, "warm", runs=3)
     with write_tasks(peer.service_address, postgresql_url):

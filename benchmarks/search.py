@@ -5,8 +5,8 @@
 The queries cover all namespaces and all delivery times. z4 uses its search index, and MySQL uses an index on
 a generated column that holds the user ID. z4 also searches for a value in the tasks' arguments.
 
-The goal is for z4 to respond within 100 ms once its index is loaded, and within 2 s to the first query after
-a restart. The files of both servers remain in the operating system's page cache during a restart.
+The goal is for z4 to respond within 30 ms, and within 0.5 s to the first query after a restart. The files of
+both servers remain in the operating system's page cache during a restart.
 
 To avoid creating the tasks again, pass ``--directory`` with the data directory of an earlier run of this
 benchmark or of ``benchmarks.reads --idle-stored``.
@@ -39,7 +39,6 @@ from benchmarks.reads import (
     run_once,
     shift_range_end,
     wait_until_idle,
-    wait_until_indexed,
     z4_server,
 )
 from benchmarks.reference import Reference
@@ -63,16 +62,14 @@ QUERIES: Final = {
     "1 task in 5,000": f"{SELECT}metadata->>'$.user_id' = 'user77@example.com'",
 }
 FIND: Final = (
-    f"""{SELECT}(metadata LIKE '%"{USER}"%' COLLATE utf8mb4_0900_ai_ci OR last_error LIKE '%{USER}%'"""
+    f"""{SELECT}(keywords LIKE '%"{USER}"%' COLLATE utf8mb4_0900_ai_ci"""
     f" OR request_id = '{USER}' OR unique_key = '{USER}') ORDER BY deliver_at DESC, id DESC LIMIT 51"
 )
 """A query like the one that the console's Find box sends. MySQL cannot use its index for this query."""
 BY_ARGUMENT: Final = {
     "one argument": f"{SELECT}'{EMAIL}' MEMBER OF (argument_values)",
     "one argument by its path": f"{SELECT}payload_json->>'$.email' = '{EMAIL}'",
-    "one argument, console's Find": FIND.replace(USER, EMAIL).replace(
-        " OR ", f""" OR argument_values LIKE '%"{EMAIL}"%' COLLATE utf8mb4_0900_ai_ci OR """, 1
-    ),
+    "one argument, console's Find": FIND.replace(USER, EMAIL),
 }
 """Searches for a value that only the payloads of `USER`'s tasks contain. They run only on z4."""
 ADD_INDEX: Final = (
@@ -137,7 +134,6 @@ def measure_z4(directory: Path, count: int) -> None:
         )
         uvloop.run(create_tasks(peer.service_address, tasks))
         server = z4_server(cluster)
-        wait_until_indexed(server)
         measure_warm(server, "z4", {**QUERIES, "one user, console's Find": FIND, **BY_ARGUMENT})
         started_s = time.monotonic()
         measure_first(server.restart(), "z4", "after killing the SQL process", started_s)

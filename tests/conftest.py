@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import shutil
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Generator, Iterator
@@ -257,12 +255,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if sys.platform != "linux" and item.get_closest_marker("linux"):
         pytest.skip("needs Linux")
-    if item.get_closest_marker("saves_index"):
-        from z4sql.sql.scan.builder import MIN_FREE_DISK_DIVISOR  # This imports the SQL engine.
-
-        disk = shutil.disk_usage(tempfile.gettempdir())
-        if disk.free < disk.total // MIN_FREE_DISK_DIVISOR:
-            pytest.skip(f"needs 1/{MIN_FREE_DISK_DIVISOR} of the disk to be free, or z4 saves no index")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -54,8 +54,8 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
     for _ in range(3):
         assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
     with Client(peer.service_address) as client:
-        # An eviction can leave the log's cache empty, and the search index is built in the background.
-        caches = (("peer", "raft_log"), ("sql", "search_index"))
+        # An eviction can leave the log's cache empty, and the SQL process reports once per second.
+        caches = (("peer", "raft_log"), ("sql", "column_cache"))
         uses = wait_for(
             lambda: client.create("n") and all(map((found := read_memory(peer)).get, caches)) and found,
             "entries in both caches",

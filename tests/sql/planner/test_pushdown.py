@@ -57,7 +57,7 @@ def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]
         ("metadata->>'$.k' IN ('ana', 7)", []),
         ("metadata->>'$.k' IN ('ana', state)", []),
         ("metadata->>'$.k' = 7", []),
-        ("metadata LIKE '%\"ana\"%'", [1]),
+        ("metadata LIKE '%\"ana\"%'", []),
         ("state LIKE '%\"ana\"%'", []),
         ("payload_json->>'$.k' IN ('ana', 'bob')", [2]),
         ("payload_json->>'$.k' IN ('ana', '[1, 2]')", []),

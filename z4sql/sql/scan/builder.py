@@ -8,7 +8,7 @@ is being written to. It fills only part of the cache, so it never evicts data th
 Cache entries, called *segments*, are saved to disk once they have been unchanged for
 `BuilderSettings.save_after_s` seconds. The SQL process reloads them after a restart.
 
-The builder also builds, refreshes and saves the search index.
+Searches through the search index need no cache, so the builder reads nothing while they are the only queries.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ from z4sql.sql.scan.cached_scan import CachedSource
 from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, is_narrow
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.record_columns import ExtractorSource
-from z4sql.sql.scan.search_index import IndexSegment
 from z4sql.tasks.formats.keys import namespace_prefix
 from z4sql.tasks.reading.reader import TaskReader
 
@@ -45,14 +44,10 @@ _POLL_INTERVAL_S: Final = 0.01
 """The interval, in seconds, at which a paused builder checks whether queries are still running."""
 _MAX_RANGES: Final = 16
 _MAX_NAMESPACES: Final = 1_000
-MIN_FREE_DISK_DIVISOR: Final = 10
+_MIN_FREE_DISK_DIVISOR: Final = 10
 """The free disk space needed to save the column cache, as a divisor: 1/N of the disk must be free."""
 _MAX_INDEX_CHUNKS: Final = 16
 """The maximum number of chunks of tasks that one `SegmentBuilder.visit` loads into the state index."""
-_MAX_INDEX_SEGMENTS: Final = 16
-"""The maximum number of search index segments that one `SegmentBuilder.visit` builds or saves."""
-_RECENT_SEARCH_S: Final = 900.0
-"""How long after a search, in seconds, the search index is maintained even at a high write rate."""
 _REREAD_GROWTH_FACTOR: Final = 2
 """The factor by which a namespace without recent queries must grow before it is read again."""
 
@@ -64,14 +59,12 @@ class BuilderSettings:
     """Tuning parameters of `SegmentBuilder`. All durations are in seconds.
 
     Attributes:
-        settled_s: How long a `deliver_at` range must go without writes before the builder caches it. The
-            same applies to indexing, unless a query has recently searched the index.
+        settled_s: How long a `deliver_at` range must go without writes before the builder caches it.
         quiet_s: How long to wait after the last query before resuming work.
         max_rows: The number of rows after which one call of `SegmentBuilder.visit` stops.
         busy_writes_per_s: The write rate, in tasks per second, above which only recently queried namespaces
             are read.
-        rest: The fraction of time that the builder sleeps while the store is being written to. It does not
-            sleep while recent searches lack a complete index, unless the rate exceeds `busy_writes_per_s`.
+        rest: The fraction of time that the builder sleeps while the store is being written to.
         max_wait_s: How long to wait for running queries to finish. After this time, the builder reads one
             cache segment even though queries are still running.
         pause_s: How long to sleep after a call of `SegmentBuilder.visit` that found no work.
@@ -121,7 +114,7 @@ class ReplicaSource(Protocol):
 class _BackgroundLimits(QueryLimits):
     """Query limits that make a background scan pause while client queries are running.
 
-    The scan is aborted if the builder is stopped or the column cache is permanently disabled.
+    The scan is aborted if the builder is stopped, or the column cache is disabled or no longer needed.
     """
 
     def __init__(self, builder: SegmentBuilder, cache: SegmentCache) -> None:
@@ -138,16 +131,15 @@ class _BackgroundLimits(QueryLimits):
         self.scanned_rows += rows
         if not self._builder.activity.idle_s:
             self.max_wait_s = self._builder.yield_to_queries(self.max_wait_s)
-        if self._cache.retired or self._builder.is_stopped:
+        if self._cache.retired or self._builder.is_stopped or self._cache.accesses.has_only_searches:
             raise Interrupted
 
 
 class SegmentBuilder:
-    """A background worker that fills the column cache and builds the SQL replica's indexes.
+    """A background worker that fills the column cache and the `StateIndex`, which finds tasks by state.
 
-    The indexes are the `StateIndex`, which finds tasks by state, and the `SearchIndex`, which finds them by
-    values such as metadata. Between `start` and `stop`, a dedicated thread calls `visit` repeatedly. Each
-    call does a limited amount of work.
+    Between `start` and `stop`, a dedicated thread calls `visit` repeatedly. Each call does a limited amount
+    of work.
     """
 
     def __init__(
@@ -170,7 +162,6 @@ class SegmentBuilder:
         self._changes = (0.0, 0)
         self._flushed = (time.monotonic(), 0)
         self._rate = 0.0
-        self._save_index_at_s = 0.0
 
     @property
     def is_stopped(self) -> bool:
@@ -204,7 +195,7 @@ class SegmentBuilder:
         return max_wait_s
 
     def visit(self) -> bool:
-        """Do one unit of background work: load the indexes, save segments or prefetch columns.
+        """Do one unit of background work: load the state index, save segments or prefetch columns.
 
         Returns:
             True if there was work to do, so that the caller should call again soon.
@@ -214,7 +205,8 @@ class SegmentBuilder:
                 cache = view.segments
                 if cache is not self._cache:
                     self._cache, self._passes, self._sized_at = cache, {}, -1
-                    self._save_index_at_s = time.monotonic() + self.settings.save_after_s
+                if cache.accesses.has_only_searches:
+                    return cache.saves and self._save(view.store, cache)
                 parts = 0
                 while parts < _MAX_INDEX_CHUNKS and cache.load_state_index(view.store):
                     parts += 1
@@ -223,12 +215,7 @@ class SegmentBuilder:
                 if cache.saves and self._save(view.store, cache):
                     return True
                 self._update_write_rate(cache)
-                has_indexed = self._index(view.store, cache)
-                # Scattered writes invalidate prefetched columns sooner than they can be used, and that work
-                # must not take the time that keeps the index of recent searches current.
-                if has_indexed and _is_recent(cache.search_index.searched_s):
-                    return True
-                return (cache.can_prefetch and self._prefetch(view.store, cache)) or has_indexed
+                return cache.can_prefetch and self._prefetch(view.store, cache)
         except (ReplicaUnavailable, Interrupted):
             return False
 
@@ -246,70 +233,27 @@ class SegmentBuilder:
             elapsed_s = time.monotonic() - started_s
             if not did_work:
                 self._stopped.wait(self.settings.pause_s)
-            elif self._rate and not self._is_index_awaited():
+            elif self._rate:
                 self._stopped.wait(elapsed_s * self.settings.rest / (1 - self.settings.rest))
 
-    def _is_index_awaited(self) -> bool:
-        if self._cache is None or self._rate > self.settings.busy_writes_per_s:
-            return False
-        return self._cache.search_index.is_incomplete and _is_recent(self._cache.search_index.searched_s)
-
     def _save(self, store: Store, cache: SegmentCache) -> bool:
-        """Save the search index and the column cache to disk, and return True if anything was saved.
+        """Save the column cache to disk, and return True if anything was saved.
 
         Cached columns that changed recently are skipped. The store is flushed after a save, and at intervals
         of `BuilderSettings.flush_s` while it is being written to.
         """
         disk = shutil.disk_usage(store.path)
-        if disk.free < disk.total // MIN_FREE_DISK_DIVISOR:
+        if disk.free < disk.total // _MIN_FREE_DISK_DIVISOR:
             return False
         rows, now_s = cache.save(self.settings.save_after_s, self.settings.max_rows), time.monotonic()
         flushed_s, changes = self._flushed
         has_saved = rows > 0
-        # Each save causes a flush, so save the index only periodically, unless unsaved segments remain.
-        if now_s >= self._save_index_at_s:
-            count = 0
-            while count < _MAX_INDEX_SEGMENTS and cache.save_search_segment():
-                count += 1
-            has_saved = has_saved or count > 0
-            if count < _MAX_INDEX_SEGMENTS:
-                self._save_index_at_s = now_s + self.settings.save_after_s
         # Periodic flushes keep the SQL replica on disk recent enough to catch up from the Raft log after the
         # SQL process restarts.
         if has_saved or (cache.changes != changes and now_s - flushed_s > self.settings.flush_s):
             self._flushed = now_s, cache.changes
             store.flush()
         return has_saved
-
-    def _index(self, store: Store, cache: SegmentCache) -> bool:
-        """Build missing or outdated segments of the search index, and return True if there were any."""
-        index = cache.search_index
-        is_searched = _is_recent(index.searched_s)
-        if self._rate > self.settings.busy_writes_per_s and not is_searched:
-            return False
-        needs_arguments = _is_recent(index.arguments_searched_s)
-        for count in range(_MAX_INDEX_SEGMENTS):
-            with cache.reading():
-                if cache.retired:
-                    return False
-                # A segment of tasks that are still changing would soon be dropped and built again.
-                settled_s = time.monotonic() - self.settings.settled_s
-                skipped = {} if is_searched else cache.find_changed_buckets(settled_s)
-                bounds = index.start_build(needs_arguments=needs_arguments, skipped=skipped)
-                if bounds is None:
-                    return count > 0
-                items = store.scan(*bounds)
-            built = None
-            try:
-                payloads = store if index.builds_arguments else None
-                built = IndexSegment.build(*bounds, items, self._extractors, payloads)
-            finally:
-                items.close()
-                with cache.reading():
-                    index.finish_build(built)
-            if not self.activity.idle_s or self.is_stopped:
-                break
-        return True
 
     def _prefetch(self, store: Store, cache: SegmentCache) -> bool:
         """Prefetch part of one namespace, and return True if there was anything to read.
@@ -369,10 +313,6 @@ class SegmentBuilder:
         if now_s - since_s >= 1:
             self._rate = (cache.changes - changes) / (now_s - since_s) if since_s else 0.0
             self._changes = now_s, cache.changes
-
-
-def _is_recent(searched_s: float) -> bool:
-    return time.monotonic() - searched_s <= _RECENT_SEARCH_S
 
 
 def _find_idle_ranges(namespace: str, unsettled: list[tuple[int, int]]) -> tuple[TimeRange, ...]:

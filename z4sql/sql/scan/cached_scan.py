@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import math
 import re
-import time
 from collections import Counter, deque
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -65,7 +64,7 @@ from z4sql.sql.scan.record_columns import (
     stored_column,
     trimmed,
 )
-from z4sql.sql.scan.search_index import Candidates, IndexSearch
+from z4sql.sql.scan.search_index import IndexSearch
 from z4sql.sql.scan.store_scan import BATCH_BYTES, MAX_BATCH_ROWS, MAX_OPEN_RANGES, TaskSource
 from z4sql.sql.scan.substring_search import SubstringSearch
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
@@ -92,6 +91,7 @@ _KEY: Final = itemgetter(0)
 _RECORD: Final = itemgetter(1)
 
 Items = Iterator[bytes] | Iterator[Item]
+_Batches = Generator[pa.RecordBatch, None, None]
 
 
 @dataclass(slots=True)
@@ -180,8 +180,6 @@ class ScanState:
         """The number of rows from which a part of a range is cached. The costs of small ranges add up."""
         self.budget_bytes = settings.max_bytes // 2
         """How much the scan may still cache. A larger scan would evict the rows that it has just cached."""
-        self.search: IndexSearch | None = None
-        """The search index lookup for this scan, or None if the request has no search terms."""
         self.size = max(1, min(request.batch_rows, settings.max_rows))
         """The number of rows to read in the next batch."""
         self.first = None if request.first is None else TopNSelector(request.first)
@@ -448,10 +446,6 @@ _MAX_FETCH_ROWS: Final = 1_024
 _MAX_OUTSIDE_ROWS: Final = 1_024
 _OUTSIDE_SAMPLE_ROWS: Final = 32
 
-_PREFERRED_INDEX_SHARE: Final = 1 / 256
-"""The search index is preferred to the column cache if it selects at most this fraction of a range."""
-_MAX_INDEX_SHARE: Final = 1 / 4
-"""The search index is preferred to a sequential read if it selects at most this fraction of a range."""
 _MAX_SPECULATIVE_MEMBERS: Final = 4
 """The maximum number of metadata keys to cache as columns before any query has requested them."""
 _MIN_ROWS_PER_VALUE: Final = 2
@@ -459,6 +453,8 @@ _MIN_ROWS_PER_VALUE: Final = 2
 _FETCH_PATHS: Final = frozenset({AccessPath.COLUMN_CACHE, AccessPath.TOP_N, AccessPath.ROW_FETCH})
 _PLAIN_KEY: Final = re.compile(r"\w+")
 _NAME_TYPE: Final = pa.dictionary(pa.int8(), pa.string())
+_MAX_NAMES: Final = 127
+"""The number of namespaces that a column of `_NAME_TYPE` can hold."""
 _ZEROS: Final = pa.array(np.zeros(MAX_BATCH_ROWS, np.int8))
 
 
@@ -487,21 +483,67 @@ class CachedSource(TaskSource):
         Raises:
             SqlError: If a query limit is reached or the store cannot be read.
         """
-        ranges = request.ranges[::-1] if request.descending else request.ranges
         with self.translate_errors(), self._cache.reading():
+            if not request.search:
+                return self.with_translated_errors(self._open_scan(request))
+            self._cache.accesses.note_search()
             scan_state = ScanState(request, self._cache.settings, read_clock(self._store))
-            if request.search:
-                scan_state.search = IndexSearch(
-                    request.search, self._extractors, descending=request.descending
-                )
-                self._cache.search_index.searched_s = time.monotonic()
-                if scan_state.search.reads_payloads:
-                    self._cache.search_index.arguments_searched_s = time.monotonic()
-            opened = deque(self._open_range(scan_state, entry) for entry in ranges[:MAX_OPEN_RANGES])
+            search = IndexSearch(self._store, request, self._limits)
+            if len(search.scanned_ranges) > MAX_OPEN_RANGES:
+                return self.with_translated_errors(self._open_scan(request))
+            opened = {one: self._open_range(scan_state, one) for one in search.scanned_ranges}
+            # Only the lookup shows whether a scan is needed, but the tables of a join must show one state.
+            fallback = None if request.is_only_table else self._open_scan(request)
+        return self.with_translated_errors(self._search(scan_state, search, opened, fallback))
+
+    def _open_scan(self, request: ScanRequest, *, cached: bool = True) -> _Batches:
+        """Start to read the ranges without the search index, in the current state of the store."""
+        ranges = request.ranges[::-1] if request.descending else request.ranges
+        with self._cache.reading():
+            scan_state = ScanState(request, self._cache.settings, read_clock(self._store))
+            opened = deque(
+                self._open_range(scan_state, one, cached=cached) for one in ranges[:MAX_OPEN_RANGES]
+            )
         # A range is released when it has been read, because it refers to segments that may be replaced.
         first = (opened.popleft() for _ in range(len(opened)))
         later = (self._open_late_range(scan_state, entry) for entry in ranges[MAX_OPEN_RANGES:])
-        return self.with_translated_errors(self._iter_batches(scan_state, chain(first, later)))
+        return self._iter_batches(scan_state, chain(first, later))
+
+    def _search(
+        self,
+        scan_state: ScanState,
+        search: IndexSearch,
+        opened: dict[TimeRange, OpenedRange],
+        fallback: _Batches | None,
+    ) -> _Batches:
+        """Yield the candidates of `search` and the tasks in `opened`, or else the batches of a scan."""
+        request, is_tiny = scan_state.request, search.has_tiny_ranges()
+        if is_tiny or (keys := search.find_keys(self._count_cached_rows(scan_state))) is None:
+            opened.clear()
+            yield from fallback or self._open_scan(request, cached=not is_tiny)
+            return
+        self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
+        ranges = request.ranges[::-1] if request.descending else request.ranges
+        if scan_state.is_selective and not opened and sum(map(len, keys.values())) <= _MAX_NAMES:
+            # A batch has a fixed cost, so a few tasks share one even if their namespaces differ.
+            for items in self.parts(
+                request, search.fetch(key for one in ranges for key in keys.get(one, ()))
+            ):
+                yield from self._batches(request, None, items, scan_state.clock, search.snapshot)
+            return
+        for one, found in keys.items():
+            piece = UncachedPiece(b"", b"", [], cacheable=False, walk=search.fetch(found))
+            opened[one] = OpenedRange(one.namespace, [piece], search.snapshot)
+        yield from self._iter_batches(scan_state, (opened.pop(one) for one in ranges if one in opened))
+
+    def _count_cached_rows(self, scan_state: ScanState) -> int:
+        """Return the number of tasks in the scan's namespaces for which the cache has the needed columns."""
+        if not scan_state.needed:
+            return 0
+        spaces = {namespace_prefix(one.namespace.encode()) for one in scan_state.request.ranges}
+        return sum(
+            one.rows for one in self._cache.segments if one.space in spaces and scan_state.is_covered_by(one)
+        )
 
     def count(self, request: ScanRequest) -> int:
         """Return the number of tasks in the request's ranges, using counters and the cache if possible.
@@ -596,40 +638,20 @@ class CachedSource(TaskSource):
             if tally is not None:
                 return OpenedRange(entry.namespace, [], self._store.snapshot(), tally)
         lo, hi = task_bounds(entry.namespace, entry.from_us, entry.to_us)
-        candidates = self._search(scan_state, lo, hi)
         space = namespace_prefix(entry.namespace.encode())
         skipped = len(TASK) + len(space)
         lo, hi = lo[skipped:], hi[skipped:]
         found: list[Piece] = [UncachedPiece(lo, hi, [], cacheable=False)]
-        can_use_cache = cached and (scan_state.filters or not scan_state.is_selective)
-        if can_use_cache and (candidates is None or candidates.share > _PREFERRED_INDEX_SHARE):
+        if cached and (scan_state.filters or not scan_state.is_selective):
             found = self._pieces(scan_state, space, lo, hi)
-        if candidates is not None and any(isinstance(piece, UncachedPiece) for piece in found):
-            self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
-            searched = UncachedPiece(lo, hi, [], cacheable=False, walk=candidates.items)
-            return OpenedRange(entry.namespace, [searched], self._store.snapshot())
         walk = self._store.keys if scan_state.keys_only else self._store.scan
         prefix = TASK + space
         for piece in found:
             if isinstance(piece, UncachedPiece):
-                self._limits.used_paths.add(AccessPath.STORE_SCAN)
                 bounds = (prefix + piece.lo, prefix + piece.hi)
                 piece.walk = walk(*bounds, backwards=scan_state.request.descending)
                 piece.cache_fill = self._cache.fill(space, piece.lo, piece.hi) if piece.cacheable else None
         return OpenedRange(entry.namespace, found, self._store.snapshot())
-
-    def _search(self, scan_state: ScanState, lo: bytes, hi: bytes) -> Candidates | None:
-        """Use the search index to find the tasks in the key range ``[lo, hi)`` that may match the query.
-
-        Return None if the scan does not use the index, or if the index excludes too few tasks to be faster
-        than a sequential read.
-        """
-        if scan_state.search is None:
-            return None
-        found = scan_state.search.open(self._cache.search_index, self._store, lo, hi)
-        # Parsing a payload costs much more than seeking to it, so skipping any payloads pays off.
-        max_share = 1 if scan_state.search.reads_payloads else _MAX_INDEX_SHARE
-        return found if found is not None and found.share <= max_share else None
 
     def _pieces(self, scan_state: ScanState, space: bytes, lo: bytes, hi: bytes) -> list[Piece]:
         """Return the cached and uncached pieces of the key range ``[lo, hi)``, in scan order."""
@@ -646,9 +668,7 @@ class CachedSource(TaskSource):
                     piece.cacheable = False
         return found[::-1] if scan_state.request.descending else found
 
-    def _iter_batches(
-        self, scan_state: ScanState, opened: Iterable[OpenedRange]
-    ) -> Generator[pa.RecordBatch, None, None]:
+    def _iter_batches(self, scan_state: ScanState, opened: Iterable[OpenedRange]) -> _Batches:
         for entry in opened:
             scan_state.tally = Counter(entry.tally)
             found: list[Item] = []
@@ -672,9 +692,7 @@ class CachedSource(TaskSource):
             if scan_state.tally:
                 yield self._build_count_batch(scan_state, entry.namespace, scan_state.tally)
 
-    def _read_cached(
-        self, scan_state: ScanState, namespace: str, piece: CachedPiece
-    ) -> Generator[pa.RecordBatch, None, None]:
+    def _read_cached(self, scan_state: ScanState, namespace: str, piece: CachedPiece) -> _Batches:
         count = piece.last - piece.first
         self._limits.check(count)
         self._cache.rows_found += count
@@ -713,12 +731,12 @@ class CachedSource(TaskSource):
             assert record is not None
             yield key, record
 
-    def _read(
-        self, scan_state: ScanState, opened: OpenedRange, piece: UncachedPiece
-    ) -> Generator[pa.RecordBatch, None, None]:
+    def _read(self, scan_state: ScanState, opened: OpenedRange, piece: UncachedPiece) -> _Batches:
         assert piece.walk is not None
+        if isinstance(piece.walk, (Scan, Keys)):
+            self._limits.used_paths.add(AccessPath.STORE_SCAN)
         try:
-            if (scan_state.needles or scan_state.search) and piece.cache_fill is None:
+            if (scan_state.needles or scan_state.request.search) and piece.cache_fill is None:
                 # These rows will not be cached, so only the matching records need to be decoded.
                 for found in self.parts(scan_state.request, piece.walk):
                     if matches := scan_state.filter_by_substrings(opened.namespace, found):
@@ -746,7 +764,7 @@ class CachedSource(TaskSource):
         piece: ReadRange,
         items: Items,
         rows: float = math.inf,
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> _Batches:
         """Yield and cache the tasks of `piece`, which are the next `rows` of `items`, or all by default."""
         lo, hi = piece.lo, piece.hi
         descending = scan_state.request.descending
@@ -782,7 +800,7 @@ class CachedSource(TaskSource):
 
     def _decode_and_emit(
         self, scan_state: ScanState, opened: OpenedRange, found: RawBatch, part: ReadRange
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> _Batches:
         """Decode the rows in `found`, cache them if `part` allows it, and yield the requested batches."""
         self._limits.check(found.rows)
         scan_state.grow(found)
@@ -803,9 +821,7 @@ class CachedSource(TaskSource):
         elif found.rows:
             yield from self._emit(scan_state, opened.namespace, found.suffixes, columns)
 
-    def _emit_filtered(
-        self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
-    ) -> Generator[pa.RecordBatch, None, None]:
+    def _emit_filtered(self, scan_state: ScanState, opened: OpenedRange, items: list[Item]) -> _Batches:
         """Yield batches for records that have passed the metadata pre-filter, without caching them."""
         if scan_state.is_selective:
             yield from self._emit_records(scan_state, opened, items)
@@ -820,9 +836,7 @@ class CachedSource(TaskSource):
         )
         yield from self._emit(scan_state, opened.namespace, suffixes, columns)
 
-    def _emit_records(
-        self, scan_state: ScanState, opened: OpenedRange, items: list[Item]
-    ) -> Generator[pa.RecordBatch, None, None]:
+    def _emit_records(self, scan_state: ScanState, opened: OpenedRange, items: list[Item]) -> _Batches:
         """Convert the (key, record) pairs in `items` to Arrow batches.
 
         `opened` describes the time range from which the pairs were read.
@@ -831,7 +845,7 @@ class CachedSource(TaskSource):
 
     def _emit(
         self, scan_state: ScanState, namespace: str, suffixes: bytes, columns: Mapping[str, pa.Array]
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> _Batches:
         """Yield the rows as a batch with the requested columns, in scan order.
 
         If the scan only counts rows and these can be grouped, add them to `scan_state.tally` and yield
@@ -923,9 +937,10 @@ class CachedSource(TaskSource):
     ) -> pa.RecordBatch:
         arrays = []
         for name in request.columns:
-            if name == "namespace":
-                require(isinstance(rows.namespace, str), "a batch must belong to a single namespace")
-                arrays.append(_name_column(str(rows.namespace), rows.count))
+            if name == "namespace" and isinstance(rows.namespace, str):
+                arrays.append(_name_column(rows.namespace, rows.count))
+            elif name == "namespace":
+                arrays.append(pa.array(rows.namespace, _NAME_TYPE))
             elif name == "state":
                 arrays.append(rows.states)
             else:

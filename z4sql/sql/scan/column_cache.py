@@ -16,6 +16,7 @@ cache.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 import weakref
@@ -36,7 +37,6 @@ from z4sql.sql.scan.counted_rows import GroupCounts, Grouping
 from z4sql.sql.scan.first_rows import MinMax
 from z4sql.sql.scan.record_columns import decode_timestamps, stored_column
 from z4sql.sql.scan.saved_columns import SavedColumns, SavedSegment
-from z4sql.sql.scan.search_index import IndexSegment, SearchIndex
 from z4sql.sql.scan.state_index import Gap, StateIndex
 from z4sql.tasks.formats.keys import BIAS, BUCKET_BYTES, SUFFIX_BYTES, TIME_BYTES, get_buckets
 
@@ -61,9 +61,23 @@ class AccessStatistics:
         self._lock = threading.Lock()
         self._times_s: dict[bytes, dict[str, float]] = {}
         """The time of the last request by namespace and column. Both levels have the most recent last."""
+        self._searched_s = self._used_s = -math.inf
+
+    @property
+    def has_only_searches(self) -> bool:
+        """Whether there were searches in the last 15 minutes, and no query that needed a cache."""
+        return self._used_s < self._clock_s() - _RECENT_S <= self._searched_s
+
+    def note_search(self) -> None:
+        self._searched_s = self._clock_s()
+
+    def note_cache_use(self) -> None:
+        """Record that a query needs the column cache or the state index."""
+        self._used_s = self._clock_s()
 
     def note(self, space: bytes, columns: Collection[str]) -> bool:
         """Record a request for `columns` of a namespace, and return True if all were requested before."""
+        self.note_cache_use()
         requested = dict.fromkeys(columns or (_KEYS_ONLY,), self._clock_s())
         with self._lock:
             known = self._times_s.pop(space, {})
@@ -118,7 +132,6 @@ class SegmentSettings:
         max_selected_rows: The threshold for fetching matching rows individually by key. A scan reads the
             whole range sequentially instead if the matches exceed both this number and 1/32 of the rows in
             the range.
-        max_index_bytes: The size of the search index, in bytes, above which no further tasks are indexed.
     """
 
     max_bytes: int = 256 << 20
@@ -126,7 +139,6 @@ class SegmentSettings:
     small_rows: int = 4_096
     min_cached_rows: int = 1_024
     max_selected_rows: int = 1_024
-    max_index_bytes: int = 256 << 20
 
 
 @dataclass(slots=True, eq=False)
@@ -230,7 +242,7 @@ class _Change(NamedTuple):
 
 
 class CacheContents(NamedTuple):
-    """The cached columns and indexes of a SQL replica.
+    """The cached columns and the state index of a SQL replica.
 
     A replica is deleted when replication is paused for lack of queries. These contents stay in memory, so
     that the next replica can reuse them.
@@ -238,7 +250,6 @@ class CacheContents(NamedTuple):
 
     segments: list[Segment]
     states: StateIndex
-    index_segments: list[IndexSegment]
 
 
 class SegmentCache:
@@ -265,8 +276,6 @@ class SegmentCache:
         self.retired = False
         self.states = StateIndex()
         """The in-memory index of tasks by state. Access it only inside a ``with cache.reading()`` block."""
-        self.search_index = SearchIndex(self.settings.max_index_bytes)
-        """The index of tasks by metadata value. Access it only inside a ``with cache.reading()`` block."""
         self._saved: SavedColumns | None = None
         self._changed: dict[bytes, _Change] = {}
         """The latest write to each 71-minute `deliver_at` interval of each namespace, most recent last."""
@@ -323,7 +332,6 @@ class SegmentCache:
                 self._invalidate(task_keys)
             if self._saved is not None:
                 self._saved.delete_pending()
-            self.search_index.changing(task_keys)
             self.states.changing(task_keys)
             self.changes += len(task_keys)
             change = _Change(time.monotonic(), self.changes)
@@ -381,16 +389,10 @@ class SegmentCache:
             A sorted mapping from each `deliver_at` range ``[from, to)``, in microseconds, to the
             `time.monotonic` time of the latest write to that range.
         """
-        found = [
-            item for item in self.find_changed_buckets(since_s).items() if item[0][:-BUCKET_BYTES] == space
-        ]
-        return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
-
-    def find_changed_buckets(self, since_s: float) -> dict[bytes, float]:
-        """Return the time of the latest write to each bucket that was written at or after `since_s`."""
         with self._lock:
             recent = takewhile(lambda item: item[1].at_s >= since_s, reversed(self._changed.items()))
-            return {bucket: change.at_s for bucket, change in recent}
+            found = [(bucket, change.at_s) for bucket, change in recent if bucket[:-BUCKET_BYTES] == space]
+        return {_bucket_times(bucket): changed_s for bucket, changed_s in sorted(found)}
 
     def cache_gaps(self, found: Mapping[bytes, Gap], since: int, farthest_us: int) -> None:
         """Remember the time ranges in which a query found no waiting tasks, so that later queries skip them.
@@ -489,7 +491,7 @@ class SegmentCache:
                 self._add(segment.cut(first, last))
 
     def restore(self, store: Store) -> None:
-        """Load the cache entries and the search index that an earlier process saved in `store`.
+        """Load the cache entries that an earlier process saved in `store`.
 
         After this call, `save` writes cache entries to the same store.
 
@@ -497,7 +499,6 @@ class SegmentCache:
             StorageError: If the store cannot be read.
         """
         with self._lock:
-            self.search_index.restore(store)
             self._saved = SavedColumns(store)
             for key, saved_segment in self._saved.read():
                 space = self._spaces.get(saved_segment.space)
@@ -514,7 +515,7 @@ class SegmentCache:
         No query may use this cache afterward.
         """
         with self._lock:
-            contents = CacheContents(list(self._used), self.states, list(self.search_index.segments))
+            contents = CacheContents(list(self._used), self.states)
             self.states = StateIndex()
         return contents
 
@@ -529,7 +530,6 @@ class SegmentCache:
         with self._lock:
             self.states = contents.states
             self.states.reload(changed)
-            self.search_index.adopt(contents.index_segments, changed)
             for segment in contents.segments:
                 self._add(Segment(segment.space, segment.lo, segment.hi, segment.suffixes, segment.columns))
             for bucket in changed:
@@ -572,15 +572,6 @@ class SegmentCache:
                 break
         return rows
 
-    def save_search_segment(self) -> bool:
-        """Save one segment of the search index to the store, and return False if none needs saving.
-
-        Raises:
-            StorageError: If the write fails.
-        """
-        with self._lock:
-            return self.search_index.save()
-
     def find_merge_columns(self, cache_fill: CacheFill, lo: bytes, hi: bytes, rows: int) -> list[str] | None:
         """Return the columns that newly read rows must have to be merged into an adjacent cache entry.
 
@@ -616,7 +607,6 @@ class SegmentCache:
         with self._lock:
             self.retired = True
             self._saved = None
-            self.search_index = SearchIndex(self.settings.max_index_bytes)
             self.clear()
 
     def _invalidate(self, task_keys: Collection[bytes]) -> None:

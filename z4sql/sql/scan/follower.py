@@ -10,6 +10,7 @@ A new checkpoint replaces the SQL replica in the following cases. Running querie
 - Log compaction removed entries that the SQL replica still needs.
 - The SQL replica no longer matches the peer after a reconnect.
 - The SQL replica's store failed.
+- The SQL replica is so far behind that a waiting query would otherwise time out.
 
 When the SQL process restarts, it reuses the existing SQL replica and the cached columns that were saved in it
 (see `z4sql.sql.scan.saved_columns`).
@@ -17,8 +18,8 @@ When the SQL process restarts, it reuses the existing SQL replica and the cached
 If no query reads the replica for a configured time, or while many tasks change, `SqlReplica` becomes *idle*:
 it pauses the change feed and deletes the replica. The next query resumes replication from a new checkpoint.
 
-The column cache and the search index stay in memory while replication is paused, and the index is also
-written to a file. When replication resumes, the peer reports the ranges in which tasks have changed.
+The column cache stays in memory while replication is paused. When replication resumes, the peer reports the
+ranges in which tasks have changed.
 """
 
 from __future__ import annotations
@@ -31,10 +32,9 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
-from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -56,9 +56,8 @@ from z4sql.changefeed.feed import (
     frame,
     read_frame,
 )
-from z4sql.changefeed.pause_journal import INDEX_FILE
 from z4sql.sql.errors import ReplicaUnavailable
-from z4sql.sql.scan.builder import MIN_FREE_DISK_DIVISOR, QueryActivity
+from z4sql.sql.scan.builder import QueryActivity
 from z4sql.sql.scan.column_cache import (
     AccessStatistics,
     CacheContents,
@@ -66,8 +65,6 @@ from z4sql.sql.scan.column_cache import (
     SegmentCache,
     SegmentSettings,
 )
-from z4sql.sql.scan.index_file import read_index, write_index
-from z4sql.sql.scan.state_index import StateIndex
 from z4sql.tasks.errors import TaskError
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
@@ -83,8 +80,8 @@ _CATCH_UP_S: Final = 2.0
 
 If it takes longer, it is discarded, because starting from a new checkpoint is faster.
 """
-_CATCH_UP_PER_INDEX_SEGMENT_S: Final = 0.05
-"""The additional time for each segment of the replica's search index, which takes longer to rebuild."""
+_MAX_QUERY_WAIT_S: Final = 3.0
+"""How long a query may wait for entries to be applied, in seconds, before a new checkpoint skips them."""
 _MIN_UNREAD_CHANGES: Final = 50_000
 """The number of task changes without a query after which replication is paused, unless the store is large."""
 _TASKS_PER_UNREAD_CHANGE: Final = 10
@@ -199,7 +196,7 @@ class SqlReplica:
                 reuse the replica after a restart. If it is None, the replica is deleted when `run` exits.
             idle_after_s: The time without queries after which replication is paused and the replica is
                 deleted, or 0 to never pause. Many changes without a query pause it earlier.
-            cache_settings: The size limits of the column cache and the search index.
+            cache_settings: The size limits of the column cache.
         """
         self._cache_settings = cache_settings or SegmentSettings()
         self.activity = QueryActivity()
@@ -220,7 +217,9 @@ class SqlReplica:
         self._pause_id = ""
         self._idle_clock = b""
         """The clock adjustments with which the timestamps in `_idle_cache` were converted."""
-        self._index_file = socket_path.with_name(INDEX_FILE)
+        self._suspects_damage = False
+        self._delays_s: dict[object, float] = {}
+        """How long each waiting query has been delayed by applying entries to the current replica."""
         self._socket_path = socket_path
         self._handover_file = handover_file
         self._name = secrets.token_hex(8)
@@ -285,16 +284,15 @@ class SqlReplica:
         return self._writer is not None
 
     def measure_caches(self) -> dict[str, int]:
-        """Return the approximate sizes of the column cache and the indexes in bytes, even while idle."""
+        """Return the approximate sizes of the column cache and the state index in bytes, even while idle."""
         contents = self._idle_cache
         if self._generation is not None:
             cache = self._generation.segments
-            contents = CacheContents(cache.segments, cache.states, list(cache.search_index.segments))
+            contents = CacheContents(cache.segments, cache.states)
         if contents is None:
             return {}
         return {
             "column_cache": sum(segment.size_bytes for segment in contents.segments),
-            "search_index": sum(segment.size_bytes for segment in contents.index_segments),
             "state_index": contents.states.size_bytes,
         }
 
@@ -333,8 +331,6 @@ class SqlReplica:
             await self._adopt_previous_replica()
             if self._generation is not None:
                 scrub = asyncio.create_task(self._scrub(self._generation))
-            elif self._handover_file is not None:
-                await self._load_index()
             while True:
                 try:
                     await self._follow()
@@ -355,9 +351,6 @@ class SqlReplica:
                 self._generation.keep_files = (
                     self._generation.is_handover_written and not self._generation.failed
                 )
-                with suppress(RaftError):
-                    while self._generation.keep_files and self._generation.segments.save_search_segment():
-                        continue
             unused = self._replace(None)
             if unused is not None:
                 self._dispose(unused)
@@ -390,7 +383,7 @@ class SqlReplica:
         if self._is_ready and not self._is_waking:
             return
         try:
-            async with asyncio.timeout(timeout_s):
+            async with self._waiting(timeout_s):
                 while not self._is_ready:
                     if self._unavailable_reason:
                         raise ReplicaUnavailable(self._unavailable_reason)
@@ -402,6 +395,24 @@ class SqlReplica:
                 f"writes within {timeout_s:.1f} s; retry the query or use another peer"
             ) from None
         self._is_waking = False
+
+    @asynccontextmanager
+    async def _waiting(self, timeout_s: float) -> AsyncIterator[None]:
+        """Register a query that waits for the replica, and raise `TimeoutError` after `timeout_s` seconds."""
+        self._delays_s[query := object()] = 0.0
+        try:
+            async with asyncio.timeout(timeout_s):
+                yield
+        finally:
+            del self._delays_s[query]
+
+    def _require_progress(self, generation: _Generation) -> None:
+        """Abandon a replica that takes longer to catch up than a new checkpoint would take."""
+        is_late = not generation.is_ready and time.monotonic() > generation.ready_by_s
+        if is_late or max(self._delays_s.values(), default=0) > _MAX_QUERY_WAIT_S:
+            self._delays_s = dict.fromkeys(self._delays_s, 0.0)
+            generation.failed = True
+            raise FeedProtocolError("the SQL replica did not catch up in time")
 
     def _request_resume(self) -> None:
         """Request a new checkpoint from the peer, so that the paused change feed resumes.
@@ -436,33 +447,12 @@ class SqlReplica:
                 self._handover_file.unlink(missing_ok=True)
             _log.info("sql_replica_idle", index=self.applied_index)
             self._dispose_later(self._replace(None))
-            if pause_id and self._idle_cache.index_segments and self.is_idle:
-                self._save_index(self._idle_cache)
         if not pause_id:
-            if self.is_idle and self._idle_cache is not None and self._idle_cache.index_segments:
-                # Stay awake for another period, so that the index is rebuilt before a search needs it.
-                self.is_idle, self._is_waking, self._started_s = False, True, time.monotonic()
-                self._request_resume()
             self._discard_idle_cache()
         self._behind_since_s = None
 
-    def _save_index(self, contents: CacheContents) -> None:
-        with suppress(OSError):
-            disk = shutil.disk_usage(self._index_file.parent)
-            if disk.free >= disk.total // MIN_FREE_DISK_DIVISOR:
-                # The file is opened here, so that the thread cannot recreate it after it has been erased.
-                self._run_in_thread(
-                    partial(write_index, self._index_file.open("wb"), self._pause_id, contents.index_segments)
-                )
-
-    async def _load_index(self) -> None:
-        max_bytes = self._cache_settings.max_index_bytes
-        self._pause_id, segments = await asyncio.to_thread(read_index, self._index_file, max_bytes)
-        self._idle_cache = CacheContents([], StateIndex(), segments) if segments else None
-
     def _discard_idle_cache(self) -> None:
         self._idle_cache, self._pause_id = None, ""
-        self._index_file.unlink(missing_ok=True)
 
     async def wait_for(self, index: int, timeout_s: float) -> None:
         """Wait until the log entry `index` has been applied to the replica.
@@ -471,7 +461,7 @@ class SqlReplica:
             ReplicaUnavailable: If this takes longer than `timeout_s` seconds.
         """
         try:
-            async with asyncio.timeout(timeout_s):
+            async with self._waiting(timeout_s):
                 while self.applied_index < index:
                     self._progress.clear()
                     await self._progress.wait()
@@ -489,7 +479,13 @@ class SqlReplica:
             ReplicaUnavailable: If the peer is unreachable or no leader confirms the index in time.
         """
         try:
-            response = await self._request(FrameType.READ, b"", timeout_s)
+            await self._connection(timeout_s)
+            async with self._waiting(timeout_s):
+                generation = self._generation
+                response = await self._request(FrameType.READ, b"", timeout_s)
+                if not response and generation is not None and generation.failed:
+                    # The response was lost together with the backlog of entries that preceded it.
+                    response = await self._request(FrameType.READ, b"", timeout_s)
         except TimeoutError:
             raise ReplicaUnavailable(f"no leader confirmed the linearizable read in {timeout_s} s") from None
         index = int.from_bytes(response, "little")
@@ -579,7 +575,7 @@ class SqlReplica:
             self._writer = writer
             self._connected.set()
             if kind is FrameType.PAUSED and not self.is_idle:
-                # A query is waiting, or this process has started with a saved index.
+                # A query is waiting.
                 self._request_resume()
             if self.lag == 0:
                 self._behind_since_s = None
@@ -625,6 +621,7 @@ class SqlReplica:
                 holds,
                 is_paused=self.is_idle or self._idle_cache is not None,
                 pause_id=self._pause_id,
+                suspects_damage=self._suspects_damage,
             )
         machine = generation.machine
         return Hello(
@@ -655,7 +652,7 @@ class SqlReplica:
         except (KeyError, TypeError, ValueError) as error:
             raise FeedProtocolError(f"invalid CHECKPOINT frame: {error}") from None
         # If the checkpoint is damaged, the next handshake must request a verified one instead of resuming.
-        retained = self._idle_cache
+        retained, self._suspects_damage = self._idle_cache, True
         self._discard_idle_cache()
         generation = self._open_generation(path, cluster, replica)
         if generation.machine.applied_index < index:
@@ -666,12 +663,8 @@ class SqlReplica:
             if generation.machine.clock.encode() != self._idle_clock:
                 retained.segments.clear()
             generation.segments.adopt(retained, changed)
-        _log.info(
-            "sql_replica_started",
-            index=index,
-            cached_segments=len(generation.segments),
-            index_segments=len(generation.segments.search_index.segments),
-        )
+        self._suspects_damage = False
+        _log.info("sql_replica_started", index=index, cached_segments=len(generation.segments))
         generation.ready_from = peer_applied
         self._dispose_later(self._replace(generation))
         self._write_handover_file(generation)
@@ -747,8 +740,7 @@ class SqlReplica:
             raise FeedProtocolError(f"invalid TAIL frame: {error}") from None
         if generation.ready_from == _NEVER:
             generation.ready_from = self._peer_applied
-            index_s = len(generation.segments.search_index.segments) * _CATCH_UP_PER_INDEX_SEGMENT_S
-            generation.ready_by_s = time.monotonic() + _CATCH_UP_S + index_s
+            generation.ready_by_s = time.monotonic() + _CATCH_UP_S
             _log.info("sql_replica_reused", index=generation.machine.applied_index, peer=self._peer_applied)
             self._progress.set()
         self._write_handover_file(generation)
@@ -785,7 +777,7 @@ class SqlReplica:
         if generation.is_handover_written:
             assert self._handover_file is not None
             self._handover_file.unlink(missing_ok=True)
-        generation.is_handover_written, generation.failed = False, True
+        generation.is_handover_written, generation.failed, self._suspects_damage = False, True, True
         _log.warning("sql_replica_corrupt", path=str(generation.path), error=str(damage))
         return True
 
@@ -813,13 +805,9 @@ class SqlReplica:
         Closing flushes the store to disk, so it runs in a worker thread to avoid blocking queries.
         """
         if unused is not None:
-            self._run_in_thread(partial(self._dispose, unused))
-
-    def _run_in_thread(self, work: Callable[[], None]) -> None:
-        """Start disk work that `run` waits for before it returns."""
-        future = asyncio.get_running_loop().run_in_executor(None, work)
-        self._disk_work.add(future)
-        future.add_done_callback(self._disk_work.discard)
+            future = asyncio.get_running_loop().run_in_executor(None, self._dispose, unused)
+            self._disk_work.add(future)
+            future.add_done_callback(self._disk_work.discard)
 
     def _replace(self, generation: _Generation | None) -> _Generation | None:
         """Make `generation` the replica that new queries read.
@@ -865,15 +853,16 @@ class SqlReplica:
             self._behind_since_s = time.monotonic()
         try:
             for entries in _slices(memoryview(body)[APPLIED.size :]):
+                self._require_progress(generation)
+                started_s = time.monotonic()
                 await _apply_slice(generation.machine, entries)
+                for query in self._delays_s:
+                    self._delays_s[query] += time.monotonic() - started_s
                 self._progress.set()
                 await asyncio.sleep(0)
         except (StorageError, TaskError):
-            generation.failed = True
+            generation.failed = self._suspects_damage = True
             raise
-        if not generation.is_ready and time.monotonic() > generation.ready_by_s:
-            generation.failed = True
-            raise FeedProtocolError("the SQL replica was loaded from disk, but did not catch up in time")
         self._write_handover_file(generation)
         self._pause_s = _INITIAL_BACKOFF_S
         if self.lag == 0:

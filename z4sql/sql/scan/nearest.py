@@ -85,6 +85,7 @@ class NearestSource(TaskSource):
 
     def _find_tasks(self, bounds: _Bounds) -> tuple[Iterator[Item], ClockSteps, StoreSnapshot]:
         """Return the view's tasks, the clock adjustments and a snapshot, all as of the same moment."""
+        self._segments.accesses.note_cache_use()
         parts = 0
         # No counter shows how many tasks have failed, so the alternative to loading would be a full scan.
         while (self._view.failed or parts < _MAX_INDEX_CHUNKS) and self._segments.load_state_index(

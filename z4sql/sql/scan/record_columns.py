@@ -450,12 +450,6 @@ class Rows:
         present = None if name == "metadata" else lengths > 0
         return self._views(pa.string_view(), starts, lengths, self._data, present)
 
-    def slice_inline_payloads(self) -> Iterator[bytes]:
-        """Yield the payload of each row. The value is undefined for the `external_payload_rows`."""
-        starts = self._events_at() + self._header["events_length"]
-        for start, end in zip(starts.tolist(), (starts + self.payload_lengths).tolist(), strict=True):
-            yield self._data[start:end]
-
     def _payload(self, payloads: Sequence[bytes]) -> pa.Array:
         lengths = self.payload_lengths
         starts = self._events_at() + self._header["events_length"]
@@ -654,13 +648,10 @@ MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 class ExtractorSource(Protocol):
     """The functions of the query engine that scans need.
 
-    Scans call `extract_members` to read the values of given keys from the tasks' JSON metadata. The search
-    index calls `evaluate` to hash strings with a SQL query.
+    Scans call `extract_members` to read the values of given keys from the tasks' JSON metadata.
     """
 
     def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
-
-    def evaluate(self, sql: str, rows: pa.Table) -> pa.ChunkedArray: ...
 
 
 def stored_column(column: str) -> str:

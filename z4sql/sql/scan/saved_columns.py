@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from raftcore import Batch, Store
 from z4sql.tasks.formats.clock_steps import read_clock
-from z4sql.tasks.formats.keys import COLUMNS, SEARCH_INDEX, SUFFIX_BYTES
+from z4sql.tasks.formats.keys import COLUMNS, SUFFIX_BYTES
 
 _NUMBER_BYTES: Final = 8
 _SUFFIXES_COLUMN: Final = "places"
@@ -61,7 +61,7 @@ class SavedColumns:
             StorageError: If the store cannot be read.
         """
         clock = read_clock(self._store).encode()
-        for key, data in self._store.scan(COLUMNS, SEARCH_INDEX):
+        for key, data in self._store.scan(COLUMNS, COLUMNS + b"\xff"):
             self._numbers = count(int.from_bytes(key[-_NUMBER_BYTES:], "big") + 1)
             batch = pa.ipc.open_stream(data, options=_READ_OPTIONS).read_next_batch()
             metadata = batch.schema.metadata

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from z4sql.arguments import ENCODING_MARKERS
-from z4sql.sql.planner.requests import ID_SUFFIX_CHARACTERS, INDEXED_COLUMNS, SearchClause, TermSource
+from z4sql.sql.planner.requests import INDEXED_COLUMNS, SearchClause, TermSource
 
 _MAX_SEPARATE_SEARCHES: Final = 7
 """The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
@@ -56,8 +56,6 @@ class SubstringSearch(NamedTuple):
                 return None
             texts.add(text)
             columns.update(_COLUMNS[term.source])
-            if term.source is TermSource.FIELDS and len(term.text) == ID_SUFFIX_CHARACTERS:
-                columns.add("id")
         return SubstringSearch(
             tuple(sorted(columns)), tuple(sorted(texts)), all(term.is_exact for term in clause)
         )

@@ -276,9 +276,11 @@ def measure(
             client.namespaces.set(name, max_attempts=1)
     cluster.stop()
     with closing(Store.open(next(peer.directory.glob(f"db/state-{TASKS}-*")), wal=False)) as store:
+        has_index = store.get(SEARCH_STATE_KEY) is not None  # Releases before 0.8.0 have none.
         load(store, postgresql, options.tasks, options.finished_days)
-    cluster.form()
-    wait_until_indexed(peer.service_address)
+    if has_index:
+        cluster.form()
+        wait_until_indexed(peer.service_address)
     for title in QUERIES:
         cluster.stop()
         shutil.rmtree(peer.directory / "db" / "sql")

@@ -302,6 +302,20 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
         (f"task_events WHERE {bounds} AND kind = 'failed'", ["created, leased, acked"]),
         ("changes WHERE kind = 'pause'", ["paused, resumed"]),
         ("recent_tasks WHERE 'Ada' MEMBER OF (keywords)", ["Use LOWER('Ada')"]),
+        *(
+            (f"tasks WHERE {bounds} AND {condition}", ["Metadata values are strings"] * is_mistake)
+            for condition, is_mistake in (
+                ("JSON_EXTRACT(metadata, '$.n') = '42'", False),
+                ("JSON_EXTRACT(metadata, '$.n') = 42", True),
+                ("-5.5 < (metadata->'$.n')", True),
+                ("metadata->'$.n' IN ('1', 2)", True),
+                ("metadata->'$.n' <> TRUE", True),
+                ("JSON_CONTAINS(metadata, '42', '$.n')", True),
+                ("JSON_CONTAINS(metadata, JSON_OBJECT('n', 42))", True),
+                ("""JSON_CONTAINS(metadata, '{"n": "42"}')""", False),
+                ("metadata->>'$.n' > 50 AND payload_json->'$.n' = 1", False),
+            )
+        ),
     ):
         result = await server.run(f"SELECT * FROM {source}")
         await rows_of(result)

@@ -136,7 +136,9 @@ async def test_kill_obeys_ownership() -> None:
     ann = FrontDriver("ann")
     assert (await ann.error("KILL 1")).code == 1095
     await ann.run("KILL QUERY 2")
-    assert ann.connections.killed == [(2, True)]
+    await ann.run("KILL QUERY '2'")
+    assert [(await ann.error(f"KILL CONNECTION '{text}'")).code for text in ("1", "x")] == [1095, 1094]
+    assert ann.connections.killed == [(2, True)] * 2
     root = FrontDriver("root")
     await root.run("KILL CONNECTION_ID()")
     assert root.connections.killed == [(1, False)]

@@ -1,19 +1,24 @@
-"""Finds comparisons that no row can satisfy because of their constant, so that the query can warn of them."""
+"""Finds comparisons with a constant that a column cannot have, so that the query can warn of them."""
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from contextlib import suppress
 
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import get_column
 from z4sql.sql.catalog.z4_tables import ENUMERATIONS
-from z4sql.sql.parser.nodes import strip_parentheses
+from z4sql.sql.parser.nodes import COMPARISONS, function_name, strip_parentheses
 from z4sql.sql.values.warnings import truncate_for_message
 
 
 def find_mistakes(query: exp.Expression) -> Iterator[str]:
-    """Yield a warning for each string that a bound query compares with a column that cannot have it."""
+    """Yield a warning for each constant that a bound query compares with a column that cannot have it."""
+    nodes = query.find_all(*COMPARISONS, exp.In, exp.Between, exp.JSONArrayContains, exp.Anonymous)
+    if any(map(_mistypes_metadata, nodes)):
+        yield "Metadata values are strings. Quote the constant, or compare numbers with metadata->>'$.KEY'"
     for node in query.find_all(exp.EQ, exp.NEQ, exp.NullSafeEQ, exp.In, exp.JSONArrayContains):
         others = node.expressions if isinstance(node, exp.In) else [node.expression]
         operands = [strip_parentheses(one) for one in (node.this, *others)]
@@ -27,6 +32,33 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
                     yield f"Unknown value {shown} for column '{column}'. Valid values: {', '.join(values)}"
                 elif column == "keywords" and is_search and text != text.lower():
                     yield f"The column 'keywords' has only lowercase values. Use LOWER({shown})"
+
+
+def _mistypes_metadata(node: exp.Expression) -> bool:
+    """Return whether ``node`` compares metadata as JSON with a number or a boolean."""
+    operands = [strip_parentheses(one) for one in node.iter_expressions()]
+    if not function_name(node):
+        has_number = any(one.is_number or isinstance(one, exp.Boolean) for one in operands)
+        return has_number and any(map(_is_metadata, operands))
+    if (
+        function_name(node) in ("JSON_CONTAINS", "JSON_OVERLAPS")
+        and operands[1:]
+        and _is_metadata(operands[0])
+    ):
+        if function_name(operands[1]) == "JSON_OBJECT":
+            return any(one.is_number for one in operands[1].expressions[1::2])
+        with suppress(ValueError, RecursionError):
+            wanted = json.loads(operands[1].name)
+            values = wanted.values() if isinstance(wanted, dict) else [wanted]
+            return any(isinstance(one, int | float) for one in values)
+    return False
+
+
+def _is_metadata(node: exp.Expression) -> bool:
+    """Return whether ``node`` is the column ``metadata``, or JSON that is extracted from it."""
+    if function_name(node) == "JSON_EXTRACT":
+        return any(_is_metadata(strip_parentheses(one)) for one in node.expressions[:1])
+    return any(column == "metadata" for _, column in _trace_column(node))
 
 
 def _trace_column(node: exp.Expression) -> Iterator[tuple[str, str]]:

@@ -456,6 +456,8 @@ class Front:
         query_only = cursor.accept_any("QUERY", "CONNECTION") == "QUERY"
         (value,) = await self._values(session, [cursor.rest()])
         by_user = None if self._is_administrator(session) else session.user
+        if isinstance(value, str) and re.fullmatch(r" *[0-9]{1,20} *", value):
+            value = int(value)  # DBeaver binds the ID as a string.
         connection_id = value if isinstance(value, int) else 0
         self._connections.kill(connection_id, query_only=query_only, by_user=by_user)
 

@@ -461,7 +461,7 @@ def _require_keys_suffice(request: ScanRequest) -> None:
 Row = Mapping[str, object]
 
 
-def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Table:
+def build_namespaces_table(definition: TableDefinition, store: Store, now_us: int) -> pa.Table:
     """Return a table with one row per namespace, holding its settings and task counts by state."""
     reader = TaskReader(store)
     counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
@@ -474,7 +474,8 @@ def build_namespaces_table(definition: TableDefinition, store: Store) -> pa.Tabl
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
         "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
-        "paused_until": [item.paused_until_us for item in settings],
+        "paused": [item.is_paused(now_us) for item in settings],
+        "paused_until": [item.paused_until_us if item.is_paused(now_us) else None for item in settings],
         "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
         "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
@@ -504,7 +505,7 @@ def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
 
 
 def build_lanes_table(
-    definition: TableDefinition, store: Store, patterns: Sequence[str]
+    definition: TableDefinition, store: Store, patterns: Sequence[str], now_us: int
 ) -> tuple[pa.Table, bool]:
     """Return the groups and limit keys of the namespaces that match `patterns`, and whether more exist."""
     reader = TaskReader(store)
@@ -519,7 +520,7 @@ def build_lanes_table(
         lane.read_latest(store)
         rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
         limits = lane.limits(namespace_settings)
-        next_start_us = lane.next_start_us and lane.next_start_us - (limits.burst - 1) * limits.interval_us
+        next_start_us = lane.next_start_us - (limits.burst - 1) * limits.interval_us + clock.offset_us
         rows.append(
             {
                 "namespace": name,
@@ -529,7 +530,7 @@ def build_lanes_table(
                 "waiting": lane.waiting,
                 "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
                 "rate_limit": rate,
-                "next_start_at": clock.to_wall_clock(next_start_us) if next_start_us > 0 else None,
+                "next_start_at": next_start_us if lane.next_start_us and next_start_us > now_us else None,
                 "burst": limits.burst if limits.burst > 1 else None,
                 "rate_limit_text": format_rate(rate) or None,
             }

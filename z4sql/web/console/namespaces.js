@@ -57,7 +57,7 @@ export async function namespaceListView({ query }) {
     hasAlertSql = withAlerts.length ? `name IN (${placeholders(withAlerts)})` : "paused AND NOT paused";
   const [results, connected] = await Promise.all([
     queryRows(
-      `SELECT name, paused AND (paused_until IS NULL OR paused_until > NOW(6)) AS is_paused, retention_seconds, tasks_scheduled, tasks_leased, tasks_done, tasks_dead, COUNT(*) OVER () AS fitting FROM namespaces
+      `SELECT name, paused AS is_paused, retention_seconds, tasks_scheduled, tasks_leased, tasks_done, tasks_dead, COUNT(*) OVER () AS fitting FROM namespaces
         WHERE name LIKE ? ${onlyWithAlerts ? `AND ${hasAlertSql}` : ""}
         ORDER BY ${hasAlertSql} DESC, tasks_scheduled + tasks_leased + tasks_dead DESC, name LIMIT ${MAX_ROWS}`,
       [...nameParams, ...(onlyWithAlerts ? withAlerts : []), ...withAlerts],

@@ -56,6 +56,7 @@ def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
     [
         (b'{"name": "Ada", "n": [1.5, true, null]}', "name='Ada', n=[1.5, True, None]", "Ada 1.5 true null"),
         (b'{"card": "z4enc:1:k:n:c", "id": 7}', "card=<encrypted>, id=7", "7"),
+        (b'{"id": 7, "a,b:encrypted": "z4enc:2:k:n:c"}', "id=7, a=<encrypted>, b=<encrypted>", "7"),
         (b'["\\ud800"]', "'\\ud800'", "?"),
         (b"\xff", None, ""),
         (b"[" * 5_000 + b"]" * 5_000, None, ""),
@@ -72,7 +73,7 @@ def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
         (celery_payload(ORDER, argsrepr="('***',)"), "'***'", ""),
         (celery_payload("Ada", kwargs={"pin": "1"}, kwargsrepr="hidden"), "'Ada', hidden", "Ada"),
     ],
-    ids=range(17),
+    ids=range(18),
 )
 def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, values: str) -> None:
     assert (format_arguments(payload), read_values(payload)) == (shown, values.split())

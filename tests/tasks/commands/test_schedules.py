@@ -206,6 +206,15 @@ def test_catch_up_stops_at_last_day(kind: dict[str, str | int], catch_up: str, e
     assert ([(at_us - begin_us) // HOUR_US for at_us in times], next_us) == (expected, None)
 
 
+@pytest.mark.parametrize(("within_ms", "expected"), [(0, ["2026-06-01T00:00"]), (7 * 86_400_000, [])])
+def test_catch_up_all_creates_the_latest_run_unless_its_window_is_set(
+    within_ms: int, expected: list[str]
+) -> None:
+    plan = pb.Schedule(cron="0 0 1 * *", catch_up="all", catch_up_within_ms=within_ms)
+    times, next_us = find_due_occurrences(schedule(plan, us("2026-05-01T00:00")), us("2026-06-09T00:00"))
+    assert (times, next_us) == (list(map(us, expected)), us("2026-07-01T00:00"))
+
+
 def test_ended_schedule_can_be_set_again_only_with_same_timing() -> None:
     plan = pb.Schedule(cron="0 9 * * *", last_day="2026-12-24")
     previous = validate_plan(plan, None, us("2026-12-24T00:00"))

@@ -201,7 +201,8 @@ class AsyncSchedules:
                 `catch_up` is ``all``, the default is ``queue``, or ``all`` if there is a `group` or
                 `limit_key`.
             catch_up: The missed runs to create after an outage: ``last`` (the default), ``none`` or ``all``.
-            catch_up_within: The maximum age of the missed runs that ``all`` creates (default: 7 days).
+            catch_up_within: The maximum age of the missed runs that ``all`` creates (default: 7 days, but
+                the latest missed run at any age).
             metadata: The metadata of each task (default: none).
             payload: The payload of each task (default: empty).
             priority: The priority of each task, from 0 (the default) to 9.

@@ -154,7 +154,7 @@ def find_due_occurrences(
     while next_us is not None and next_us <= now_us and len(times) < max_tasks:
         times.append(next_us)
         next_us = calendar.after(next_us)
-    if not times and plan.catch_up == "last":
+    if not times and plan.catch_up in ("last", "all") and not plan.catch_up_within_ms:
         times.append(calendar.last(due_us, now_us))
     return DueOccurrences(times, next_us)
 

@@ -14,7 +14,7 @@ from tests.diagnostics.brevity import MAX_LINES, check_brevity
 from z4sql.client import ConnectedConsumer, Failure, Namespace, TaskEvent
 from z4sql.diagnostics.evidence import Evidence, OpenLease, SameCause
 from z4sql.diagnostics.explanation import explain
-from z4sql.diagnostics.history import Change
+from z4sql.diagnostics.history import Change, explain_missing
 from z4sql.diagnostics.states import Situation
 from z4sql.proto.failures import CELERY_STARTED
 
@@ -50,8 +50,38 @@ def fail(*failures: Failure) -> dict[str, Any]:
 
 
 def describe(changes: dict[str, Any], namespace: Namespace = NAMESPACE, **circumstances: Any) -> str:
+    """Return an explanation without the sentence that has only the creation time."""
     lines, remedy = explain(Situation(replace(TASK, **changes), namespace, NOW, **circumstances))
-    return check_brevity("\n".join([*lines, remedy]).strip())
+    text = check_brevity("\n".join([*lines, remedy]).strip())
+    created = f"\nIt was created at {changes.get('created_at', TASK.created_at):%FT%T}Z"
+    assert created in text
+    return text.replace(f"{created}.", "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "hours", "other", "is_possible"),
+    [
+        ("removed_by_retention", -200, "", False),
+        ("removed_by_retention", 23, "", False),
+        ("removed_by_retention", 23, "settings_changed", True),
+        ("removed_by_retention", 24, "", True),
+        ("removed_by_retention", 24, "namespace_deleted", False),
+        ("purged", 2, "", False),
+        ("purged", 2, "redriven", True),
+    ],
+)
+def test_missing_task_has_no_guess_that_its_history_contradicts(
+    kind: str, hours: int, other: str, is_possible: bool
+) -> None:
+    history = [
+        Change("emails", NOW, "canceled", None, task_id=TASK.id),
+        Change("emails", NOW + HOUR, other, None, detail={"retention_seconds": {"old": 0}}),
+        Change("emails", NOW + hours * HOUR, kind, None, tasks=200, detail={"states": {"dead": 200}}),
+    ]
+    history.sort(key=lambda row: row.at)
+    text = "\n".join(explain_missing(TASK.id, NOW, NAMESPACE, history, NOW + 99 * HOUR))
+    assert ("may have" in text) == is_possible
+    assert "It was canceled" in text and "Check the" not in text
 
 
 def test_future_task_takes_one_line() -> None:

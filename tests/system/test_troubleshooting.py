@@ -349,7 +349,7 @@ def test_attempts_are_counted_by_host_and_release(session: Investigation) -> Non
 def test_task_names_its_parent_its_request_and_its_children(session: Investigation) -> None:
     shop = session.shop
     child, parent = session.ask(1, CUSTOMERS[1])
-    parent_id = re.search(rf"created by .*task (\w+) of '{shop.checkout_namespace}'", child["explanation"])[1]
+    parent_id = re.search(rf"Z by .*task (\w+) of '{shop.checkout_namespace}'", child["explanation"])[1]
     assert pick(session.ask(6, parent_id, part=1), "id task_name") == [(shop.ids[CUSTOMERS[1]], shop.name)]
     (row,) = session.ask(6, parent_id)
     assert row["created_by"] and row["producer_process"] in parent["explanation"]

@@ -330,7 +330,7 @@ def test_replacements_are_reported_with_the_distance_that_they_moved_the_task(cl
     cluster.clock.advance(hours=2)
     finish(client, "debounce")
     text = explain(cluster.sql_port, "debounce", task_id)
-    assert "23 later creates with its unique key replaced it" in text and "It was last replaced from" in text
+    assert "23 later creates with its unique key replaced it" in text and "last replaced from" in text
     assert f"Its due time has moved by 1 min 55 s, from {start:%FT%T}Z to {due_at:%FT%T}Z." in text
 
 
@@ -339,7 +339,7 @@ def test_task_of_a_hook_names_the_dead_task_and_has_no_error(cluster: TestCluste
     (dead,) = settle(cluster.client, "hooked", "web:1", 1, "HTTP 500")
     (hook,) = wait_for(lambda: list(cluster.client.list("hooked" + HOOK_SUFFIX)), "the hook's task")
     text = explain(cluster.sql_port, hook.namespace, hook.id)
-    assert f"\nIt is the on_dead hook of task {dead} of 'hooked'.\n" in text
+    assert f"Z as the on_dead hook of task {dead} of 'hooked'.\n" in text
     assert "Last error" not in text and "aliases" not in text
 
 

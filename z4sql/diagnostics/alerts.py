@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
-from z4sql.diagnostics.wording import format_count
+from z4sql.diagnostics.wording import format_count, format_time
 from z4sql.times import format_duration, format_rate, format_timestamp
 
 MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
@@ -41,7 +42,7 @@ class Alert:
     """
 
     kind: str
-    """The category: "late", "failing", "dead" or "peer"."""
+    """The category: "late", "failing", "dead", "expired" or "peer"."""
     about: str
     text: str
     tasks: int
@@ -239,6 +240,45 @@ def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
     text = f"is paused, and its oldest task is overdue by {format_duration(now - oldest)}"
     search = {"from": f"-{(now - oldest).days + 1}d", "to": "+0s", "state": "scheduled"}
     return [_create_late_alert(namespace, text, search)]
+
+
+def create_paused_key_alert(namespace: str, key: str, others: int, age: timedelta) -> Alert:
+    """Return the alert for the paused limit key with the oldest task. `others` counts the similar keys."""
+    text = f"has a task that is overdue by {format_duration(age)} behind the paused limit key {key!r}"
+    text += f", and {format_count(others, 'other such key')}" * bool(others)
+    search = {"q": _quote_phrase(key), "state": "overdue"}
+    return _create_late_alert(namespace, f"{text}. {suggest_resuming_key(namespace, key)}", search)
+
+
+def suggest_resuming_key(namespace: str, key: str) -> str:
+    """Return the remedy for a limit key whose concurrency limit is 0."""
+    return f"To resume the key, run `z4t limit set {shlex.join([namespace, key])} --max-concurrency N`"
+
+
+def create_expiry_alert(namespace: str, tasks: int, since: datetime) -> Alert:
+    """Return the alert for tasks that have reached their ``expire_at``."""
+    text = f"has had {format_count(tasks, 'task')} expire since {format_time(since)}"
+    return _create_loss_alert("expired", namespace, text, tasks)
+
+
+def create_dead_hook_alert(namespace: str, tasks: int) -> Alert:
+    """Return the alert for the dead tasks of an ``on_dead`` hook, which trigger no further hook."""
+    name = shlex.quote(namespace)
+    text = (
+        f"has {format_count(tasks, 'dead hook')}. To clear this alert, fix the hook and run `z4t dead "
+        f"redrive {name} --all`, or give up with `z4t namespace purge {name} --state dead`"
+    )
+    return _create_loss_alert("dead", namespace, text, tasks)
+
+
+def _create_loss_alert(state: str, namespace: str, text: str, tasks: int) -> Alert:
+    search = {
+        "ns": _join_namespaces([namespace]),
+        "from": "1970-01-01T00:00:00Z",
+        "to": "+365d",
+        "state": state,
+    }
+    return Alert(state, namespace, text, tasks, [namespace], search=search)
 
 
 def check_quota(name: str, field: str, limit: int | None, used: int) -> list[Alert]:

@@ -10,7 +10,7 @@ from z4sql.client.serialization.results import read_unstored_reason
 from z4sql.diagnostics.evidence import OpenLease, SameCause
 from z4sql.diagnostics.frameworks import find_time_limit, is_celery
 from z4sql.diagnostics.wording import format_count, format_time
-from z4sql.proto.failures import ErrorKind, find_last_call
+from z4sql.proto.failures import ErrorKind, ReasonKind, find_last_call
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
@@ -69,6 +69,35 @@ def has_uncounted_attempt(task: Task) -> bool:
 def describe_snooze(event: TaskEvent) -> str:
     """Return a sentence with the time and the reason of a snooze."""
     return f"Its consumer snoozed it at {format_time(event.at)}{f': {event.detail}' if event.detail else '.'}"
+
+
+def is_sleep(task: Task, snooze: TaskEvent) -> bool:
+    """Return True if a snooze started one of the task's sleeps."""
+    return any(step.finished_at == snooze.at for step in task.steps)
+
+
+def describe_steps(task: Task) -> str:
+    """Return a sentence that counts the stored steps of a task, or an empty string if it has none."""
+    if not task.steps:
+        return ""
+    sleeps = sum(step.wake_at is not None for step in task.steps)
+    steps = format_count(len(task.steps), "step") + f", including {format_count(sleeps, 'sleep')}," * bool(
+        sleeps
+    )
+    return f"It has stored {steps} since {format_time(task.steps[0].finished_at)}."
+
+
+def describe_uncounted_run(task: Task, obstacle: str) -> str:
+    """Return a sentence about the last run that was snoozed, unless the line `obstacle` describes it.
+
+    A worker snoozes a task whose handler it has stopped, and only the reason shows the interruption.
+    """
+    for event in reversed(task.events):
+        if event.kind == "snoozed" and event.cause in ("", ReasonKind.OTHER) and not is_sleep(task, event):
+            reason = f": {event.detail}" if event.detail else "."
+            text = f"A run ended at {format_time(event.at)} without using an attempt{reason}"
+            return "" if obstacle == describe_snooze(event) else text
+    return ""
 
 
 def explain_error(task: Task) -> str:

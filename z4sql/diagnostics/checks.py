@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from raftcore import StorageError
@@ -22,18 +23,24 @@ from z4sql.diagnostics.alerts import (
     check_overdue,
     check_pause,
     check_quota,
+    create_dead_hook_alert,
+    create_expiry_alert,
     create_incompatibility_alert,
     create_late_schedule_alert,
     create_long_attempt_alert,
+    create_paused_key_alert,
     create_skipping_schedule_alert,
     create_unserved_alert,
 )
 from z4sql.diagnostics.namespaces import MAX_EXAMINED, Consumers, NamespaceStatus
+from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.tasks.commands.schedules import find_error
 from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.lanes import limit_key_lane
 from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.history import DAY_US
 from z4sql.tasks.tables.schedules import SKIP_CAUSES
-from z4sql.times import to_epoch_us
+from z4sql.times import to_datetime, to_epoch_us
 
 _MAX_LISTED: Final = 12
 """Maximum number of alerts from each of the checks of schedules, pauses, quotas and unserved namespaces."""
@@ -43,6 +50,8 @@ _RECENT_SKIP_US: Final = 86_400_000_000
 The alert disappears sooner if two later runs create their tasks.
 """
 _MAX_CHECKED_SCHEDULES: Final = 10_000
+_MAX_CHECKED_KEYS: Final = 20_000
+_KEYS_NOTE: Final = "Some limit keys are checked for a pause only if the table changes still records it."
 _LATE_SCHEDULE_US: Final = 10_000_000
 """How late a schedule must be before the overview shows an alert, in microseconds.
 
@@ -107,7 +116,50 @@ def compute_alerts(
         alerts += _check_unserved(reader, unreported, consumers)
     alerts += _check_schedules(reader, grant, to_epoch_us(now), notes)
     alerts += _check_pauses_and_quotas(reader, grant, workload.namespaces, now)
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        alerts += _check_losses(reader, workload.namespaces, to_epoch_us(now))
+        alerts += _check_paused_keys(reader, workload.namespaces, to_epoch_us(now), notes)
     return sorted(alerts, key=lambda alert: -alert.tasks), notes
+
+
+def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int) -> Iterator[Alert]:
+    """Yield an alert for each namespace that has dead hooks, and for each with expiries in the last day."""
+    clock = reader.clock()
+    for entry in namespaces:
+        if entry.name.endswith(HOOK_SUFFIX) and entry.tasks[State.DEAD]:
+            yield create_dead_hook_alert(entry.name, entry.tasks[State.DEAD])
+        # A short retention removes expired tasks before an operator can see them.
+        if entry.tasks[State.EXPIRED] or entry.settings.retention_seconds * 1_000_000 < DAY_US:
+            days = reader.history().read_newest_first(entry.name, "expired", is_merged=True)
+            if rows := list(takewhile(lambda row: row.last_us + clock.offset_us > now_us - DAY_US, days)):
+                since = to_datetime(clock.to_wall_clock(rows[-1].at_us))
+                yield create_expiry_alert(entry.name, sum(row.tasks for row in rows), since)
+
+
+def _check_paused_keys(
+    reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int, notes: list[str]
+) -> Iterator[Alert]:
+    """Yield an alert for each namespace in which a paused limit key has delayed a task by more than a day."""
+    owners, offset_us = set(reader.list_lane_owners()), reader.clock().offset_us
+    waiting = [entry for entry in namespaces if entry.name in owners and entry.tasks[State.SCHEDULED]]
+    for entry in waiting:
+        limit = max(_MAX_CHECKED_KEYS // len(waiting), _MAX_LISTED)
+        lanes = reader.limit_keys(entry.name, "", limit + 1)
+        # There can be a key for each task, but the history names the keys that were paused recently.
+        if len(lanes) > limit:
+            notes += [_KEYS_NOTE] * (_KEYS_NOTE not in notes)
+            rows = reader.history().read_newest_first(entry.name, "limit_changed")
+            keys = {json.loads(row.detail).get("limit_key") for row in rows}
+            lanes += (reader.lane(entry.name, limit_key_lane(key)) for key in keys if key)
+        ages_us = [
+            (now_us - head.at_us - (0 if head.by_clock else offset_us), lane.text)
+            for lane in lanes
+            if lane.limits(entry.settings).max_concurrency == 0
+            for head in lane.heads.values()
+        ]
+        if overdue := {key for age_us, key in ages_us if age_us > DAY_US}:
+            age_us, key = max(ages_us)
+            yield create_paused_key_alert(entry.name, key, len(overdue) - 1, timedelta(microseconds=age_us))
 
 
 def _check_long_attempts(consumers: Consumers) -> list[Alert]:

@@ -47,6 +47,7 @@ class Evidence(NamedTuple):
         blocker_lease: The lease of `blocker`. It can outlast a cancellation or a timeout.
         parent: The task that created this one.
         key_holder: The other task that has acquired this task's unique key most recently.
+        is_key_paused: Whether the task is blocked by a limit key whose concurrency limit is 0.
     """
 
     lease: OpenLease = OpenLease()
@@ -55,6 +56,7 @@ class Evidence(NamedTuple):
     blocker_lease: OpenLease | None = None
     parent: Task | None = None
     key_holder: Task | None = None
+    is_key_paused: bool = False
 
 
 NO_EVIDENCE = Evidence()

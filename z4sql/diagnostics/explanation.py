@@ -8,8 +8,11 @@ from __future__ import annotations
 import shlex
 from typing import Final, NamedTuple
 
+from z4sql.diagnostics.alerts import suggest_resuming_key
 from z4sql.diagnostics.attempts import (
     describe_snooze,
+    describe_steps,
+    describe_uncounted_run,
     explain_error,
     explain_same_cause,
     explain_timeout,
@@ -52,13 +55,17 @@ class Explanation(NamedTuple):
 def explain(case: Situation) -> Explanation:
     """Explain a task's current state, and suggest a remedy if there is one."""
     task, evidence = case.task, case.evidence
+    origin = explain_origin(
+        task, evidence.parent, is_replaced=find_replacement(task, case.history) is not None
+    )
+    obstacle = _explain_obstacle(case)
     lines = (
         explain_state(case),
         explain_error(task if task.state == "done" else find_failed_try(task, evidence.parent)),
-        _explain_obstacle(case),
+        obstacle,
         explain_changes(task, case.history),
         explain_same_cause(task, evidence.same_cause),
-        explain_origin(task, evidence.parent, is_replaced=find_replacement(task, case.history) is not None),
+        to_line(origin, describe_steps(task), describe_uncounted_run(task, obstacle)),
     )
     return Explanation([to_line(line) for line in lines if line], to_line(_suggest_remedy(case)))
 
@@ -110,6 +117,8 @@ def _suggest_remedy(case: Situation) -> str:
     if task.state == "scheduled" and not explain_end(case):
         if needs_resume:
             return f"To resume delivery, run `z4t namespace resume {name}`"
+        if case.evidence.is_key_paused:
+            return suggest_resuming_key(task.namespace, task.limit_key)
         if case.is_unserved and case.due_at <= case.now and not (case.is_paused or task.blocked_by):
             may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
             return "Start a worker." + _RENAMED * (may_be_typed and not task.namespace.endswith(HOOK_SUFFIX))

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from z4sql.diagnostics.attempts import describe_snooze, find_latest_event
+from z4sql.diagnostics.attempts import describe_snooze, find_latest_event, is_sleep
 from z4sql.diagnostics.wording import format_count, format_time, to_line
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.tasks.formats.keys import parse_id
@@ -257,7 +257,7 @@ def _list_own_waits(task: Task) -> Iterator[Period]:
         leased.at, task.last_attempt_at, f"It waited {length} in the buffer of busy worker {leased.detail}."
     )
     snoozed = find_latest_event(task, "snoozed")
-    if snoozed and all(step.finished_at != snoozed.at for step in task.steps):
+    if snoozed and not is_sleep(task, snoozed):
         yield Period(snoozed.at, leased.at, describe_snooze(snoozed))
 
 
@@ -279,17 +279,21 @@ def explain_missing(
         history: The changes that followed the task's creation and may concern it, ordered by time.
         now: The current time.
     """
+    own = [row for row in history if row.lists(task_id)]
     removals = [row for row in history if row.kind in ("deleted", "purged", "removed_by_retention")]
     if known := next((row for row in removals if row.lists(task_id)), None):
         states = " or ".join(known.detail.get("states", ()))
         lines = [f"The task does not exist: it was {known.kind} {known.describe()}, while it was {states}."]
     else:
+        removals = [row for row in removals if _can_have_removed(row, own, namespace, history)]
+        if not own:
+            removals.sort(key=lambda row: row.last_at < due_at)  # Few tasks finish before they are due.
         lines = ["The task does not exist.", *map(_describe_removal, removals[:_MAX_REMOVALS])]
     if deletion := next((row for row in history if row.kind == "namespace_deleted"), None):
         lines.append(f"Its namespace was deleted {deletion.describe()}.")
     elif namespace is None:
         lines.append("The namespace does not exist either. Check its name.")
-    elif not removals:
+    elif not (removals or own):
         lines.append("No recorded deletion or purge covers it. Check the namespace and the ID.")
         if now - due_at > namespace.retention:
             lines.append(
@@ -299,9 +303,32 @@ def explain_missing(
     archives = [*(row.detail.get("archive") for row in removals), namespace and namespace.archive]
     if not known and (archive := next(filter(None, archives), None)):
         lines.append(f"It may have been archived to {archive}; query archived_tasks.")
-    changes = [_describe_change(row) for row in history if row.kind in _VERBS and row.lists(task_id)]
-    lines.append(" ".join([*changes[-1:], *_explain_skipped(task_id, history)]))
+    changes = [_describe_change(row) for row in own if row.kind in _VERBS]
+    expiries = [f"It had expired by {format_time(row.last_at)}." for row in own if row.kind == "expired"]
+    lines.append(" ".join([*changes[-1:], *expiries[-1:], *_explain_skipped(task_id, history)]))
     return [to_line(line) for line in lines if line]
+
+
+def _can_have_removed(
+    removal: Change, own: Sequence[Change], namespace: Namespace | None, history: Sequence[Change]
+) -> bool:
+    """Return False if the history contradicts that `removal` included the task which the rows `own` list."""
+    deletions = [row.at for row in history if row.kind == "namespace_deleted"]
+    if any(at < removal.at for at in deletions):
+        return False
+    # A task can hold its unique key after its removal, so a skipped create proves nothing.
+    if not (sightings := [row for row in own if row.kind != "skipped"]):
+        return True
+    last = sightings[-1]
+    is_final = last.kind in ("canceled", "expired") and not any(
+        row.kind == "redriven" and row.last_at >= last.at for row in history
+    )
+    if removal.kind != "removed_by_retention":
+        return removal.last_at >= last.at and (not is_final or last.kind in removal.detail.get("states", ()))
+    is_changed = find_former_setting(history, "retention_seconds", last.at) is not None
+    if namespace and is_final and not (is_changed or deletions):
+        return removal.last_at >= last.at + namespace.retention
+    return removal.last_at >= last.at
 
 
 def _describe_removal(row: Change) -> str:

@@ -66,11 +66,12 @@ def _describe_state(task: Task, lease: OpenLease | None, now: datetime) -> str:
 
 
 def explain_origin(task: Task, parent: Task | None, *, is_replaced: bool) -> str:
-    """Return the line that names the schedule, the task, the user and the process that created a task."""
+    """Return a sentence about when a task was created, and by which schedule, task, user and process."""
+    created = f"It was created at {format_time(task.created_at)}"
     # The peer creates the task of a hook, with the metadata of the dead task.
     dead_namespace = task.metadata.get("parent_namespace")
     if task.namespace == f"{dead_namespace}{HOOK_SUFFIX}" and not task.producer_process:
-        return f"It is the on_dead hook of {name_task(parent) if parent else 'another task'}."
+        return f"{created} as the on_dead hook of {name_task(parent) if parent else 'another task'}."
     parts = {
         "by the schedule {!r}": task.schedule or task.metadata.get("schedule"),
         "by {},": parent and name_task(parent),
@@ -81,4 +82,4 @@ def explain_origin(task: Task, parent: Task | None, *, is_replaced: bool) -> str
     }
     origin = " ".join(form.format(value) for form, value in parts.items() if value).removesuffix(",")
     # A replacement stores its own creator.
-    return f"It was {'last replaced' if is_replaced else 'created'} {origin}." if origin else ""
+    return f"{created}{', and last replaced' * is_replaced} {origin}." if origin else f"{created}."

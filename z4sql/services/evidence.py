@@ -26,6 +26,7 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.failures import read_failures
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix, parse_id
 from z4sql.tasks.formats.record import FINISHED, STATE_AT, Record, State, has_in_extras
+from z4sql.tasks.ordering.lanes import limit_key_lane
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables import grants
 from z4sql.tasks.transitions.table import decode_task_id
@@ -91,7 +92,12 @@ class EvidenceReader:
             blocker_lease=self._read_lease(blocker) if blocker else None,
             parent=self.read(task.metadata.get("parent_namespace", ""), parent_id) if parent_id else None,
             key_holder=self.read(task.namespace, holder_id) if holder_id and holder_id != task.id else None,
+            is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
         )
+
+    def _is_key_paused(self, task: Task) -> bool:
+        lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))
+        return lane.limits(self.reader.settings(task.namespace)).max_concurrency == 0
 
     @cached_property
     def _tokens(self) -> Mapping[bytes, Mapping[bytes, int]]:

@@ -205,3 +205,13 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} tasks in {{ $labels.task_namespace }} failed permanently in the last 15 minutes"
           action: "Run `z4t dead list` to see their errors. Fix the handler, and then run `z4t dead redrive`."
+      - alert: Z4ExpiredTasksIncreasing
+        # A new series counts in full, because the tasks that expire in an outage are counted before the first scrape.
+        expr: >-
+          sum by (job, task_namespace) (
+          (z4_removed_task_total{method="expired"} unless z4_removed_task_total{method="expired"} offset 15m)
+          or increase(z4_removed_task_total{method="expired"}[15m])) > 10
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} tasks in {{ $labels.task_namespace }} expired in the last 15 minutes"
+          action: "Run `z4t task explain` for one of them. To deliver them anyway, run `z4t dead redrive` before their retention ends."

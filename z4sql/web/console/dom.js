@@ -49,7 +49,7 @@ export const stateIcon = (name) =>
     strokePath(STATE_ICONS[name] ?? STATE_ICONS.scheduled, name === "done" || name === "dead" ? 2 : 1.5),
   );
 // The badge labels for a namespace that has an alert.
-const ALERT_LABELS = { late: "overdue", failing: "failing", dead: "dead" };
+const ALERT_LABELS = { expired: "expired", late: "overdue", failing: "failing", dead: "dead" };
 export const alertBadge = (kind) => h("span", { class: `state s-${kind}` }, stateIcon(kind), ALERT_LABELS[kind]);
 export const stateBadge = (name) => h("span", { class: `state s-${name}` }, stateIcon(name), name);
 

@@ -1,0 +1,131 @@
+"""Tests the alerts and the explanations for incidents that are investigated days later."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterator
+from datetime import timedelta
+from typing import Any
+
+import pymysql
+import pytest
+
+from tests.diagnostics.brevity import check_brevity
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.local_cluster import is_serving_sql
+from z4sql.cli.z4t import main
+from z4sql.client import NewTask
+from z4sql.client.consumer.leases import INTERRUPTED
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+DAY = timedelta(days=1)
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
+        wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
+        yield started
+
+
+def query(cluster: TestCluster, sql: str, *arguments: object) -> list[tuple[Any, ...]]:
+    with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection:
+        cursor = connection.cursor()
+        # NOW() does not follow the test cluster's clock.
+        cursor.execute(
+            "SET z4_consistency = 'linearizable', timestamp = %s", [int(cluster.clock.now().timestamp())]
+        )
+        cursor.execute(sql, arguments)
+        return list(cursor)
+
+
+def list_alerts(cluster: TestCluster, namespace: str, kind: str) -> list[str]:
+    sql = "SELECT message FROM alerts WHERE namespace = %s AND kind = %s"
+    return [message for (message,) in query(cluster, sql, namespace, kind)]
+
+
+def explain(cluster: TestCluster, namespace: str, task_id: str) -> str:
+    sql = "SELECT explanation FROM task_explanations WHERE namespace = %s AND task_id = %s ORDER BY line"
+    return check_brevity("\n".join(line for (line,) in query(cluster, sql, namespace, task_id)))
+
+
+def run_remedy(cluster: TestCluster, text: str, *options: str, number: int = 0) -> None:
+    command = re.findall(r"`z4t ([^`]+)`", text)[number].removesuffix(" N")
+    assert main(["-t", cluster.address, *shlex.split(command), *options]) == 0
+
+
+def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_tasks(
+    cluster: TestCluster,
+) -> None:
+    client, now = cluster.client, cluster.clock.now()
+    retentions = {"kept": 90 * DAY, "brief": timedelta(minutes=1)}
+    for name, retention in retentions.items():
+        client.namespaces.set(name, retention=retention)
+        client.namespaces.pause(name, until=now + 2 * DAY)
+        ids = client.create_many([NewTask(name, expire_at=now + DAY)] * 3)
+    pause = "SELECT paused, paused_until IS NOT NULL FROM namespaces WHERE name = 'kept'"
+    assert query(cluster, pause) == [(1, 1)]
+    cluster.clock.advance(3 * DAY)
+    assert query(cluster, pause) == [(0, 0)]
+    wait_for(lambda: not any(client.namespaces.get(name).tasks["scheduled"] for name in retentions), "expiry")
+    cluster.clock.advance(hours=23)
+    wait_for(lambda: not list(client.list("brief")), "retention")
+    for name in retentions:
+        (alert,) = list_alerts(cluster, name, "expired")
+        assert "3 tasks expire" in alert
+    cluster.clock.advance(hours=2)
+    assert not query(cluster, "SELECT message FROM alerts WHERE kind = 'expired'")
+    assert re.search("(?s)Retention may have removed it.*It had expired", explain(cluster, "brief", ids[0]))
+
+
+@pytest.mark.parametrize("remedy", [0, 1])
+def test_dead_hook_has_an_alert_until_one_of_its_commands_clears_it(
+    cluster: TestCluster, remedy: int
+) -> None:
+    name, hook = f"refund{remedy}", f"refund{remedy}.on_dead"
+    cluster.client.namespaces.set(name, on_dead=True)
+    cluster.client.create(name)
+    for namespace in (name, hook):
+        with cluster.client.consume(namespace, limit=1) as deliveries:
+            next(iter(deliveries)).dead("declined")
+    cluster.clock.advance(8 * DAY)
+    (alert,) = list_alerts(cluster, hook, "dead")
+    run_remedy(cluster, alert, "--yes", number=remedy)
+    assert not list_alerts(cluster, hook, "dead")
+
+
+@pytest.mark.parametrize("other_keys", [0, pytest.param(21_000, marks=pytest.mark.scenario)])
+def test_task_behind_a_paused_key_has_an_alert_after_a_day(cluster: TestCluster, other_keys: int) -> None:
+    client, name = cluster.client, f"invoices{other_keys}"
+    client.create_many(NewTask(name, limit_key=str(key), delay=999 * DAY) for key in range(other_keys))
+    client.namespaces.set_limit(name, "Acme Inc", max_concurrency=0)
+    task_id = client.create(name, limit_key="Acme Inc")
+    cluster.clock.advance(hours=23)
+    assert not list_alerts(cluster, name, "late")
+    cluster.clock.advance(hours=2)
+    (alert,) = list_alerts(cluster, name, "late")
+    remedy = explain(cluster, name, task_id).splitlines()[-1]
+    assert "paused limit key 'Acme Inc'" in alert and alert.endswith(remedy)
+    run_remedy(cluster, remedy, "1")
+    assert "paused" not in str(list_alerts(cluster, name, "late"))
+
+
+def test_explanation_has_the_creation_the_steps_and_the_stopped_run(cluster: TestCluster) -> None:
+    client, created = cluster.client, []
+    for _ in range(2):
+        task_id = client.create("trial", unique_key="k", on_existing="replace")
+        created.append(client.get("trial", task_id).created_at)
+        cluster.clock.advance(DAY)
+    for settle in (
+        lambda delivery: delivery.snooze(delay=0, reason=INTERRUPTED),
+        lambda delivery: (delivery.sleep("wait", 21 * DAY), cluster.clock.advance(21 * DAY)),
+        lambda delivery: delivery.ack(),
+    ):
+        with client.consume("trial", limit=1) as deliveries:
+            settle(next(iter(deliveries)))
+    last = explain(cluster, "trial", task_id).splitlines()[-1]
+    assert last.startswith(f"It was created at {created[0]:%FT%T}Z, and last replaced")
+    assert "1 step, including 1 sleep" in last and last.endswith(f"without using an attempt: {INTERRUPTED}")

@@ -201,8 +201,10 @@ def test_task_view_shows_celery_retries_with_their_failures_and_the_chain(page: 
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("billing.charge")
     open_task(page, "grace@example.com", "shop.sign_up")
     expect(section(page, "Related tasks").get_by_role("row", name="Child")).to_contain_text("send_welcome")
-    page.get_by_role("link", name="All tasks with this root").click()
-    expect(rows(page).get_by_role("link")).to_have_text(["shop.send_welcome", "shop.sign_up"])
+    page.get_by_role("link", name="All descendants of the root").click()
+    expect(rows(page).get_by_role("link")).to_have_text(["shop.send_welcome"])
+    page.get_by_role("link", name="Show them").click()
+    expect(rows(page).get_by_role("link")).to_have_text(["shop.sign_up"])
 
 
 def test_task_view_shows_the_steps_and_the_sleep(page: Page, incident: Incident) -> None:

@@ -160,12 +160,12 @@ def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> No
     """
     inputs = [
         *("ana@example.com", "user_id:ana@example.com", 'user_id:"Ana B"', "order:1234567", "1234567"),
-        *("error:refused", "owner:mailer-2", "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
+        *("error:refused", '"Ana"', "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
         *("task:shop.charge", 'task:"shop.charge"', "400SHRWTA0TWT00000000S0000"),
     ]
     for text, where in zip(inputs, run_script(module_dir, "search.js", planned, inputs), strict=True):
         sql = f"SELECT id FROM tasks WHERE {where}"
         planner = Planner(bind(parse(sql), Z4Catalog(), "z4"), sql, StatementContext(0))
         (plan,) = planner.plan().references.values()
-        assert plan.search, text
+        assert plan.search and ("last_error" in where) == text.startswith("error:"), text
         assert all(one.from_us == 0 and one.to_us > MAX_DELIVER_AT_US - 1_000 for one in plan.ranges)

@@ -977,6 +977,7 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
             f'"{note}"',
             "city:New York finder@example.com",
             f"…{found[-7:]}",
+            found[-7:],
             "*finder*",
             "user_id:finder*",
         ),
@@ -989,6 +990,13 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         find(page, text)
         expect(rows(page).filter(has_text=found[-7:]), text).to_have_count(1)
         open_view(page, "#/cluster")
+    leased = env.client.create("found_leased")
+    with env.client.consume("found_leased", name="finder-host:7", limit=1) as deliveries:
+        delivery = next(iter(deliveries))
+        wait_for(lambda: env.count("state = 'leased'", "found_leased") == 1, "the lease")
+        find(page, "finder-host:7")
+        expect(rows(page)).to_contain_text([leased[-7:]])
+        delivery.ack()
     find(page, "finder")
     page.get_by_role("link", name="Search for values that contain finder").click()
     expect(rows(page)).to_have_count(1)
@@ -998,6 +1006,45 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         page.keyboard.press("Enter")
         expect(page.locator(".crumbs")).to_contain_text(found)
         open_view(page, "#/cluster")
+
+
+def test_find_shows_indexed_results_while_the_search_of_errors_is_pending(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.client.create("instant", metadata={"host": "smtp.example.com"}, unique_key="Visit-7")
+    env.client.create("instant_errors")
+    with env.run_worker("instant_errors", fail):
+        wait_for(lambda: env.count("last_error <> ''", "instant_errors") == 1, "a failure")
+    page, held, searches = console.open("#/cluster"), list[Route](), list[dict[str, str]]()
+
+    def intercept(route: Route) -> None:
+        request = route.request.post_data_json
+        if "last_error LIKE" in request["query"]:
+            held.append(route)
+        else:
+            searches.extend([request] * ("FROM tasks" in request["query"]))
+            route.continue_()
+
+    page.route("**/v1/sql", intercept)
+    for text in ("visit-7", "SMTP.example.com"):
+        open_view(page, "#/cluster")
+        with page.expect_request(lambda sent, text=text: f"%{text}%" in (sent.post_data or "")):
+            find(page, text)
+        expect(rows(page)).to_have_count(1)
+    held[-1].continue_()
+    page.unroute("**/v1/sql")
+    page.get_by_role("link", name="Show them").click()
+    expect(page.locator(".pager")).to_contain_text("tasks")
+    assert searches
+    for request in searches:
+        plan = page.evaluate(
+            """async ({ query, params }) => {
+              const { src } = document.querySelector("script[type=module]");
+              return (await import(new URL("api.js", src))).runQuery(`EXPLAIN ${query}`, params);
+            }""",
+            request,
+        )
+        assert "search index" in str(plan), plan
 
 
 def test_export_includes_all_tasks_when_results_are_paginated(
@@ -1074,7 +1121,8 @@ def test_search_matches_arbitrary_values_and_errors_literally(
           const { queryRows } = await import(new URL("api.js", src));
           const missed = [], options = { timeout_ms: 30_000 };
           const search = async (ns, q, id) => {
-            const { parts: [{ where, params }] } = await planSearch(new URLSearchParams({ ns, q }));
+            const query = new URLSearchParams({ ns, q, ...(ns === "odd_errors" && { errors: 1 }) });
+            const { parts: [{ where, params }] } = await planSearch(query);
             const found = await queryRows(`SELECT id FROM tasks WHERE ${where}`, params, options);
             if (!found.some((task) => task.id === id)) missed.push([ns, q]);
             return found.length;

@@ -62,7 +62,7 @@ export function relatedPanel(task) {
     panel(
       [
         TITLE,
-        h("a", { href: toTasks({ q: exactTerm(root) }) }, "All tasks with this root"),
+        h("a", { href: toTasks({ q: exactTerm(root) }) }, "All descendants of the root"),
         sqlLink(rows.sql, "quiet"),
       ],
       [rows[0]?.row_count > rows.length && `${rows.length} of ${formatCount(rows[0].row_count)}`, searched]

@@ -13,12 +13,14 @@ const PAGE_SIZE = 10_000,
 export const EARLIEST = 0,
   LATEST = Date.UTC(9999, 11, 31, 23, 59, 59, 999);
 const ID = /^[0-9A-HJKMNP-TV-Z]{26}$/i;
+const ID_END = /^…([0-9A-HJKMNP-TV-Z]{6,26})$/i;
+const KEY_COLUMNS = ["request_id", "group_name", "limit_key", "unique_key", "batch", "after_batch"];
 export const escapeLike = (text) => text.replace(/[\\%_]/g, "\\$&");
 
 export const isId = (text) => ID.test(text.trim());
 
 // A search consists of terms that must all match. A term is `key:value`, `key:prefix*`, or plain text, which matches an
-// argument, a task name, any metadata value, part of an error or the end of an ID. The keys `task`, `error`, `owner`
+// argument, a task name, a key or any metadata value. After `…`, it is the end of an ID. The keys `task`, `error`, `owner`
 // and `fingerprint` refer to columns, and all others to metadata. A term can contain spaces and quotes, and ends where
 // the next `key:value` starts. In plain text, a number after a colon is a port. A quoted term ends at its closing
 // quote, and quotes inside it are doubled.
@@ -66,36 +68,35 @@ const allOf = (...conditions) => [
 export const SEARCHED_FIELDS =
   "Plain text must equal a whole argument value, task name, metadata value, request ID, unique key, group, limit key, batch or worker, or be part of the last error.";
 
-// Unless the input has wildcards, the search index supports every alternative below. A single unsupported alternative
-// would make the server read all tasks, so the namespace is compared only if it is one of the searched `names`.
-function matchAnyField(names, input, isQuoted = false) {
-  const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
-    encoded = JSON.stringify(text),
+// Match a value of the arguments or the metadata. The column `keywords` has both, but only in lowercase.
+function matchValue(text, isPartial, isQuoted) {
+  const encoded = JSON.stringify(text),
     pattern = `%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`,
-    collation = isQuoted ? "" : CASE_INSENSITIVE,
-    end = /^…?([0-9A-HJKMNP-TV-Z]{6,26})$/i.exec(text);
+    keyword = ["LOWER(?) MEMBER OF (keywords)", [text]];
+  if (isQuoted) return allOf(keyword, anyOf(["metadata LIKE ?", [pattern]], ["? MEMBER OF (argument_values)", [text]]));
+  // A pattern also ignores accents, but the index supports it only if the value needs no escapes in JSON.
+  return isPartial || encoded === `"${text}"` ? [`keywords LIKE ?${CASE_INSENSITIVE}`, [pattern]] : keyword;
+}
+
+// Unless the input has wildcards, the search index supports every alternative below. A single unsupported alternative
+// would make the server read all tasks, so the namespace is compared only if it is one of the searched `names`. Errors
+// are optional, because the server must read every task that has failed. See `listSlowerSearches`.
+function matchAnyField({ names, withErrors }, input, isQuoted = false) {
+  const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
+    end = !isQuoted && ID_END.exec(text)?.[1].toUpperCase();
+  if (end) return isId(end) ? ["id = ?", [end]] : ["id LIKE ?", [`%${end}`]];
   return anyOf(
-    [`metadata LIKE ?${collation}`, [pattern]],
-    // The index supports a pattern only if the value needs no escapes in JSON.
-    isPartial || encoded === `"${text}"`
-      ? [`argument_values LIKE ?${collation}`, [pattern]]
-      : ["? MEMBER OF (argument_values)", [text]],
-    ["last_error LIKE ?", [`%${escapeLike(text)}%`]],
-    ["request_id = ?", [text]],
-    ["group_name = ?", [text]],
-    ["limit_key = ?", [text]],
-    ["unique_key = ?", [text]],
-    ["batch = ?", [text]],
-    ["after_batch = ?", [text]],
-    ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
-    ["lease_owner = ?", [text]],
+    matchValue(text, isPartial, isQuoted),
+    ...KEY_COLUMNS.map((column) => [`${column} = ?${isQuoted ? "" : CASE_INSENSITIVE}`, [text]]),
     ["task_name = ?", [text]],
-    ...(end && /\d/.test(text) ? [["id LIKE ?", [`%${end[1].toUpperCase()}`]]] : []),
+    ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
+    ...(withErrors ? [["last_error LIKE ?", [`%${escapeLike(text)}%`]]] : []),
   );
 }
 
-function termCondition({ names, bounds, boundParams }, { key, text: value, isQuoted }) {
-  if (key === undefined) return matchAnyField(names, value, isQuoted);
+function termCondition(search, { key, text: value, isQuoted }) {
+  const { bounds, boundParams } = search;
+  if (key === undefined) return matchAnyField(search, value, isQuoted);
   if (key === "error") return ["last_error LIKE ?", [`%${escapeLike(value)}%`]];
   if (key === "owner") return ["lease_owner = ?", [value]];
   // `task_failures` has the earlier failures too, but no archived tasks.
@@ -120,8 +121,8 @@ function termCondition({ names, bounds, boundParams }, { key, text: value, isQuo
   const parts = words.slice(1, MAX_SPLIT_WORDS).map((_, index) => [words.slice(0, index + 1), words.slice(index + 1)]);
   return anyOf(
     valueEquals(value),
-    matchAnyField(names, `${key}:${value}`),
-    ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(names, rest.join(" ")))),
+    matchAnyField(search, `${key}:${value}`),
+    ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(search, rest.join(" ")))),
   );
 }
 
@@ -130,9 +131,28 @@ function searchCondition(search, typed) {
   const text = typed.trim(),
     terms = parseTerms(text),
     combined = allOf(...terms.map((term) => termCondition(search, term)));
-  return terms.length === 1 && terms[0].key === undefined && terms[0].text === text
+  // A search for a worker has no index, so the literal reading would parse the payload of every task.
+  const [{ key, text: value }] = terms;
+  return terms.length === 1 && (key === "owner" || (key === undefined && value === text))
     ? combined
-    : anyOf(combined, matchAnyField(search.names, text));
+    : anyOf(combined, matchAnyField(search, text));
+}
+
+// Return the other readings of a search, which the index cannot answer together with it. Each has the `changes` to the
+// URL parameters that select it. Unlikely readings are tried only if the search `isEmpty`.
+export function listSlowerSearches(filters, isEmpty) {
+  const terms = filters.q.flatMap(parseTerms),
+    plain = terms.filter(({ key }) => key === undefined),
+    text = filters.q.length === 1 ? unquote(filters.q[0].trim()) : "",
+    searches = [];
+  if (!terms.length || ID_END.test(text)) return searches;
+  if (isId(text) || (isEmpty && /\d/.test(text) && ID_END.test(`…${text}`)))
+    searches.push({ field: "ID", table: "tasks", changes: { q: `…${text}` } });
+  if (text && terms[0].key !== "owner")
+    searches.push({ field: "worker", table: "running", changes: { q: exactTerm(text, "owner") } });
+  if (!filters.errors && (isEmpty || plain.length))
+    searches.push({ field: "last error", table: "tasks", changes: { errors: "1" } });
+  return searches;
 }
 
 const STATE_CONDITIONS = {
@@ -177,25 +197,28 @@ const isLargeCluster = (all) =>
 
 // Tasks in paused namespaces do not count as overdue, which matches the overview.
 const NOT_PAUSED =
-  " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused AND (paused_until IS NULL OR paused_until > NOW(6)))";
+  " AND namespace NOT IN (SELECT name FROM namespaces WHERE paused)";
 
 // A condition on `table`. `bounds` is its part on the namespace and the due time, which applies to related tables too.
 export class Search {
-  constructor(names, from, to, texts, filter, isRecent) {
+  constructor(names, from, to, texts, { filter, isRecent, withErrors }) {
     const failuresTable = isRecent ? "recent_failures" : "task_failures";
-    Object.assign(this, { names, from, to, table: "tasks", failuresTable, hasTerms: Boolean(filter || texts.length) });
+    Object.assign(this, { names, from, to, table: "tasks", failuresTable, withErrors });
+    this.hasTerms = Boolean(filter || texts.length);
     this.recentFilter = isRecent ? ` AND COALESCE(finished_at, NOW()) >= NOW() - INTERVAL ${recentHours} HOUR` : "";
     this.bounds = `namespace IN (${placeholders(names)}) AND deliver_at >= ? AND deliver_at < ?`;
     this.boundParams = [...names, toSqlTimestamp(from), toSqlTimestamp(to)];
-    const results = texts.map((text) => searchCondition(this, text));
-    this.where = `${this.bounds}${this.recentFilter}${filter}${results.map(([item]) => ` AND ${item}`).join("")}`;
-    this.params = [...this.boundParams, ...results.flatMap(([, values]) => values)];
+    const [condition, conditionParams] = allOf(...texts.map((text) => searchCondition(this, text)));
+    Object.assign(this, { condition, conditionParams });
+    this.where = `${this.bounds}${this.recentFilter}${filter}${texts.length ? ` AND ${condition}` : ""}`;
+    this.params = [...this.boundParams, ...conditionParams];
   }
 }
 
 // Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
 // only the tasks closest to now, unless `all` is set. A search for text covers all time by default. Without a time
-// range, the parameter `recent` selects the tasks that the SQL view `recent_failures` covers.
+// range, the parameter `recent` selects the tasks that the SQL view `recent_failures` covers. With the parameter
+// `errors`, plain text also matches a part of the last error.
 export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),
@@ -214,9 +237,10 @@ export async function planSearch(query, { all: isExhaustive = false } = {}) {
       ),
     ),
   ];
-  const parts = [];
+  const parts = [],
+    options = { filter, isRecent, withErrors: query.has("errors") };
   for (let index = 0; index < named.length; index += MAX_NAMESPACES_PER_QUERY)
-    parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, filter, isRecent));
+    parts.push(new Search(named.slice(index, index + MAX_NAMESPACES_PER_QUERY), from, to, texts, options));
   const view = STATE_VIEWS[query.get("state")];
   if (view && !isExhaustive && !query.get("ns") && !isOpen && isLargeCluster(known)) {
     const where = `deliver_at >= ? AND deliver_at < ?${filter}`,

@@ -31,6 +31,7 @@ import {
   SEARCHED_FIELDS,
   escapeLike,
   isId,
+  listSlowerSearches,
   stateFilter,
   planSearch,
   Search,
@@ -335,6 +336,42 @@ function archivedTasksPanel(parts, state, liveTasks) {
   return h("div", { class: "archived spaced" }, section);
 }
 
+// Return whether `table` has a task that matches `query`, but not the condition of `listed`, the displayed search.
+async function hasOtherTask(table, query, listed) {
+  for (const { where, params } of (await planSearch(query)).parts) {
+    const rows = await queryRows(
+      `SELECT id FROM ${table} WHERE ${where}${stateFilter(query.get("state"))}${listed ? ` AND (${listed.condition}) IS NOT TRUE` : ""} LIMIT 1`,
+      [...params, ...(listed?.conditionParams ?? [])],
+      { timeout_ms: LONG_TIMEOUT_MS },
+    );
+    if (rows.length) return true;
+  }
+  return false;
+}
+
+// Try the slower readings of a search after its results are displayed, and link to those that find further tasks. If the
+// search itself has found nothing, `listed` is null, and the first successful reading replaces the view.
+function slowerSearchNotes(query, filters, listed) {
+  const address = location.hash,
+    note = (...children) => h("p", { class: "notice spaced" }, children);
+  return listSlowerSearches(filters, !listed).map(({ field, table: source, changes }) => {
+    const href = toTasks({ ...filters, ...changes }),
+      changed = new URLSearchParams(query);
+    for (const [name, value] of Object.entries(changes)) changed.set(name, value);
+    return deferred(`search by ${field}`, {
+      maxAge_ms: Infinity,
+      load: async () => {
+        const isFound = await hasOtherTask(source, changed, listed);
+        if (isFound && !listed && location.hash === address) location.replace(href);
+        return isFound;
+      },
+      loading: listed ? undefined : note(`Searching by ${field}...`),
+      render: (isFound) => isFound && note(`Other tasks match by their ${field}. `, h("a", { href }, "Show them")),
+      renderError: ({ message }) => note(`Cannot search by ${field}: ${message}`),
+    });
+  });
+}
+
 export async function taskListView({ query }, { hasRole, runAction, force, reload, reportProgress, viewState }) {
   const filters = readFilters(query),
     { before: _, ...baseFilters } = filters,
@@ -441,6 +478,8 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
     return `${exported.length === MAX_EXPORTED_TASKS ? "First " : ""}${plural(exported.length, "task")} exported to tasks.csv`;
   };
   const last = results[results.length - 1];
+  // A list that an action has emptied must not be replaced with other tasks.
+  viewState.hadResults ||= Boolean(last || filters.before);
   return {
     title: [filters.ns, filters.state, ...filters.q].filter(Boolean).join(", ") || "Tasks",
     refreshInterval_s: 10,
@@ -532,6 +571,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
               ),
           ),
       ),
+      ...slowerSearchNotes(query, baseFilters, viewState.hadResults ? parts[0] : null),
       !results.length &&
         filters.q.length === 1 &&
         isId(filters.q[0]) &&

@@ -9,7 +9,7 @@ The goal is for z4 to respond within 30 ms, and within 0.5 s to the first query 
 both servers remain in the operating system's page cache during a restart.
 
 To avoid creating the tasks again, pass ``--directory`` with the data directory of an earlier run of this
-benchmark or of ``benchmarks.reads --idle-stored``.
+benchmark or of ``benchmarks.mysql --idle-stored``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Final
 
 import uvloop
 
-from benchmarks.reads import (
+from benchmarks.mysql import (
     QUIET_S,
     START,
     STORED_BATCH,

@@ -1,6 +1,6 @@
 """Compares the speed of SQL queries in z4 and in MySQL, on the same million tasks in one namespace.
 
-``python -m benchmarks.reads [--tasks N] [--z4-only] [--stored N] [--idle-stored N] [--directory PATH]``
+``python -m benchmarks.mysql [--tasks N] [--z4-only] [--stored N] [--idle-stored N] [--directory PATH]``
 
 Each query is measured in four situations:
 

@@ -137,7 +137,11 @@ class Quotas:
         quotas, limit = self.read_all(), page_limit(request.page_size)
         if wanted := request.namespace:
             validate_namespace(wanted)
-            names = [name for name in quotas if compile_patterns([name])(wanted)]
+            # The name of a quota does not show whether it also covers the namespace of a hook.
+            covering = {
+                one.name.decode() for one in require_open(self._state.reader()).quotas_covering(wanted)
+            }
+            names = [name for name in quotas if name in covering or compile_patterns([name])(wanted)]
             names.sort(key=lambda name: (not name.endswith(ANY), len(name)))
             return pb.ListQuotasResponse(quotas=[quotas[name] for name in names])
         names = [name for name in quotas if name > request.page_token and can_access(context, name)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -14,13 +15,13 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.proto.fields import HOLD_KEY, MAX_METADATA_BYTES, MAX_METADATA_PAIRS
 from z4sql.proto.hooks import build_hook_metadata
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
-from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, id_key
+from z4sql.tasks.errors import InvalidTask, QuotaExceeded
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES, State, metadata_json
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
-from z4sql.tasks.transitions.changes import ChangeKind, TaskChange, change_outcome
+from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange, change_outcome
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
@@ -112,6 +113,39 @@ def test_exhausted_quota_counts_the_hook_without_rejecting_it(driver: Driver) ->
     driver.kill_tasks("app.n")
     assert len(driver.list_tasks("app.n.on_dead")) == 1
     assert driver.machine.tables.quotas.by_name[b"app.*"].used_tasks == 2
+
+
+@pytest.mark.parametrize("name", ["app.*", "app.n"])
+@pytest.mark.parametrize("limit", [{"max_bytes": 55_000}, {"max_tasks": 5}], ids=str)
+@pytest.mark.parametrize("way", ["redrive", "bulk redrive", "create"])
+def test_repeated_deaths_stop_at_the_quota(
+    driver: Driver, name: str, limit: dict[str, int], way: str
+) -> None:
+    """The quota and the first two copies are older than cluster version 9."""
+    driver.log.cluster_version, task = 8, NewTask("app.n", payload=bytes(10_000), unique_key="k")
+    driver.run(driver.log.builder.set_quota(name, max_records=9, **limit))
+    driver.log.create(driver.machine, [task])
+    for deaths in range(1, 20):
+        driver.set_hook("app.n")
+        driver.kill_tasks("app.n")
+        driver.set_hook("app.n", is_on=False)
+        driver.log.cluster_version = 8 if deaths < 2 else 9
+        (dead,) = driver.list_tasks("app.n")
+        if way == "create":
+            driver.change("app.n", dead.id, ChangeKind.REMOVE)
+            driver.log.create(driver.machine, [task])
+        elif way == "redrive":
+            with suppress(QuotaExceeded):
+                driver.change("app.n", dead.id, ChangeKind.REDRIVE)
+        else:
+            everything = task_key_range("app.n", 0, MAX_DELIVER_AT_US)
+            driver.run(driver.commands.change_tasks(RangeChange(*everything, RangeKind.REDRIVE)))
+        if not driver.reader.counts("app.n")[State.SCHEDULED]:
+            break
+    assert len(driver.list_tasks("app.n.on_dead")) == deaths == (5 if way == "create" else 4)
+    driver.run(driver.log.builder.set_quota(name))
+    (quota,) = driver.reader.quotas_covering("app.n.on_dead")
+    assert (quota.used_tasks, quota.used_records) == (5, 2 if way == "create" else 3)
 
 
 def test_pattern_sets_no_hook_for_hooks_or_for_names_that_are_too_long(driver: Driver) -> None:

@@ -36,3 +36,5 @@ def warn_if_declared(client: Client, pattern: str, changes: Mapping[str, object]
                 f"the next deploy will undo this change, as will any restart of a worker, because "
                 f"@app.task declares {', '.join(undone)} for {namespace}. To keep it, change the code"
             )
+            if changes is None:
+                report(f"if {namespace} is still in use, restart a worker now to restore these options")

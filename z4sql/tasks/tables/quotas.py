@@ -23,8 +23,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcore import Batch, Store
+from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.tasks.errors import QuotaExceeded
-from z4sql.tasks.formats.keys import QUOTA, SUFFIX_BYTES
+from z4sql.tasks.formats.keys import QUOTA, SUFFIX_BYTES, namespace_prefix
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 from z4sql.tasks.formats.record import (
     FLAG_EXTRAS,
@@ -46,6 +47,9 @@ The fields are `_RECORDS_MARKER`, the limit, the usage and the length of the cur
 """
 _RECORDS_MARKER: Final = struct.pack("<q", -2)
 """An invalid value of ``max_tasks``, which distinguishes `_RECORDS` from `_VALUE`."""
+_HOOK_MARKER: Final = struct.pack("<q", -3)
+"""Another invalid value of ``max_tasks``, which starts the value of a quota that has `Quota.covers_hook`."""
+_HOOK_SUFFIX: Final = HOOK_SUFFIX.encode()
 _LENGTHS: Final = struct.Struct("<II")
 """The binary layout of the metadata length and payload length fields in a task record's header."""
 _MAX_CACHED_NAMESPACES: Final = 65_536
@@ -67,6 +71,8 @@ class Quota:
         max_records: The maximum number of records, or `NO_LIMIT`.
         used_records: The number of records, or 0 if they are not limited.
         records_cursor: The first storage key whose record has not been counted, or empty if all have been.
+        covers_hook: Whether the quota of a namespace also applies to ``NAME.on_dead``. The first task that
+            the cluster creates there turns this on, from cluster version 9.
     """
 
     name: bytes
@@ -79,6 +85,7 @@ class Quota:
     max_records: int = NO_LIMIT
     used_records: int = 0
     records_cursor: bytes = b""
+    covers_hook: bool = False
 
     @property
     def is_measuring(self) -> bool:
@@ -99,7 +106,9 @@ class Quota:
 
     def covers(self, namespace: bytes) -> bool:
         """Return True if the quota applies to ``namespace``, which has no length prefix."""
-        return namespace.startswith(self.name[:-1]) if self.name.endswith(_ANY) else namespace == self.name
+        if self.name.endswith(_ANY):
+            return namespace.startswith(self.name[:-1])
+        return namespace == self.name or (self.covers_hook and namespace == self.name + _HOOK_SUFFIX)
 
     def is_measured(self, task_key: bytes) -> bool:
         """Return True if this task's size is already counted in ``used_bytes``.
@@ -121,6 +130,8 @@ class Quota:
 
     def key_prefixes(self) -> list[bytes]:
         """Return the prefixes of the encoded namespaces that the quota covers, in key order."""
+        if self.covers_hook:
+            return [namespace_prefix(self.name), namespace_prefix(self.name + _HOOK_SUFFIX)]
         # Keys start with the length of the namespace, so a pattern has one prefix for each length.
         prefix = self.name.removesuffix(_ANY)
         longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
@@ -169,16 +180,18 @@ def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
     """
     names = _covering_names(namespace)
     values = store.get_many([QUOTA + name for name in names])
-    return [_decode(name, value) for name, value in zip(names, values, strict=True) if value is not None]
+    found = (_decode(name, value) for name, value in zip(names, values, strict=True) if value is not None)
+    return [quota for quota in found if quota.covers(namespace)]
 
 
 def _covering_names(namespace: bytes) -> list[bytes]:
     patterns = [namespace[:end] + _ANY for end in range(len(namespace.removesuffix(_ANY)) + 1)]
-    return patterns if namespace.endswith(_ANY) else [*patterns, namespace]
+    return list(dict.fromkeys((*patterns, namespace.removesuffix(_HOOK_SUFFIX), namespace)))
 
 
 def _decode(name: bytes, value: bytes) -> Quota:
-    quota = Quota(name)
+    quota = Quota(name, covers_hook=value.startswith(_HOOK_MARKER))
+    value = value.removeprefix(_HOOK_MARKER)
     if value.startswith(_RECORDS_MARKER):
         _, quota.max_records, quota.used_records, length = _RECORDS.unpack_from(value)
         end = _RECORDS.size + length
@@ -192,10 +205,12 @@ def _decode(name: bytes, value: bytes) -> Quota:
 def _encode(quota: Quota) -> bytes:
     usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
     value = _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor
-    if quota.max_records == NO_LIMIT:
-        return value
-    cursor = quota.records_cursor
-    return _RECORDS.pack(_RECORDS_MARKER, quota.max_records, quota.used_records, len(cursor)) + cursor + value
+    if quota.max_records != NO_LIMIT:
+        header = _RECORDS.pack(
+            _RECORDS_MARKER, quota.max_records, quota.used_records, len(quota.records_cursor)
+        )
+        value = header + quota.records_cursor + value
+    return _HOOK_MARKER * quota.covers_hook + value
 
 
 class QuotaTable:
@@ -228,8 +243,9 @@ class QuotaTable:
             patterns = (
                 ns_prefix[1:length] + _ANY for length in self._pattern_lengths if length <= len(ns_prefix)
             )
-            names = dict.fromkeys((*patterns, ns_prefix[1:]))
-            found = self._covering[ns_prefix] = [self.by_name[name] for name in names if name in self.by_name]
+            name = ns_prefix[1:]
+            quotas = map(self.by_name.get, dict.fromkeys((*patterns, name.removesuffix(_HOOK_SUFFIX), name)))
+            found = self._covering[ns_prefix] = [quota for quota in quotas if quota and quota.covers(name)]
         return found
 
     def count(self, task_key: bytes, tasks: int, size_bytes: int) -> None:
@@ -264,13 +280,13 @@ class QuotaTable:
 
     def put(self, quota: Quota) -> None:
         """Store a new or changed quota. A quota without limits is deleted."""
-        count = len(self.by_name)
+        previous = self.by_name.get(quota.name)
         self._changed.add(quota.name)
         if quota.max_tasks == quota.max_bytes == quota.max_records == NO_LIMIT:
             self.by_name.pop(quota.name, None)
         else:
             self.by_name[quota.name] = quota
-        if len(self.by_name) != count:
+        if self.by_name.get(quota.name) is not previous:
             self._reindex()
 
     def write(self, batch: Batch) -> None:

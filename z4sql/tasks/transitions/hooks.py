@@ -10,6 +10,7 @@ from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, encode_suffix,
 from z4sql.tasks.formats.record import Record, metadata_json, new_record
 from z4sql.tasks.formats.terms import PENDING_TERMS
 from z4sql.tasks.transitions.creation import count_new_tasks
+from z4sql.tasks.transitions.quotas import extend_to_hook
 from z4sql.tasks.transitions.state import Tables
 from z4sql.tasks.transitions.table import get_id_key
 
@@ -18,11 +19,13 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     """Create the hook's task for a task that has just become dead, if its namespace has ``on_dead``.
 
     The new task counts toward quotas, but they never reject it. Otherwise, a full quota would lose the hook.
+    They instead reject the creates and redrives that would permit further deaths.
     """
     settings = tables.namespaces.get_settings(task_key[:-SUFFIX_BYTES])
     if settings is None or not settings.on_dead:
         return
     namespace, (now_us, clock_us) = task_key[1:-SUFFIX_BYTES].decode(), tables.now
+    extend_to_hook(tables, namespace.encode())
     metadata = build_hook_metadata(
         namespace,
         format_id(*decode_suffix(get_id_key(task_key, dead)[-SUFFIX_BYTES:])),

@@ -11,11 +11,11 @@ from tests.app.test_deploys import working
 from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
 from tests.waiting import until
 from z4sql.app import App
-from z4sql.client import InvalidArgument, current_attempt
+from z4sql.client import Dead, InvalidArgument, current_attempt
 from z4sql.testing import TestCluster
 
 DAY = timedelta(days=1)
-ENDINGS = {"return": "done", "raise": "canceled", "sleep": "canceled"}
+ENDINGS = {"return": "done", "raise": "canceled", "sleep": "canceled", "fail": "canceled"}
 """How the attempt ends after the reminder has been moved, and the resulting state."""
 
 app = App("visits")
@@ -26,6 +26,8 @@ def remind(ending: str) -> None:
     remind.using(unique_key=ending, on_existing="replace", delay=7 * DAY).enqueue(ending)
     if ending == "raise":
         raise ConnectionError("the gateway is down")
+    if ending == "fail":
+        raise Dead("the address is unknown")
     if ending == "sleep":
         current_attempt().sleep("pause", 1)
 
@@ -34,7 +36,7 @@ def remind(ending: str) -> None:
 def test_captured_reminder_is_not_retried_after_its_replacement(ending: str, state: str) -> None:
     with app.capture() as tasks:
         remind.using(unique_key=ending).enqueue(ending)
-        with suppress(ConnectionError):
+        with suppress(ConnectionError, Dead):
             tasks[0].run()
         assert [task.state for task in tasks] == [state, "scheduled"]
 
@@ -54,7 +56,7 @@ async def test_replaced_reminder_is_canceled_after_its_attempt_and_sql_shows_why
         "WHERE namespace = 'visits.remind' AND deliver_at > '2000-01-01' AND kind = 'canceled'"
     )
     rows = query(cluster, sql)
-    assert {row["task_id"] for row in rows} == {handles["raise"].id, handles["sleep"].id}
+    assert {row["task_id"] for row in rows} == {handles[one].id for one in ("raise", "sleep", "fail")}
     assert all("unique key" in row["detail"] for row in rows)
     app.client.close()
 

@@ -44,6 +44,22 @@ def test_waiting_consumer_receives_one_hook_for_each_cause_of_death(tmp_path: Pa
     play(tmp_path, scenario)
 
 
+def test_hook_is_delivered_only_to_a_consumer_that_names_it(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(on_dead=True))
+        await world.create([NewTask("n")])
+        earlier = Stream(world, "n*", credit=5)
+        await asyncio.sleep(1)
+        await earlier.settle(earlier.deliveries[0], SettleKind.DEAD)
+        later = Stream(world, "*")
+        await asyncio.sleep(1)
+        named = Stream(world, "n.on_dead")
+        await asyncio.sleep(1)
+        assert [len(stream.deliveries) for stream in (earlier, later, named)] == [1, 0, 1]
+
+    play(tmp_path, scenario)
+
+
 def test_many_deaths_are_spread_over_commands_by_the_bytes_that_they_copy(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.configure("n", SettingsChange(on_dead=True, max_attempts=1))

@@ -495,7 +495,7 @@ class LeaseTable:
                 return
             if token not in self._context.state.revoked().leases:
                 self._remove(lease)
-            done(SettleResult(token, outcome, None, item.kind is SettleKind.DEAD))
+            done(SettleResult(token, outcome, None, item.kind is SettleKind.DEAD and self._is_dead(lease)))
 
         if kind is not SettleKind.EXTEND:
             lease.settling = True
@@ -554,6 +554,11 @@ class LeaseTable:
                 delay_ms = backoff_ms(settings, lease.attempts if kind is SettleKind.NACK else 1, share)
             at_us = self._context.builder.stamp_us() + delay_ms * 1000
         return item._replace(kind=kind, at_us=at_us, error=error, end=end)
+
+    def _is_dead(self, lease: TaskLease) -> bool:
+        """Return False if a task was canceled after its last attempt, because it had been replaced."""
+        (record,) = self._context.reader.records_at([lease.task_key])
+        return record is None or Record(record).state != State.CANCELED
 
     def _read_interruptions(self, lease: TaskLease) -> Interruptions:
         (record,) = self._context.reader.records_at([lease.task_key])

@@ -165,6 +165,18 @@ def test_pattern_sets_no_hook_for_hooks_or_for_names_that_are_too_long(driver: D
         assert caught.value.field == "on_dead"
 
 
+def test_replicas_agree_on_a_redrive_that_follows_the_cleanup_of_its_unique_key(driver: Driver) -> None:
+    (dead_id,) = driver.log.create(driver.machine, [NewTask("n", unique_key="k")]).ids
+    driver.kill_tasks("n")
+    (holder_id,) = driver.log.create(driver.machine, [NewTask("n", unique_key="k", unique_for_ms=60_000)]).ids
+    driver.kill_tasks("n")
+    driver.run(driver.commands.retire([id_key("n", holder_id)], []))
+    driver.log.now_us += 120_000_000
+    driver.run(driver.commands.refresh_lanes(()))
+    assert driver.reader.find_id("n", "k") is None
+    driver.change("n", dead_id, ChangeKind.REDRIVE)
+
+
 @given(
     st.integers(0, MAX_METADATA_PAIRS),
     st.lists(st.tuples(st.sampled_from('a"\1é\U0001f980'), st.integers(2, 4_000)), max_size=6),

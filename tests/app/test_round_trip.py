@@ -613,6 +613,34 @@ def test_wrapper_selects_only_from_the_closed_list(name: Any) -> None:
     assert build(Any).load_result(json.dumps(stored).encode()) == stored
 
 
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (list[int], (1, 2), [1, 2]),
+        (list[int] | None, (), []),
+        (Sequence[Decimal], (Decimal("9.90"),), [Decimal("9.90")]),
+        (dict[str, list[list[int]]], {"a": ((1,), [2])}, {"a": [[1], [2]]}),
+        (list, ((1,),), [(1,)]),
+        (list[int] | tuple[int, ...], (1,), (1,)),
+        (list[int], ("1",), None),
+        (list[int], (True,), None),
+        (list[int], ((1,),), None),
+        (list[str], (Decimal(1),), None),
+        (set[int], (1, 1), None),
+    ],
+    ids=str,
+)
+def test_stored_tuple_is_accepted_as_a_list_if_its_items_match(
+    annotation: Any, value: Any, expected: Any
+) -> None:
+    payload = build(Any).encode_arguments((value,), {})
+    if expected is None:
+        with pytest.raises(ValueError, match="'value'"):
+            build(annotation).decode_arguments(payload)
+    else:
+        assert build(annotation).decode_arguments(payload).args == (expected,)
+
+
 def test_advice_about_lambdas_is_given_only_for_steps() -> None:
     for use in USES[:3]:
         with pytest.raises(REJECTIONS) as raised:

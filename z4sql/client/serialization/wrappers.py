@@ -49,7 +49,7 @@ def find_wrapped_type(stored: Any) -> type | None:
 
 def unwrap(kind: type, content: Any) -> Any:
     """Return the value for the content of a wrapper, or raise `ValueError`."""
-    expected: Any = list if kind is tuple else str
+    expected: Any = list if kind in (tuple, list) else str
     if not isinstance(content, expected):
         raise ValueError(f"the {VALUE_TAG} of a {kind.__name__} cannot be a {type(content).__name__}")
     if kind not in (datetime, time):

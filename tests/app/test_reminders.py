@@ -54,6 +54,11 @@ def schedules(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator
     yield from load(Page(DOCS / "how-to" / "schedule-recurring-tasks.md"), cluster, monkeypatch)
 
 
+@pytest.fixture
+def deploys(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    yield from load(Page(DOCS / "how-to" / "deploy-task-code.md"), cluster, monkeypatch)
+
+
 def load(page: Page, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """Yield the module of a guide's examples, whose attribute ``lines`` collects what they print."""
     module: Any = ModuleType("guide")
@@ -120,6 +125,63 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
         assert [cancel("nora@example.com") for _ in range(2)] == [2, 0]
         assert list(list_waiting(cluster)) == ["visit-2"]
         assert not list_waiting(cluster, "clinic.invite_to_checkup")
+
+
+def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
+    cluster: TestCluster, guide: Any
+) -> None:
+    now, client, namespace = cluster.clock.now(), cluster.client, guide.send_reminder.namespace
+    for number in (1, 2):
+        guide.prepare_reminder(visit := guide.Visit(number, "ada", now + 10 * DAY)).enqueue()
+        guide.cancel_reminder(visit)
+    for number, days in ((1, 30), (3, 90), (4, 0.2)):
+        guide.prepare_reminder(guide.Visit(number, "ada", now + days * DAY)).enqueue()
+    sql = list(GUIDE.find_examples("sql"))[-1].code
+    sql = sql.replace("2027-03-01 14:05:00", f"{cluster.clock.advance(0.1 * DAY):%F %T}")
+    assert client.change_tasks(namespace, "cancel") == 3
+    sql = sql.replace("2027-03-01 14:06:00", f"{cluster.clock.advance(0.2 * DAY):%F %T}")
+    sql = sql.replace("NOW()", f"'{cluster.clock.now():%F %T}'")  # SQL uses the machine's clock.
+    assert client.change_tasks(namespace, "redrive") == 0
+    assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 6
+    references = "\n".join(reference for (reference,) in query(cluster, *sql.split(";")))
+    explain = sql.replace("CONCAT(namespace, '/', id)", "explanation")
+    assert ["when it is due" in text for (text,) in query(cluster, *explain.split(";"))] == [True, True]
+    command = ["xargs", sys.executable, "-m", "z4sql.cli.z4t", "task", "redrive"]
+    subprocess.run(command, input=references, text=True, check=True, timeout=HANG_TIMEOUT_S)
+    waiting = {task.unique_key: task.next_attempt_at for task in client.list(namespace, states=["scheduled"])}
+    assert waiting == {"visit-1": now + 29 * DAY, "visit-3": now + 89 * DAY}
+
+
+def test_renamed_function_warns_once_and_the_recipe_reaches_both_names(
+    cluster: TestCluster, deploys: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    due = cluster.clock.now() + 30 * DAY
+    for member in ("left", "moved", "moved and left", "stayed"):
+        cluster.client.create("shop.charge", unique_key=member, deliver_at=due)
+    deploys.renew.prepare("no key")
+    deploys.greet.using(unique_key="no alias").prepare("ada")
+    assert "unique_key_with_aliases" not in caplog.text
+    for member in ("moved", "moved", "moved and left"):
+        deploys.move_renewal(member, due + DAY)
+    for member in ("left", "moved and left", "unknown"):
+        deploys.cancel_renewal(member)
+    assert list_waiting(cluster, "shop.charge") == {"stayed": due}
+    assert list_waiting(cluster, "shop.renew") == {"moved": due + DAY}
+    assert caplog.text.count("unique_key_with_aliases") == 1
+
+
+async def test_worker_names_its_namespaces_and_gives_a_hook_the_retention_of_its_function(
+    cluster: TestCluster, guide: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "z4.worker")
+
+    @guide.app.task(on_dead=lambda _: None, retention=2 * DAY, dead_retention=3 * DAY, max_attempts=1)
+    def call() -> None: ...
+
+    async with run_worker(guide, only=["call"]):
+        await until(lambda: "waiting for tasks in clinic.call, clinic.call.on_dead" in caplog.text)
+    hook = cluster.client.namespaces.get("clinic.call.on_dead")
+    assert (hook.retention, hook.dead_retention, hook.max_attempts) == (2 * DAY, 3 * DAY, 20)
 
 
 def test_interrupted_backfill_resumes_without_duplicates_or_undoing_a_move(

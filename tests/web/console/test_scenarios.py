@@ -393,6 +393,21 @@ def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, cons
     assert env.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
 
+@pytest.mark.scenario
+def test_redrive_of_all_matches_includes_canceled_tasks_only_by_their_state(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    env.fail("mail_undo", 300)
+    env.client.change_tasks("mail_undo", "cancel")
+    wait_for(lambda: env.count("state = 'canceled'", "mail_undo") == 300)
+    for state, expected in (("", "No matching task is dead"), ("&state=canceled", "Redrive 300 tasks in")):
+        open_view(page := console.open(), f"#/tasks?ns=mail_undo{state}")
+        page.get_by_label("Select this page").check()
+        press(page, "Select all 300 matching tasks")
+        press(page, "Redrive")
+        expect(page.locator("body")).to_contain_text(expected)
+
+
 def test_05_purged_tasks_can_be_restored_from_downloaded_file(
     env: ConsoleCluster, console: ConsoleBrowser, tmp_path: Path
 ) -> None:

@@ -25,7 +25,7 @@ with atheris.instrument_imports(include=["z4sql.sql.binder", "z4sql.sql.planner"
     from z4sql.sql.errors import SqlError
     from z4sql.sql.lowering.statement import lower
     from z4sql.sql.parser.grammar import parse
-    from z4sql.sql.planner.plan import Planner
+    from z4sql.sql.planner.planner import Planner
 
 _catalog = Z4Catalog()
 _engine = duckdb.connect(":memory:")

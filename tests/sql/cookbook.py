@@ -15,7 +15,7 @@ from tests.sql.service import create_service
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import FixedPosition
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

@@ -14,9 +14,10 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.constants import Evaluation
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.planner.plan import Plan, Planner, TablePlan
+from z4sql.sql.planner.plan import Plan, TablePlan
+from z4sql.sql.planner.planner import Planner
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.store_scan import build_table
+from z4sql.sql.scan.sources.small_tables import build_table
 from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
 NAME = SqlType(Kind.STRING, 255, collation=Collation.BIN_0900)

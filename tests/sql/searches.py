@@ -8,7 +8,7 @@ import random
 import pytest
 
 from tests.celery_payloads import celery_payload
-from z4sql.sql.scan import search_index
+from z4sql.sql.scan.sources import search_index
 
 VALUES = (
     *("ana", "Ana", "ANA ", "aná", "ana\u0301", " ana", "ana\t", "\u0301ana", "ana%", "an_", "anx", "k", "K"),

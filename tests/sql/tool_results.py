@@ -21,7 +21,7 @@ from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import Ok, Result
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.session import Session
 from z4sql.sql.values.types import ResultColumn
 from z4sql.tasks.formats.model import NewTask

@@ -20,7 +20,7 @@ from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.help_topics import find_help_topics
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.formats.model import NewTask

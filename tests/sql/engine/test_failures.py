@@ -14,7 +14,7 @@ from z4sql.sql.errors import LimitExceeded, SqlError
 from z4sql.sql.executor.query_run import ScannedRelation
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
 
 pytestmark = [pytest.mark.fast, pytest.mark.system]
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.sql.tool_results import create_front, drain, filled_machine
 from z4sql.sql.errors import SqlError
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 
 pytestmark = pytest.mark.system
 

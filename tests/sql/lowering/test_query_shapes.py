@@ -19,7 +19,7 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sql.planner_tables import NOW_US, planned
 from z4sql.sql.context import StatementContext
-from z4sql.sql.planner.plan import explain_plan
+from z4sql.sql.planner.explain import explain_plan
 
 pytestmark = pytest.mark.fast
 

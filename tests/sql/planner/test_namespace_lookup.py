@@ -29,7 +29,7 @@ from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine

@@ -24,7 +24,8 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.planner.plan import Plan, Planner, TablePlan
+from z4sql.sql.planner.plan import Plan, TablePlan
+from z4sql.sql.planner.planner import Planner
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.tasks.formats.model import NewTask
 

@@ -24,7 +24,7 @@ from z4sql import arguments
 from z4sql.arguments import format_argument_values
 from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
 from z4sql.sql.planner.search_terms import TERM
-from z4sql.sql.scan.substring_search import SubstringSearch
+from z4sql.sql.scan.columns.substring_search import SubstringSearch
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system

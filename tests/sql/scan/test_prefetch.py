@@ -32,10 +32,10 @@ from z4sql.sql.planner.requests import (
     TimeRange,
     member_column,
 )
-from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import ReplicaView, SegmentCache, SegmentSettings
-from z4sql.sql.scan.store_scan import find_matching_rows
+from z4sql.sql.scan.cache.column_cache import ReplicaView, SegmentCache, SegmentSettings
+from z4sql.sql.scan.replication.builder import BuilderSettings, SegmentBuilder
+from z4sql.sql.scan.sources.cached_scan import CachedSource
+from z4sql.sql.scan.sources.store_scan import find_matching_rows
 from z4sql.tasks.formats.keys import time_bytes
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine

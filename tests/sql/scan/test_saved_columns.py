@@ -30,10 +30,10 @@ from z4sql.sql.planner.requests import (
     TimeRange,
     member_column,
 )
-from z4sql.sql.scan.builder import BuilderSettings, SegmentBuilder
-from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
+from z4sql.sql.scan.replication.builder import BuilderSettings, SegmentBuilder
+from z4sql.sql.scan.sources.cached_scan import CachedSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine

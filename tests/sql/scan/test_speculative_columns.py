@@ -17,8 +17,8 @@ from z4sql.sql.planner.requests import (
     TimeRange,
     member_column,
 )
-from z4sql.sql.scan.cached_scan import CachedSource
-from z4sql.sql.scan.column_cache import SegmentCache, SegmentSettings
+from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
+from z4sql.sql.scan.sources.cached_scan import CachedSource
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 

@@ -6,8 +6,8 @@ import pytest
 
 from tests.tasks.task_log import START_US
 from z4sql.sql.catalog.views import STATE_VIEWS
-from z4sql.sql.scan import state_index
-from z4sql.sql.scan.state_index import StateIndex
+from z4sql.sql.scan.cache import state_index
+from z4sql.sql.scan.cache.state_index import StateIndex
 from z4sql.tasks.formats.clock_steps import NEVER_SET
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix
 from z4sql.tasks.formats.record import NONE, Record, State, new_record

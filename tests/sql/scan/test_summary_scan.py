@@ -13,7 +13,7 @@ from tests.tasks.stores import CREATED_US, add_tasks, open_machine
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import AccessPath
-from z4sql.sql.scan.summary_scan import SUMMARY_COLUMNS
+from z4sql.sql.scan.sources.summary_scan import SUMMARY_COLUMNS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.failures import add_failure
 from z4sql.tasks.formats.keys import TASK

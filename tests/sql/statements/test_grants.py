@@ -10,7 +10,7 @@ from tests.sql.front_driver import NOW_US, FrontDriver
 from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 
 pytestmark = pytest.mark.fast
 

@@ -19,7 +19,7 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TASKS
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.session import NO_ACCOUNTS, UserDirectory
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer

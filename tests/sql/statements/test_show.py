@@ -9,8 +9,8 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import ResultSet
+from z4sql.sql.statements.explain import _classic
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION
-from z4sql.sql.statements.show import _classic
 from z4sql.sql.values.types import Kind
 
 pytestmark = pytest.mark.fast

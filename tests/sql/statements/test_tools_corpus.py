@@ -21,8 +21,8 @@ from tests.sql.tool_results import (
 )
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.result import Ok
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.prepared import PreparedStatement
-from z4sql.sql.statements.server import Front
 from z4sql.tasks.machine import TaskMachine
 
 pytestmark = pytest.mark.system

@@ -16,7 +16,7 @@ from tests.sql.front_driver import NOW_US
 from tests.sql.service import create_service
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.machine import TaskMachine

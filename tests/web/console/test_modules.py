@@ -14,7 +14,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.planner.plan import Planner
+from z4sql.sql.planner.planner import Planner
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 
 NODE = shutil.which("node")

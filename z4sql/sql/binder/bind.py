@@ -10,7 +10,7 @@ MySQL manual: JOIN Clause; Lateral Derived Tables; WITH (Common Table Expression
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import Final, Self, TypeAlias, TypeVar
@@ -28,11 +28,8 @@ from z4sql.sql.errors import (
     unsupported,
 )
 from z4sql.sql.parser.nodes import (
-    aggregates,
     column_header,
-    conjuncts,
     has_aggregate,
-    is_within,
     join_with_and,
     strip_parentheses,
 )
@@ -92,7 +89,7 @@ class QueryBlock(_Shared):
             SqlError: If different items have that name (1052). The message names ``clause``.
         """
         first, *others = self.named.get(name.lower(), [-1])
-        if any(not _is_same(self.items[at], self.items[first]) for at in others):
+        if any(not is_same_expression(self.items[at], self.items[first]) for at in others):
             raise mysql_error(1052, name, clause)
         return None if first < 0 else ListItem(self, first)
 
@@ -456,7 +453,7 @@ class _NameScope:
 
         A column of this block must appear in the select list or in GROUP BY.
         """
-        named = map(get_column, (*self.block.items, *_group_keys(self.block)))
+        named = map(get_column, (*self.block.items, *list_group_keys(self.block)))
         return column.table not in self.tables or column in named
 
     def _find(self, node: exp.Column) -> tuple[BoundColumn, ...] | ListItem:
@@ -568,7 +565,7 @@ class _Binder:
             node.meta[_BINDING_KEY] = output
             block.tables = output.tables
             for at, column in enumerate(output.visible):
-                block.items.append(_bound_column_node(column))
+                block.items.append(build_column_node(column))
                 block.headers.append(column.name)
                 block.named[column.name.lower()] = [at]
             self._order(order, _NameScope(block, output.tables, output.visible, outer))
@@ -604,7 +601,7 @@ class _Binder:
             if isinstance(listed, (exp.Star, exp.Column)) and listed.is_star:
                 columns = _expand_star(listed, names)
                 block.headers += [column.name for column in columns]
-                block.items += map(_bound_column_node, columns)
+                block.items += map(build_column_node, columns)
                 continue
             self._expression(listed, replace(names, items=_ItemVisibility.IN_QUERIES))
             if isinstance(listed, (exp.Alias, exp.Column)):
@@ -650,7 +647,7 @@ class _Binder:
 
     def _expression(self, node: exp.Expression, names: _NameScope) -> None:
         """Bind the columns and subqueries in an expression, using the scope ``names``."""
-        keys = _group_keys(names.block) if names.items is _ItemVisibility.BEFORE_COLUMNS else ()
+        keys = list_group_keys(names.block) if names.items is _ItemVisibility.BEFORE_COLUMNS else ()
         for each in node.dfs(prune=lambda each: isinstance(each, _SEPARATE_SCOPES) or each in keys):
             assert isinstance(each, exp.Expression)
             if isinstance(each, exp.Column):
@@ -768,7 +765,7 @@ class _Binder:
             wanted = [each.name for each in using] if using else _shared(left, right)
             pairs = [(_common(left, name), _common(right, name)) for name in wanted]
             equal = [
-                exp.EQ(this=_bound_column_node(one), expression=_bound_column_node(other))
+                exp.EQ(this=build_column_node(one), expression=build_column_node(other))
                 for one, other in pairs
             ]
             join.on = join_with_and(equal) if equal else exp.true()
@@ -875,7 +872,7 @@ def _has_same_name(item: exp.Expression, node: exp.Expression) -> bool:
     return isinstance(item, exp.Column) and item.name.lower() == node.name.lower()
 
 
-def _is_same(one: exp.Expression, other: exp.Expression) -> bool:
+def is_same_expression(one: exp.Expression, other: exp.Expression) -> bool:
     """Return whether two expressions are identical or refer to the same column."""
     column = get_column(one)
     return one == other or (column is not None and column == get_column(other))
@@ -900,7 +897,7 @@ def _common(side: FromItem, name: str) -> BoundColumn:
     return found[0]
 
 
-def _bound_column_node(column: BoundColumn) -> exp.Column:
+def build_column_node(column: BoundColumn) -> exp.Column:
     """Build a column reference node that is bound to ``column``."""
     node = exp.Column(this=exp.to_identifier(column.name), table=exp.to_identifier(column.table.alias))
     node.meta[_BINDING_KEY] = column
@@ -938,249 +935,8 @@ def _header(select: exp.Select, at: int) -> str:
     return column.name if column.table.definition.names_columns else header
 
 
-# Functional dependencies in grouped queries. MySQL manual: Detection of Functional Dependence.
-
-
-def functionally_dependent_columns(block: QueryBlock) -> frozenset[BoundColumn]:
-    """Return the columns that have a single value in each group of ``block``.
-
-    These are derived from GROUP BY, primary keys and equality conditions. With ROLLUP, the result is empty.
-    """
-    if block.has_totals:
-        return frozenset()
-    known: set[BoundColumn | None] = {None, *map(get_column, _group_keys(block))}
-    equal = [*_equality_dependencies(_where(block)), *_join_dependencies(block.from_)]
-    while True:
-        more: set[BoundColumn | None] = {right for left, right in equal if left in known}
-        for table in block.tables:
-            keys = _keys(table)
-            if keys and known.issuperset(keys):
-                more.update(table.visible, table.computed)
-        if more <= known:
-            return frozenset(column for column in known if column is not None)
-        known |= more
-
-
-def _group_keys(block: QueryBlock) -> list[exp.Expression]:
+def list_group_keys(block: QueryBlock) -> list[exp.Expression]:
     """Return the GROUP BY expressions, replacing references to select list items with the items."""
     group = block.select.args.get("group")
     keys = [] if group is None else list(map(strip_parentheses, group.expressions))
     return [key if (item := list_item(key)) is None else strip_parentheses(item.node) for key in keys]
-
-
-def _equality_dependencies(
-    conditions: Iterable[exp.Expression], optional: Sequence[TableReference] = ()
-) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
-    """Yield the functional dependencies that the equalities in ``conditions`` imply.
-
-    Args:
-        conditions: The conjuncts of a WHERE or ON clause.
-        optional: For an outer join, the tables on its nullable side. Only their columns can be dependent.
-
-    Yields:
-        Pairs of a determining column (None for a constant) and the dependent column.
-    """
-    for node in conditions:
-        if isinstance(node, exp.EQ):
-            one, other = strip_parentheses(node.this), strip_parentheses(node.expression)
-            for left, right in ((one, other), (other, one)):
-                source, target = get_column(left), get_column(right)
-                is_known = source is not None or (not optional and left.find(exp.Column, exp.Query) is None)
-                if target is not None and is_known and (not optional or target.table in optional):
-                    yield source, target
-
-
-def _join_dependencies(item: FromItem | None) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
-    if isinstance(item, Join):
-        yield from _join_dependencies(item.left)
-        yield from _join_dependencies(item.right)
-        yield from _equality_dependencies([] if item.on is None else conjuncts(item.on), item.optional)
-
-
-def _keys(table: TableReference) -> list[BoundColumn]:
-    """Return columns that together determine all other columns of ``table``, or [] if none are known."""
-    if table.definition is not None:
-        return [BoundColumn(table, one.name) for one in table.definition.columns if one.key == "PRI"]
-    if len(table.result_blocks) != 1 or (table.with_table is not None and table.with_table.recursive):
-        return []
-    (block,) = table.result_blocks
-    of_tables = list(map(_keys, block.tables))
-    keys: list[exp.Expression] = []
-    if all(of_tables):
-        keys += [_bound_column_node(column) for own in of_tables for column in own]
-    if aggregates(block.select):
-        keys = [] if block.has_totals else _group_keys(block)
-    positions = [next((at for at, item in enumerate(block.items) if _is_same(item, key)), -1) for key in keys]
-    return [] if -1 in positions else [BoundColumn(table, table.columns[at]) for at in positions]
-
-
-# The conditions that scanned rows must satisfy, and the origins of column values.
-#
-# A condition applies to a table reference if it is TRUE for every combination of rows that includes a row of
-# that table and can affect the result. Rows that fail such a condition do not need to be read.
-
-
-def conditions(table: TableReference) -> list[exp.Expression]:
-    """Return the conditions that a row of ``table`` must satisfy to affect the query's result.
-
-    All of the conditions hold simultaneously for the same combination of joined rows.
-    """
-    block = table.block
-    if _has_limit_zero(table.node):
-        return [exp.false()]
-    found = [*_where(block), *_join_conditions(block.from_, table)]
-    if block.derived is not None and block.is_transparent:
-        return found + conditions(block.derived)
-    outer = block.outer
-    while outer is not None:
-        if not _is_after_grouping(block, outer.select):
-            held = (*_where(outer), *_joined(outer.from_))
-            found += [node for node in held if not is_within(block.select, node)]
-        outer = outer.outer
-    return found
-
-
-def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn | None:
-    """Trace a column reference through derived tables to the underlying column of a catalog table.
-
-    Args:
-        node: The expression to trace.
-        towards: The table of interest. In a UNION, the branch that reads this table is followed.
-
-    Returns:
-        The column, or None if ``node`` is not a plain column or its origin cannot be determined.
-    """
-    found = get_column(node)
-    if found is None or found.table.definition is not None:
-        return found
-    arm = _block_reading(found.table, towards)
-    at = found.table.columns.index(found.name)
-    if arm is None or not arm.is_transparent or at >= len(arm.items):
-        return None
-    return table_column(arm.items[at], towards)
-
-
-def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Expression] | None:
-    """Return the possible sources of the values of a column, or of column ``at`` of a subquery.
-
-    Returns:
-        The column itself if it belongs to a catalog table, and otherwise the select list expressions that
-        produce it. The result is None if the sources cannot be determined.
-    """
-    found = get_column(node)
-    if found is not None and found.table.definition is not None:
-        return [found]
-    if found is not None:
-        blocks, at = found.table.result_blocks, found.table.columns.index(found.name)
-    else:
-        blocks = [get_block(select) for select in selects(node)] if isinstance(node, exp.Query) else []
-    if any(at >= len(block.items) for block in blocks):
-        return None
-    return [block.items[at] for block in blocks] or None
-
-
-def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
-    """Build a standalone query that returns the values of a column or subquery, or return None.
-
-    The query includes the definitions of the CTEs that it references.
-    """
-    found = get_column(node)
-    if found is None and not isinstance(node, exp.Query):
-        return None
-    block = get_block(selects(node)[0]) if found is None else found.table.block
-    query: exp.Expression = node.copy()
-    if found is not None:
-        if found.table not in block.tables:
-            return None
-        query = exp.Select(expressions=[query], distinct=exp.Distinct())
-        query.set("from_", exp.From(this=found.table.node.copy()))
-    while isinstance(query, exp.Subquery):
-        query = query.this
-    needed: list[CommonTable] = []
-    left = [query]
-    while left:
-        for table in left.pop().find_all(exp.Table):
-            known = block.with_table(table)
-            if known is not None and known not in needed:
-                needed.append(known)
-                left.append(known.node)
-    if needed and query.args.get("with_") is None:
-        tables = [known.node.copy() for known in block.with_tables.values() if known in needed]
-        query.set("with_", exp.With(expressions=tables, recursive=True))
-    return query
-
-
-def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
-    """Return whether the subquery ``block`` can be evaluated for a grand total row of the SELECT ``outer``.
-
-    An aggregate query produces a grand total row even if no row matches its WHERE clause. The planner
-    therefore cannot use that clause to restrict the subquery's scans.
-    """
-    group = outer.args.get("group")
-    if not aggregates(outer) or (group is not None and not group.args.get("rollup")):
-        return False
-    before = (outer.args.get("from_"), outer.args.get("where"), *(outer.args.get("joins") or ()))
-    return not any(part is not None and is_within(block.select, part) for part in before)
-
-
-def _has_limit_zero(node: exp.Expression | None) -> bool:
-    """Return whether ``node`` is inside a query with LIMIT 0, which clients use to fetch column metadata."""
-    while node is not None:
-        limit = node.args.get("limit") if isinstance(node, exp.Query) else None
-        if isinstance(limit, exp.Limit) and limit.expression == exp.Literal.number(0):
-            return True
-        node = node.parent if isinstance(node.parent, exp.Expression) else None
-    return False
-
-
-def _where(block: QueryBlock) -> list[exp.Expression]:
-    where = block.select.args.get("where")
-    return conjuncts(where.this) if where is not None else []
-
-
-def _join_conditions(item: FromItem | None, table: TableReference) -> Iterator[exp.Expression]:
-    """Yield the join conditions that a row of ``table`` must satisfy to appear in the join's output."""
-    if not isinstance(item, Join):
-        return
-    for operand, optional_by in ((item.left, "right"), (item.right, "left")):
-        if table in operand.tables:
-            yield from _join_conditions(operand, table)
-            if item.on is not None and item.side in ("", optional_by):
-                yield from conjuncts(item.on)
-
-
-def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
-    """Yield the join conditions that are TRUE for every output row of ``item``.
-
-    Conditions of outer joins, and of joins on their nullable side, are excluded because unmatched rows are
-    padded with NULL.
-    """
-    if not isinstance(item, Join):
-        return
-    if item.side != "right":
-        yield from _joined(item.left)
-    if item.side != "left":
-        yield from _joined(item.right)
-    if item.on is not None and not item.side:
-        yield from conjuncts(item.on)
-
-
-def _block_reading(table: TableReference, towards: TableReference) -> QueryBlock | None:
-    """Return the SELECT inside the derived table ``table`` that reads the table ``towards``.
-
-    If no SELECT reads ``towards`` and the derived table has exactly one SELECT, return that one. Otherwise
-    return None.
-    """
-    block: QueryBlock | None = towards.block
-    while block is not None:
-        if block in table.arms:
-            return block
-        block = block.derived.block if block.derived is not None else block.outer
-    return table.arms[0] if len(table.arms) == 1 else None
-
-
-def selects(query: exp.Expression) -> list[exp.Expression]:
-    """Return the SELECT nodes of a query, flattening set operations and parentheses."""
-    if isinstance(query, exp.SetOperation):
-        return selects(query.this) + selects(query.expression)
-    return selects(query.this) if isinstance(query, exp.Subquery) else [query]

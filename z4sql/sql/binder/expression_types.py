@@ -27,8 +27,8 @@ from z4sql.sql.binder.bind import (
     get_column,
     json_columns,
     list_item,
-    selects,
 )
+from z4sql.sql.binder.origins import selects
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported

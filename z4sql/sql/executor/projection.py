@@ -17,7 +17,7 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.lowering.statement import Lowered
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.sql.values.temporal import fixed_offset_us
 from z4sql.sql.values.types import Kind
 

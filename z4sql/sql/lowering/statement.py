@@ -19,13 +19,13 @@ from z4sql.sql.binder.bind import (
     Join,
     TableReference,
     cte_binding,
-    functionally_dependent_columns,
     get_block,
     get_column,
     get_output_table,
     list_item,
     unique_names,
 )
+from z4sql.sql.binder.dependencies import functionally_dependent_columns
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
 from z4sql.sql.lowering.computed_columns import PAYLOAD_COLUMNS

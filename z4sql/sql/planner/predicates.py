@@ -33,11 +33,9 @@ from z4sql.sql.planner.enclosure import (
     Enclosure,
     Enclosures,
     PeriodCondition,
-    Values,
     max_clock_setback_us,
 )
 from z4sql.sql.planner.fold import (
-    FULL_PERIOD,
     Bytes,
     Constant,
     ConstantFolder,
@@ -50,6 +48,8 @@ from z4sql.sql.planner.fold import (
     to_expression,
     to_number,
 )
+from z4sql.sql.planner.periods import FULL_PERIOD
+from z4sql.sql.planner.possible_values import Values
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
 from z4sql.sql.values.temporal import DAY_US
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES

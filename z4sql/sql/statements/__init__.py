@@ -1,6 +1,6 @@
 """Runs the statements of a session: queries, SET, SHOW, USE, KILL and prepared statements.
 
-`server.Front` receives every statement and passes queries to the executor. `session.Session` holds a
+`frontend.Front` receives every statement and passes queries to the executor. `session.Session` holds a
 connection's settings and variables. `system_rows` computes the rows of the system tables, and `metering`
 counts statements for the peer's metrics.
 

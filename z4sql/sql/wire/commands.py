@@ -11,7 +11,7 @@ from typing import Final
 
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.executor.result import Ok
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.session import Session
 from z4sql.sql.wire.login import LoginRequest
 from z4sql.sql.wire.packets import Capabilities, MalformedPacket, PacketReader, decode_text

@@ -16,8 +16,8 @@ import structlog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION
 from z4sql.sql.wire.commands import Commands
 from z4sql.sql.wire.connections import ConnectionRegistry

@@ -32,8 +32,8 @@ from z4sql.sql.context import ReplicaPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.options import MAX_TIMEOUT_MS
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.server import Front
 from z4sql.sql.statements.session import Session
 from z4sql.sql.values.text_encoding import encode_short_column
 from z4sql.sql.values.types import Kind, SqlType

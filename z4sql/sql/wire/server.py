@@ -12,7 +12,7 @@ import structlog
 
 from h2rpc.sockets import listening_sockets
 from z4sql.sql.errors import mysql_error
-from z4sql.sql.statements.server import Front
+from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.login import Accounts, Users

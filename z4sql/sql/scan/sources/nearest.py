@@ -21,10 +21,10 @@ import pyarrow as pa
 from raftcore import Item, StoreCursor, StoreSnapshot
 from z4sql.sql.catalog.views import NEAREST_ROWS, View
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, ScanRequest
-from z4sql.sql.scan.column_cache import ReplicaView
+from z4sql.sql.scan.cache.column_cache import ReplicaView
+from z4sql.sql.scan.cache.state_index import NEVER, Gap, compute_distances, decode_headers
 from z4sql.sql.scan.limits import QueryLimits
-from z4sql.sql.scan.state_index import NEVER, Gap, compute_distances, decode_headers
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, TASK, decode_suffix, namespace_prefix, time_bytes
 from z4sql.tasks.formats.record import HEADER_BYTES, STATE_AT, read_header

@@ -31,6 +31,7 @@ from z4sql.sql.executor.result import (
 from z4sql.sql.lowering.user_variables import assigned_columns, split_initial
 from z4sql.sql.parser.grammar import INTO, nesting_error, parse_query
 from z4sql.sql.parser.tokens import Cursor, Statement, Verb, classify_statement, read_statement
+from z4sql.sql.statements.explain import PlanFormat, format_plan, read_explain, rewritten_query_note
 from z4sql.sql.statements.fixed_results import result_set, table_columns, text_columns
 from z4sql.sql.statements.metering import Meter
 from z4sql.sql.statements.prepared import (
@@ -53,14 +54,7 @@ from z4sql.sql.statements.session import (
     reads_diagnostics,
 )
 from z4sql.sql.statements.set import set_statement, split_set_statement
-from z4sql.sql.statements.show import (
-    PlanFormat,
-    Show,
-    find_condition,
-    format_plan,
-    read_explain,
-    rewritten_query_note,
-)
+from z4sql.sql.statements.show import Show, find_condition
 from z4sql.sql.statements.system_rows import ServerState, static_rows
 from z4sql.sql.statements.user_variables import assign_row, cell_value
 from z4sql.sql.values.types import ResultColumn, Scalar

@@ -31,7 +31,7 @@ Compression makes loading copy each column, so a column does not keep the whole 
 class SavedSegment(NamedTuple):
     """The saved form of a cache segment: all tasks of one namespace in the key range ``[lo, hi)``.
 
-    See `z4sql.sql.scan.column_cache.Segment` for the fields.
+    See `z4sql.sql.scan.cache.column_cache.Segment` for the fields.
     """
 
     space: bytes

@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 import pyarrow as pa
 
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.record_columns import (
+from z4sql.sql.scan.columns.record_columns import (
     CALL_COLUMNS,
     LISTS,
     TYPES,
@@ -17,7 +17,7 @@ from z4sql.sql.scan.record_columns import (
     build_item_column,
     take_rows,
 )
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.record import Record
 

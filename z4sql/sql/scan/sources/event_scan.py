@@ -14,8 +14,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.planner.requests import ScanRequest
-from z4sql.sql.scan.record_columns import CALL_COLUMNS, TYPES, take_rows
-from z4sql.sql.scan.store_scan import TaskSource
+from z4sql.sql.scan.columns.record_columns import CALL_COLUMNS, TYPES, take_rows
+from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.events import CHANGE_KINDS, EVENT, EVENT_NAMES, KIND_MODULUS, LEASE_KINDS, EventKind
 

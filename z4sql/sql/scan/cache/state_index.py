@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from raftcore import Item, Store
 from z4sql.sql.catalog.views import View
-from z4sql.sql.scan.record_columns import decode_timestamps
+from z4sql.sql.scan.columns.record_columns import decode_timestamps
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import BUCKET_BYTES, SUFFIX_BYTES, TASK, decode_suffix, get_buckets
 from z4sql.tasks.formats.record import FLAG_BY_CLOCK, HEADER_BYTES, NONE, STATE_AT, Header, State, read_header

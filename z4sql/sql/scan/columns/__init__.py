@@ -1,0 +1,1 @@
+"""Decodes task records into Arrow columns, and filters, counts and ranks their rows."""

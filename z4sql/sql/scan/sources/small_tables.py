@@ -1,0 +1,197 @@
+"""Builds the tables that are always read in full, from the store or from rows that the peer sends."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import fields
+from itertools import chain, islice
+from operator import attrgetter, itemgetter
+from typing import Final
+
+import pyarrow as pa
+
+from raftcore import Store
+from z4sql.sql.catalog.z4_tables import MAX_CHANGES, MAX_LANES
+from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
+from z4sql.tasks.commands.schedules import format_next_times
+from z4sql.tasks.formats.clock_steps import read_clock
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.gates import read_gates
+from z4sql.tasks.ordering.lanes import Lane, all_lanes, find_next_lane_owner, lanes_in
+from z4sql.tasks.ordering.limits import UNLIMITED
+from z4sql.tasks.reading.history_reader import HistoryReader
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.archives import archives_in, position_us
+from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, compile_patterns
+from z4sql.times import format_rate
+
+_NEXT_TIME_COUNT: Final = 5
+
+
+Row = Mapping[str, object]
+
+
+def build_namespaces_table(definition: TableDefinition, store: Store, now_us: int) -> pa.Table:
+    """Return a table with one row per namespace, holding its settings and task counts by state."""
+    reader = TaskReader(store)
+    counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
+    settings, zero_counts = list(found.values()), dict.fromkeys(State, 0)
+    tasks = [counts.get(name, zero_counts) for name in found]
+    archives = {part[1:].decode(): archive for part, archive in archives_in(store)}
+    # Build the table column by column for speed, because there may be thousands of namespaces.
+    values: dict[str, list[object]] = {
+        "name": list(found),
+        **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
+        "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
+        "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
+        "paused": [item.is_paused(now_us) for item in settings],
+        "paused_until": [item.paused_until_us if item.is_paused(now_us) else None for item in settings],
+        "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
+        "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
+        "archive": [archives[name].location if name in archives else None for name in found],
+        "archived_until": [
+            clock.to_wall_clock(position_us(archives[name].after))
+            if name in archives and archives[name].after
+            else None
+            for name in found
+        ],
+        **{f"tasks_{state.name.lower()}": list(map(itemgetter(state), tasks)) for state in State},
+    }
+    return pa.table(
+        [_column(column, values[column.name]) for column in definition.columns],
+        names=[column.name for column in definition.columns],
+    )
+
+
+def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
+    """Yield the groups, limit keys and batches of the namespaces that match `patterns`."""
+    if ANY in patterns:
+        yield from all_lanes(store)
+        return
+    matches, owner = compile_patterns(patterns), b""
+    while owner := find_next_lane_owner(store, owner):
+        if matches(owner[1:].decode()):
+            yield from lanes_in(store, owner)
+
+
+def build_lanes_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str], now_us: int
+) -> tuple[pa.Table, bool]:
+    """Return the groups and limit keys of the namespaces that match `patterns`, and whether more exist."""
+    reader = TaskReader(store)
+    clock, settings = reader.clock(), reader.namespaces()
+    rows: list[Row] = []
+    lanes = (lane for lane in _scan_lanes(store, patterns) if lane.is_group or lane.is_limit_key)
+    for lane in islice(lanes, MAX_LANES):
+        name = lane.ns_prefix[1:].decode()
+        namespace_settings = settings.get(name)
+        if namespace_settings is None or lane.is_home:
+            continue
+        lane.read_latest(store)
+        rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
+        limits = lane.limits(namespace_settings)
+        next_start_us = lane.next_start_us - (limits.burst - 1) * limits.interval_us + clock.offset_us
+        rows.append(
+            {
+                "namespace": name,
+                "kind": "group" if lane.is_group else "limit_key",
+                "name": lane.text,
+                "running": lane.running,
+                "waiting": lane.waiting,
+                "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
+                "rate_limit": rate,
+                "next_start_at": next_start_us if lane.next_start_us and next_start_us > now_us else None,
+                "burst": limits.burst if limits.burst > 1 else None,
+                "rate_limit_text": format_rate(rate) or None,
+            }
+        )
+    return build_table(definition, rows), next(lanes, None) is not None
+
+
+def build_batches_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Return the batches of the namespaces that match `patterns`, and whether more exist."""
+    clock = TaskReader(store).clock()
+    rows: list[Row] = []
+    batches = ((lane, lane.progress) for lane in _scan_lanes(store, patterns) if lane.progress is not None)
+    for lane, progress in islice(batches, MAX_LANES):
+        lane.read_latest(store)
+        times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
+        rows.append(
+            {
+                "namespace": lane.ns_prefix[1:].decode(),
+                "name": lane.text,
+                "total": progress.unfinished + sum(progress.result),
+                "unfinished": progress.unfinished,
+                **progress.result._asdict(),
+                "waiting_callbacks": sum(one.waiting for one in read_gates(store, lane) or [lane]),
+                **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
+            }
+        )
+    return build_table(definition, rows), next(batches, None) is not None
+
+
+def build_changes_table(
+    definition: TableDefinition, store: Store, patterns: Sequence[str]
+) -> tuple[pa.Table, bool]:
+    """Return the history of the namespaces that match `patterns`, oldest first, and whether more exists."""
+    clock, history, matches = read_clock(store), HistoryReader(store), compile_patterns(patterns)
+    names = (name for name in history.list_namespaces() if not name or matches(name))
+    changes = chain.from_iterable(map(history.read, names))
+    rows = sorted((change.to_columns(clock) for change in islice(changes, MAX_CHANGES)), key=itemgetter("at"))
+    for row in rows:
+        row["detail"] = json.dumps(_sort_keys(row["detail"]), ensure_ascii=False)
+    return build_table(definition, rows), next(changes, None) is not None
+
+
+def _sort_keys(value: object) -> object:
+    """Order the keys of a JSON object and of the objects in it as MySQL does. The keys must be ASCII."""
+    if not isinstance(value, dict):
+        return value
+    return {key: _sort_keys(value[key]) for key in sorted(sorted(value), key=len)}
+
+
+def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
+    """Return a table with one row per schedule, including its upcoming run times."""
+    reader = TaskReader(store)
+    rows: list[Row] = []
+    for schedule in reader.schedules():
+        plan, latest = schedule.plan, next(iter(schedule.history.recent), None)
+        rows.append(
+            {
+                "namespace": schedule.namespace,
+                "name": schedule.name,
+                "cron": plan.cron or None,
+                "time_zone": plan.time_zone or "UTC",
+                "every_seconds": plan.every_ms / 1000 or None,
+                "overlap": plan.overlap,
+                "catch_up": plan.catch_up,
+                "paused": plan.paused,
+                "next_at": schedule.next_us,
+                "next_times": json.dumps(format_next_times(schedule, _NEXT_TIME_COUNT)),
+                "last_at": schedule.last_us,
+                "tasks": schedule.count,
+                "created_at": plan.created_at_us,
+                "expire_after_seconds": plan.expire_after_ms / 1000 or None,
+                **{f"skipped_{cause}": count for cause, count in schedule.skipped.items()},
+                "last_outcome": latest.kind if latest else None,
+                "last_task_id": (latest.task_id or None) if latest else None,
+            }
+        )
+    return build_table(definition, rows)
+
+
+def build_table(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
+    """Build an Arrow table from rows that map column names to values. Missing values become NULL."""
+    return pa.table(
+        [_column(column, [row.get(column.name) for row in rows]) for column in definition.columns],
+        names=[column.name for column in definition.columns],
+    )
+
+
+def _column(column: ColumnDefinition, values: list[object]) -> pa.Array:
+    if column.type.kind is Kind.BOOL:
+        values = [None if value is None else int(bool(value)) for value in values]
+    return pa.array(values, arrow_type(column.type))

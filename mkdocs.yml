@@ -159,6 +159,7 @@ nav:
   - Project:
       - project/contributing.md
       - how-to/extend-z4.md
+      - how-to/release-z4.md
       - project/security.md
       - The Raft library: project/raftcore.md
       - project/changelog.md

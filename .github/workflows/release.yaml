@@ -1,4 +1,4 @@
-# Builds the files of a release and keeps them as artifacts. It publishes nothing. See CONTRIBUTING.md.
+# Builds the files of a release and keeps them as artifacts. It publishes nothing. See docs/how-to/release-z4.md.
 name: Release
 
 on:

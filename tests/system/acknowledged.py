@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 import grpc
 
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, NewTask, Z4Error
 from z4sql.proto import z4_pb2 as pb

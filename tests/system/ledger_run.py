@@ -41,7 +41,7 @@ from tests.system.network import NetworkCluster
 from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.tasks.audit import audit
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
+from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
 from z4sql.client.model import Task
 from z4sql.proto import z4_pb2 as pb

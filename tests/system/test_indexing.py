@@ -19,7 +19,7 @@ from tests.system.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of
 from tests.tasks.search_index import audit_search_index
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.cluster.members import DIFFERENT, EQUAL, check
+from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import Client, NewTask
 from z4sql.tasks.formats.keys import SEARCH_BUCKET

@@ -24,7 +24,7 @@ from tests.system.releases import (
 )
 from tests.system.test_backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client
 from z4sql.versions import OLDEST
 

@@ -27,7 +27,7 @@ from tests.system.test_long_tasks import LEASE_S, call, read_first_index, run_py
 from tests.system.typed_load import TypedLoad
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.test_diagnosis import query
-from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import (
     AsyncClient,

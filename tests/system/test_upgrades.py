@@ -18,7 +18,7 @@ from tests.system.retries import NAMESPACE, Retries
 from tests.system.test_ledger_histories import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
-from z4sql.cli.cluster.members import EQUAL, check
+from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, PreconditionFailed, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 

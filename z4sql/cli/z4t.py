@@ -59,7 +59,7 @@ def _run(arguments: Sequence[str] | None) -> int:
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser for all commands. Commands import dependencies lazily to keep ``--help`` fast."""
     from z4sql.cli.base import completion
-    from z4sql.cli.cluster import backup, faults, keys, leader, members, placement, shards, status, top
+    from z4sql.cli.cluster import backup, check, faults, keys, leader, members, placement, shards, status, top
     from z4sql.cli.tasks import bench, consume, export, namespaces, produce, quotas, schedules, tasks
 
     parser = Parser(
@@ -89,6 +89,7 @@ def make_parser() -> argparse.ArgumentParser:
         leader,
         faults,
         members,
+        check,
         placement,
         status,
         top,

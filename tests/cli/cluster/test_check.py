@@ -6,8 +6,7 @@ import pytest
 
 from tests.cli.cluster.test_members import responding
 from tests.system.idle_process import within
-from z4sql.cli.cluster import members
-from z4sql.cli.cluster.members import (
+from z4sql.cli.cluster.check import (
     DIFFERENT,
     EQUAL,
     NOT_COMPARED,
@@ -56,10 +55,10 @@ def test_table_shows_the_state_or_error_of_each_member() -> None:
 def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(members, "_fetch_all_states", lambda *_: [A9, B9, KEYS_A])
+    monkeypatch.setattr("z4sql.cli.cluster.check._fetch_all_states", lambda *_: [A9, B9, KEYS_A])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
     assert "shard keys has no replica on b" in capsys.readouterr().err
-    monkeypatch.setattr(members, "_fetch_all_states", lambda *_: [A8, B9])
+    monkeypatch.setattr("z4sql.cli.cluster.check._fetch_all_states", lambda *_: [A8, B9])
     assert check("127.0.0.1:1", 0) == NOT_COMPARED
     assert "stop all writes" in capsys.readouterr().err
 

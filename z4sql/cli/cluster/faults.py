@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
+from z4sql.cli.base.connection import call_admin
 from z4sql.cli.base.parser import Commands, add_command, add_group, parse_duration_argument
-from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:

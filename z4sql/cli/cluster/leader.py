@@ -6,8 +6,8 @@ import argparse
 import time
 from datetime import timedelta
 
+from z4sql.cli.base.connection import call_admin
 from z4sql.cli.base.parser import Commands, add_command, add_group, parse_duration_argument
-from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 
 

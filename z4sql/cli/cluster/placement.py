@@ -8,10 +8,10 @@ import time
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final
 
+from z4sql.cli.base.connection import call_admin
 from z4sql.cli.base.errors import USAGE, CommandError
 from z4sql.cli.base.output import print_json
 from z4sql.cli.base.parser import Commands, add_command, parse_duration_argument
-from z4sql.cli.cluster.members import call_admin
 from z4sql.proto.rpcs import Rpc
 from z4sql.times import format_duration
 

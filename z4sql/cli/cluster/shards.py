@@ -9,8 +9,9 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from z4sql.cli.base.errors import USAGE, CommandError
-from z4sql.cli.base.output import confirm, format_count, print_json
+from z4sql.cli.base.connection import call_admin
+from z4sql.cli.base.errors import NOT_FOUND, UNAVAILABLE, USAGE, CommandError
+from z4sql.cli.base.output import confirm, format_count, print_json, print_table
 from z4sql.cli.base.parser import (
     Commands,
     add_command,
@@ -18,7 +19,6 @@ from z4sql.cli.base.parser import (
     add_linearizable_flag,
     parse_count_argument,
 )
-from z4sql.cli.cluster.members import call_admin, list_shards
 from z4sql.cli.cluster.placement import fetch_plan, submit_placement_change
 from z4sql.proto.rpcs import Rpc
 
@@ -40,13 +40,13 @@ def add(commands: Commands) -> None:
     list_parser = add_command(
         verbs,
         "list",
-        list_shards,
+        _list,
         "list the shards with their leaders and replicas",
         example="z4t shard list",
     )
     list_parser.set_defaults(shard="")
     get_parser = add_command(
-        verbs, "get", list_shards, "show the leader and replicas of a shard", example="z4t shard get sessions"
+        verbs, "get", _list, "show the leader and replicas of a shard", example="z4t shard get sessions"
     )
     get_parser.add_argument("shard", metavar="NAME", help="name of the shard")
     create_parser = add_command(
@@ -143,6 +143,58 @@ def add(commands: Commands) -> None:
     query_parser.add_argument("shard", metavar="SHARD", help="name of the shard")
     query_parser.add_argument("question", metavar="QUERY", help="JSON object with one of: get, scan")
     add_linearizable_flag(query_parser)
+
+
+def _list(options: argparse.Namespace) -> None:
+    """Print all shards, or only `options.shard` if it is set.
+
+    Raises:
+        CommandError: The peer has no shard information yet, or the shard does not exist.
+    """
+    from z4sql.proto import z4_pb2 as pb
+
+    info = call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo)
+    if not info.shards:
+        raise CommandError(
+            f"{info.server_id} has no shard information yet because it has only just joined. "
+            "Use -t to query another peer",
+            UNAVAILABLE,
+        )
+    shards = [shard for shard in info.shards if options.shard in ("", shard.name)]
+    if not shards:
+        raise CommandError(f"unknown shard {options.shard!r}; see `z4t shard list`", NOT_FOUND)
+    if options.output == "json":
+        for shard in shards:
+            print_json(
+                {
+                    "name": shard.name,
+                    "leader": shard.leader_id or None,
+                    "members": list(shard.member_ids),
+                    "learners": list(shard.learner_ids),
+                    "applied_index": shard.applied_index,
+                    **({"replicas": shard.replicas} if shard.replicas else {}),
+                },
+                lines=True,
+            )
+        return
+    has_learners = any(shard.learner_ids for shard in shards)
+    print_table(
+        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LEARNERS"] if has_learners else [])),
+        (
+            (
+                shard.name,
+                shard.leader_id or "none",
+                str(shard.applied_index or "-"),
+                " ".join(shard.member_ids),
+                *([" ".join(shard.learner_ids)] if has_learners else []),
+            )
+            for shard in shards
+        ),
+    )
+    if not info.leader_id:
+        print(f"{info.server_id} has no contact with a leader, so this list may be stale", file=sys.stderr)
+    elif leaderless := [shard.name for shard in shards if not shard.leader_id]:
+        print(f"no leader for {' and '.join(leaderless)}: showing the last known replicas", file=sys.stderr)
 
 
 def _create(options: argparse.Namespace) -> None:

@@ -105,7 +105,7 @@ class Contacts:
         ]
 
     def _advertised_address(self, member: Member) -> str:
-        return self._context.met.get(member.name, "")
+        return self._context.advertised_addresses.get(member.name, "")
 
     async def _search_all(self, runner: ReplicaRunner) -> None:
         """Probe all known addresses to find out whether the other members have moved.

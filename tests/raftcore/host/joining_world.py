@@ -324,7 +324,7 @@ class World:
                     other = next(each for each in self.hosts if each.address == member.address)
                     strange = other.runs and other.cluster_id != host.cluster_id
                     if strange and frozenset((host.address, other.address)) not in self.cut:
-                        other.joining.claimed(
+                        other.joining.on_membership_claim(
                             MembershipClaim(host.cluster_id, host.config.name, host.address)
                         )
 

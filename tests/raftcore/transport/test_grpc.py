@@ -39,7 +39,7 @@ class Endpoint:
         self.frame_count += 1
         self.received.extend((message, source) for message in messages)
 
-    def unreachable(self, address: str) -> None:
+    def on_unreachable(self, address: str) -> None:
         self.lost.append(address)
 
     def hello(self) -> HostInfo:
@@ -48,10 +48,10 @@ class Endpoint:
     def find_member_name(self, address: str) -> str:
         return self.names.get(address, "")
 
-    def met(self, name: str, address: str) -> None:
+    def on_contact(self, name: str, address: str) -> None:
         self.callers[name] = address
 
-    def claimed(self, claim: MembershipClaim) -> None:
+    def on_membership_claim(self, claim: MembershipClaim) -> None:
         self.claims.append(claim)
 
     def on_time_request(self, question: bytes) -> bytes:
@@ -59,7 +59,7 @@ class Endpoint:
             raise ValueError("nothing was asked")
         return question[::-1]
 
-    async def invited(self, invitation: Invitation) -> None:
+    async def on_invitation(self, invitation: Invitation) -> None:
         if self.cluster_id not in ("", invitation.cluster_id):
             raise PeerRejected(f"{self.name} is of cluster {self.cluster_id}")
         self.invitations.append(invitation)

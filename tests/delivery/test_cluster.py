@@ -163,7 +163,7 @@ def test_leases_are_released_immediately_when_consumer_leaves_follower(
     wait_for(lambda: state_of(peer, created).state == "scheduled", "given back")
 
 
-def test_f26_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
+def test_legacy_streams_work_on_followers(cluster: LocalCluster, namespace: str) -> None:
     peer = followers(cluster)[0]
     with (
         grpc.insecure_channel(peer.service_address) as channel,
@@ -199,7 +199,7 @@ def test_changes_and_settings_go_through_followers(cluster: LocalCluster, namesp
     assert pb.Namespace.FromString(call(peer, "Admin/UpdateNamespace", update)).max_attempts == 7
 
 
-def test_f35_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
+def test_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
     cluster: LocalCluster, namespace: str
 ) -> None:
     first = leader(cluster)
@@ -332,7 +332,7 @@ def consume(channel: grpc.Channel, namespace: str) -> ConsumeCall:
     return ConsumeCall(channel, namespace, credit=100, lease_ms=2_000, auto_ack=True)
 
 
-def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
+def test_reconnecting_consumer_receives_all_tasks_across_failover(
     cluster: LocalCluster, namespace: str
 ) -> None:
     """A consumer that reconnects receives every task from a producer that retries, despite a failover."""
@@ -366,7 +366,7 @@ def test_f35_reconnecting_consumer_receives_all_tasks_across_failover(
     cluster.wait_healthy(victim)
 
 
-def test_f16_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, namespace: str) -> None:
+def test_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, namespace: str) -> None:
     peer = cluster.peers[0]
     with grpc.insecure_channel(peer.service_address) as channel:
         items = [pb.CreateTaskRequest(namespace=namespace) for _ in range(40)]

@@ -163,7 +163,7 @@ def test_consumer_can_mark_task_dead(channel: grpc.Channel, namespace: str) -> N
         assert get(channel, namespace, created.id).state == "dead"
 
 
-def test_f13_task_is_redelivered_when_lease_expires(channel: grpc.Channel, namespace: str) -> None:
+def test_task_is_redelivered_when_lease_expires(channel: grpc.Channel, namespace: str) -> None:
     create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10, lease_ms=500) as consumer:
         tasks = [delivery.task for delivery in consumer.wait(4)]
@@ -192,7 +192,7 @@ def test_extended_lease_outlasts_original_deadline(channel: grpc.Channel, namesp
         assert get(channel, namespace, created.id).attempts == 1
 
 
-def test_f15_tasks_are_redelivered_immediately_when_consumer_disconnects(
+def test_tasks_are_redelivered_immediately_when_consumer_disconnects(
     channel: grpc.Channel, namespace: str
 ) -> None:
     ids = create_many(channel, namespace, 1000)
@@ -223,7 +223,7 @@ def test_competing_consumers_share_and_nothing_is_delivered_twice(
         item.cancel()
 
 
-def test_f17_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
+def test_ack_is_rejected_when_token_is_unknown_or_from_another_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:
     created = create(channel, namespace)
@@ -271,7 +271,7 @@ def test_pause_stops_delivery_until_resumed_or_expired(channel: grpc.Channel, na
         assert paused.paused and not paused.HasField("paused_until")
 
 
-def test_f07_immediate_tasks_are_all_delivered_in_order(channel: grpc.Channel, namespace: str) -> None:
+def test_immediate_tasks_are_all_delivered_in_order(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=1000) as consumer:
         ids = []
         for _ in range(200):
@@ -280,7 +280,7 @@ def test_f07_immediate_tasks_are_all_delivered_in_order(channel: grpc.Channel, n
         assert [delivery.task.id for delivery in consumer.wait(200)] == ids
 
 
-def test_f08_no_task_is_early(channel: grpc.Channel, namespace: str) -> None:
+def test_no_task_is_early(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=1000) as consumer:
         base_ns = time.time_ns()
         items = []
@@ -294,7 +294,7 @@ def test_f08_no_task_is_early(channel: grpc.Channel, namespace: str) -> None:
             assert arrival_s >= delivery.task.deliver_at.ToNanoseconds() / 1e9
 
 
-def test_f05_f09_overdue_tasks_are_delivered_regardless_of_age(channel: grpc.Channel, namespace: str) -> None:
+def test_overdue_tasks_are_delivered_regardless_of_age(channel: grpc.Channel, namespace: str) -> None:
     with ConsumeCall(channel, namespace, credit=100) as consumer:
         first = create(channel, namespace).id
         consumer.wait(1)

@@ -145,7 +145,7 @@ def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
         stuck.cancel()
 
 
-def test_f59_metrics_count_events_under_current_and_legacy_names(
+def test_metrics_count_events_under_current_and_legacy_names(
     cluster: LocalCluster,
 ) -> None:
     peer = wait_for(

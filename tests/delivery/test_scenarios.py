@@ -67,7 +67,7 @@ def stamp(at: datetime) -> Timestamp:
     return timestamp
 
 
-def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, namespace: str) -> None:
+def test_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, namespace: str) -> None:
     with grpc.insecure_channel(peer.service_address) as channel:
         ids = create_many(
             channel, [pb.CreateTaskRequest(namespace=namespace, deliver_at=stamp(at)) for at in EDGES]
@@ -90,7 +90,7 @@ def test_f11_edge_times_are_the_same_in_the_api_and_in_sql(peer: PeerProcess, na
         ]
 
 
-def test_f16_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, namespace: str) -> None:
+def test_task_acked_just_before_clean_stop_stays_done(peer: PeerProcess, namespace: str) -> None:
     with grpc.insecure_channel(peer.service_address) as channel:
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace) for _ in range(20)])
         consumer = ConsumeCall(channel, namespace, credit=20, lease_ms=60_000)

@@ -74,14 +74,14 @@ def pull(channel: grpc.Channel, namespace: str) -> TaskStream:
     return TaskStream(channel, PULL, metadata=(("queue", namespace),))
 
 
-def test_f01_empty_namespace_delivers_nothing(channel: grpc.Channel, namespace: str) -> None:
+def test_empty_namespace_delivers_nothing(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
         assert not stream.ended.wait(1)
         assert not stream.tasks()
 
 
 @pytest.mark.end_to_end
-def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
+def test_task_is_delivered_on_time_once_and_only_to_its_namespace(
     channel: grpc.Channel, namespace: str
 ) -> None:
     with (
@@ -100,21 +100,21 @@ def test_f02_f03_f06_task_is_delivered_on_time_once_and_only_to_its_namespace(
         assert not longer.tasks() and not shorter.tasks()
 
 
-def test_f04_task_is_not_delivered_before_its_time(channel: grpc.Channel, namespace: str) -> None:
+def test_task_is_not_delivered_before_its_time(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
         create(channel, namespace, tts_seconds=5)
         time.sleep(2)
         assert not stream.tasks()
 
 
-def test_f05_late_subscriber_receives_overdue_tasks(channel: grpc.Channel, namespace: str) -> None:
+def test_late_subscriber_receives_overdue_tasks(channel: grpc.Channel, namespace: str) -> None:
     created = create(channel, namespace)
     time.sleep(1)
     with subscribe(channel, namespace) as stream:
         assert stream.wait(1)[0].id == created.id
 
 
-def test_f12_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Channel, namespace: str) -> None:
+def test_sixteen_writers_lose_nothing_and_keep_their_order(channel: grpc.Channel, namespace: str) -> None:
     def write(writer: int) -> None:
         for at in range(200):
             create(channel, namespace, payload=f"{writer}:{at}".encode())
@@ -173,7 +173,7 @@ def test_acked_stream_completes_task_only_on_valid_ack(
     wait_for(lambda: state_of(channel, other) == "scheduled", "given back when the stream ended")
 
 
-def test_f15_pulled_but_unacknowledged_tasks_reach_the_next_consumer(
+def test_pulled_but_unacknowledged_tasks_reach_the_next_consumer(
     channel: grpc.Channel, namespace: str
 ) -> None:
     items = [pb.CreateTaskRequest(namespace=namespace) for _ in range(1000)]
@@ -225,7 +225,7 @@ def test_push_get_and_delete(channel: grpc.Channel, namespace: str) -> None:
     assert malformed.value.details().startswith("invalid task id"), "the text of the Go API"
 
 
-def test_f18_a_task_deleted_before_its_time_is_never_delivered(channel: grpc.Channel, namespace: str) -> None:
+def test_a_task_deleted_before_its_time_is_never_delivered(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
         gone = create(channel, namespace, tts_seconds=3)
         stays = create(channel, namespace, tts_seconds=3)

@@ -38,7 +38,7 @@ def test_extended_lease_expires_at_its_new_deadline(tmp_path: Path, lease_s: int
     play(tmp_path, scenario)
 
 
-def test_f14_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> None:
+def test_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.configure("n", SettingsChange(ack_deadline_seconds=LEASE_S))
         ids = await world.create([NewTask("n") for _ in range(50)])

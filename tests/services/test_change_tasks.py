@@ -265,7 +265,7 @@ def test_change_by_ids_affects_only_listed_tasks_in_matching_state(
     assert change_many(channel, namespace, "redrive", task_ids=[ids[0]]) == 1
 
 
-def test_f19_purge_under_load_completes_and_new_tasks_are_delivered(
+def test_purge_under_load_completes_and_new_tasks_are_delivered(
     channel: grpc.Channel, namespace: str
 ) -> None:
     stopping = threading.Event()
@@ -311,7 +311,7 @@ def test_invalid_range_change_reports_its_field(
     assert (found[0], found[3]) == (StatusCode.INVALID_ARGUMENT, field)
 
 
-def test_f20_reading_settings_does_not_create_namespace(channel: grpc.Channel, namespace: str) -> None:
+def test_reading_settings_does_not_create_namespace(channel: grpc.Channel, namespace: str) -> None:
     request = pb.GetNamespaceRequest(namespace=namespace)
     assert call_for_error(channel, "Admin/GetNamespace", request)[0] is StatusCode.NOT_FOUND
     with ConsumeCall(channel, namespace, credit=1) as consumer:
@@ -367,7 +367,7 @@ def test_out_of_range_nanoseconds_are_rejected(channel: grpc.Channel, namespace:
     assert (code, field) == (StatusCode.INVALID_ARGUMENT, "deliver_at") and "nanos" in message
 
 
-def test_f20_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:
+def test_out_of_range_settings_are_rejected(channel: grpc.Channel, namespace: str) -> None:
     for fields in ({"ack_deadline_seconds": 0}, {"backoff_multiplier": 0.5}, {"max_attempts": 0}):
         request = pb.UpdateNamespaceRequest(namespace=namespace, **fields)  # type: ignore[arg-type]
         found = call_for_error(channel, "Admin/UpdateNamespace", request)

@@ -412,14 +412,16 @@ class Types:
         return name not in _NEVER_NULL
 
 
-_COUNTING = "BIT_AND BIT_OR BIT_XOR COUNT CUME_DIST DENSE_RANK ISNULL PERCENT_RANK RANK ROW_NUMBER"
-_KEEPING = """
+_NEVER_NULL: Final = frozenset(
+    "BIT_AND BIT_OR BIT_XOR COUNT CUME_DIST DENSE_RANK ISNULL PERCENT_RANK RANK ROW_NUMBER".split()  # noqa: SIM905
+)
+_STRICT: Final = frozenset(
+    """
     ASCII BIT_COUNT BIT_LENGTH CEIL CEILING CHARACTER_LENGTH CHAR_LENGTH CRC32 CURDATE CURRENT_DATE
     CURRENT_TIMESTAMP FIELD FIND_IN_SET FLOOR GREATEST IF INSTR LEAST LENGTH LOCATE NOW OCTET_LENGTH ORD ROUND
     SIGN STRCMP TRUNCATE UNIX_TIMESTAMP UTC_TIMESTAMP
-"""
-_NEVER_NULL: Final = frozenset(_COUNTING.split())
-_STRICT: Final = frozenset(_KEEPING.split())
+    """.split()  # noqa: SIM905
+)
 _STRICT_OPERATORS: Final = (
     *(exp.Add, exp.Sub, exp.Mul, exp.Neg, exp.Paren, exp.And, exp.Or, exp.Not, exp.Between, exp.In, exp.Like),
     *(exp.EQ, exp.NEQ, exp.LT, exp.LTE, exp.GT, exp.GTE),

@@ -208,7 +208,7 @@ class Lowering:
     long_values: LongValues = field(default_factory=LongValues)
     operands: list[Sized] = field(default_factory=list)
     """The current expression's operands that are already translated, with their estimated lengths."""
-    steady: bool = True
+    is_deterministic: bool = True
     """Whether every expression translated so far is deterministic. RAND(), for example, is not."""
     random_series: int = 0
     """The number of seeded RAND(N) calls translated so far, used to give each call a separate generator."""

@@ -87,14 +87,14 @@ class Lowered:
         node: The generated SQL.
         columns: The columns of the result.
         sources: The tables that the SQL reads, keyed by the names that it uses for them.
-        steady: Whether the query is deterministic, so that the same input rows always give the same result.
+        is_deterministic: Whether the query is deterministic, so that the same input rows always give the same result.
         row: The result, if it is a single row of constants.
     """
 
     node: Node
     columns: tuple[ResultColumn, ...]
     sources: dict[str, SourceUse]
-    steady: bool = True
+    is_deterministic: bool = True
     row: tuple[Value, ...] | None = None
 
     @property
@@ -133,8 +133,8 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
             columns = tuple(dict.fromkeys(column.name for column in used))
             sources[table.relation] = SourceUse(table.relation, table.definition, columns)
     row = lowered.row if isinstance(query, exp.Select) else None
-    is_steady = lowering.steady and not lowering.has_explanations
-    return Lowered(lowered.node, lowering.types.headers(query), sources, is_steady, row)
+    is_deterministic = lowering.is_deterministic and not lowering.has_explanations
+    return Lowered(lowered.node, lowering.types.headers(query), sources, is_deterministic, row)
 
 
 def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
@@ -438,7 +438,9 @@ class _Select:
         """Remove expensive columns from the select list. Return the positions of keys, and the others."""
         task_keys, late = [], LateColumns()
         is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
-        defers_payloads = is_top_n and self._lowering.steady and self._query is self._lowering.outermost
+        defers_payloads = (
+            is_top_n and self._lowering.is_deterministic and self._query is self._lowering.outermost
+        )
         if not (self._lowering.has_explanations or defers_payloads) or self._distinct or self._running:
             return (), late
         for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
@@ -523,7 +525,9 @@ class _Select:
             # The engine reorders the operands of AND, so it could explain rows that another operand rejects.
             operands = (each for each in condition.flatten() if isinstance(each, exp.Expression))
             parts = [to_condition(self._lowering.expression(each)) for each in operands]
-            if self._lowering.steady and (cheap := [each for each in parts if not has_explanation(each)]):
+            if self._lowering.is_deterministic and (
+                cheap := [each for each in parts if not has_explanation(each)]
+            ):
                 first = join_operands(" and ", cheap)
                 return sql("({} and case when {} then {} end)", first, first, whole)
         return whole
@@ -678,7 +682,12 @@ class _Select:
         self._require_grouped(f"expression #{at} of ORDER BY clause")
         key = order_text(value)
         listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), 0)
-        if listed_at and key == value.node and not self._lowering.steady and not has_explanation(key):
+        if (
+            listed_at
+            and key == value.node
+            and not self._lowering.is_deterministic
+            and not has_explanation(key)
+        ):
             # Sort by position, because evaluating RAND() again would give a different value.
             return clause("{}{}", listed_at, direction(ordered))
         if self._distinct:

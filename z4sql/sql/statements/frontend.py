@@ -297,7 +297,7 @@ class Front:
 
         The cache also matches a query that differs only in its values. Return None if `text` must be parsed.
         """
-        if (known := self._runner.known(text, session.reading_modes)) is None:
+        if (known := self._runner.find_cached(text, session.reading_modes)) is None:
             return None
         context = self._context(session)
         session.diagnostics = NO_DIAGNOSTICS
@@ -321,7 +321,7 @@ class Front:
             query is parsed and not source.hints and ":=" not in source.text and INTO not in parsed.meta
         )
         result = await self._runner.run(
-            query, source.text, context, lambda table: static_rows(table, view, self._catalog), keep=verbatim
+            query, source.text, context, lambda table: static_rows(table, view, self._catalog), cache=verbatim
         )
         set_by = assigned_columns(query, len(result.columns))
 

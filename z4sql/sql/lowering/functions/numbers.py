@@ -196,7 +196,7 @@ formula("OCT", TEXT, "my_conv({}, 10, 8)", _digits)
 formula("CONV", TEXT, "my_conv({}, {}, {})", _digits, integer, integer)
 
 
-@function("RAND", DOUBLE, is_steady=False)
+@function("RAND", DOUBLE, is_deterministic=False)
 def _random(lowering: Lowering, arguments: Arguments) -> Node:
     """Translate RAND() or RAND(seed).
 

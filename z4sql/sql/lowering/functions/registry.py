@@ -42,7 +42,7 @@ class Function:
     signature: Signature
     result_type: TypeRule = NULL
     lower: FunctionHandler | None = None
-    is_steady: bool = True
+    is_deterministic: bool = True
     """Whether the function is deterministic and has no side effects."""
     instead: str = ""
     """For an unimplemented function, the alternative that the error message suggests."""
@@ -51,17 +51,17 @@ class Function:
 _functions: dict[str, Function] = {}
 
 
-def function(names: str, result_type: TypeRule, *, is_steady: bool = True) -> Callable[[F], F]:
+def function(names: str, result_type: TypeRule, *, is_deterministic: bool = True) -> Callable[[F], F]:
     """Return a decorator that registers the translation of MySQL functions into DuckDB SQL.
 
     Args:
         names: The function names, separated by spaces. Each must be listed in ``values/signatures.txt``.
         result_type: The result type, or a rule that derives it from the arguments.
-        is_steady: Whether the functions are deterministic and have no side effects.
+        is_deterministic: Whether the functions are deterministic and have no side effects.
     """
 
     def register(handler: F) -> F:
-        declare(names, result_type, is_steady=is_steady, lower=handler)
+        declare(names, result_type, is_deterministic=is_deterministic, lower=handler)
         return handler
 
     return register
@@ -98,7 +98,11 @@ def formula(names: str, result_type: TypeRule, pattern: str, *readers: Reader) -
 
 
 def declare(
-    names: str, result_type: TypeRule = NULL, *, is_steady: bool = True, lower: FunctionHandler | None = None
+    names: str,
+    result_type: TypeRule = NULL,
+    *,
+    is_deterministic: bool = True,
+    lower: FunctionHandler | None = None,
 ) -> None:
     """Register the space-separated functions ``names`` with a result type and the translator ``lower``.
 
@@ -106,7 +110,7 @@ def declare(
     dedicated node.
     """
     for name in names.split():
-        _functions[name] = Function(SIGNATURES[name], result_type, lower, is_steady)
+        _functions[name] = Function(SIGNATURES[name], result_type, lower, is_deterministic)
 
 
 def declare_unsupported(names: str, instead: str = "") -> None:
@@ -143,5 +147,5 @@ def _lower_call(lowering: Lowering, node: exp.Expression) -> Node | Typed:
     if found.lower is None:
         unsupported_error = unsupported(f"{found.signature.name}()")
         raise Unsupported(f"{unsupported_error}: {found.instead}") if found.instead else unsupported_error
-    lowering.steady = lowering.steady and found.is_steady
+    lowering.is_deterministic = lowering.is_deterministic and found.is_deterministic
     return found.lower(lowering, node.expressions)

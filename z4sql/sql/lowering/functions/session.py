@@ -85,7 +85,7 @@ formula("LAST_INSERT_ID", UINT, "0::ubigint")
 formula("BENCHMARK", INT, "(case when {} >= 0 then 0 end)::bigint", integer)
 
 
-@function("SLEEP", INT, is_steady=False)
+@function("SLEEP", INT, is_deterministic=False)
 def _sleep(lowering: Lowering, arguments: Arguments) -> Node:
     return call("my_sleep", number(lowering.expression(arguments[0])).double)
 

@@ -24,7 +24,7 @@ from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.rpc.health import Readiness
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.z4_tables import ENUMERATIONS
+from z4sql.sql.catalog.z4_tables import CHANGES, MEMBERS
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.executor import QueryService
@@ -324,10 +324,10 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
 
 
 def test_enumerations_have_the_values_that_the_peer_reports() -> None:
-    assert set(ENUMERATIONS["members", "state"]) >= set(Readiness)
+    assert set(MEMBERS.enumerations["state"]) >= set(Readiness)
     section = Path("docs/reference/changes.md").read_text().partition("\n### ")[0]
     documented = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\| ([^|]+)", section, re.MULTILINE)))
-    assert set(documented) == {"kind", *ENUMERATIONS["changes", "kind"]}
+    assert set(documented) == {"kind", *CHANGES.enumerations["kind"]}
 
 
 async def test_conditions_on_a_view_reach_its_scan(server: Server) -> None:

@@ -9,8 +9,8 @@ from contextlib import suppress
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import get_column
-from z4sql.sql.catalog.z4_tables import ENUMERATIONS
 from z4sql.sql.parser.nodes import COMPARISONS, function_name, strip_parentheses
+from z4sql.sql.values.types import TableDefinition
 from z4sql.sql.values.warnings import truncate_for_message
 
 
@@ -25,7 +25,7 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
         is_search = isinstance(node, exp.JSONArrayContains)
         texts = [one.name for one in operands if one.is_string]
         for table, column in (found for one in operands if texts for found in _trace_column(one)):
-            values = ENUMERATIONS.get((table, column))
+            values = table.enumerations.get(column)
             for text in texts:
                 shown = repr(truncate_for_message(text))
                 if values and text.lower().rstrip(" ") not in values:
@@ -61,10 +61,10 @@ def _is_metadata(node: exp.Expression) -> bool:
     return any(column == "metadata" for _, column in _trace_column(node))
 
 
-def _trace_column(node: exp.Expression) -> Iterator[tuple[str, str]]:
+def _trace_column(node: exp.Expression) -> Iterator[tuple[TableDefinition, str]]:
     """Yield the table and the name of the column that ``node`` is, also through a derived table."""
     column = get_column(node)
     while column is not None and len(column.table.result_blocks) == 1:
         column = get_column(column.table.result_blocks[0].items[column.table.columns.index(column.name)])
     if column is not None and column.table.definition is not None:
-        yield column.table.definition.name, column.name
+        yield column.table.definition, column.name

@@ -18,7 +18,7 @@ from typing import Final
 from z4sql.access.users import UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import VIEW_DEFINER, View
-from z4sql.sql.catalog.z4_tables import DATABASE, KEYS
+from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.errors import (
     NoDatabase,
     SqlError,
@@ -453,7 +453,7 @@ def create_table(table: TableDefinition) -> str:
     lines = [
         _column(column, is_invisible=column in table.computed) for column in (*table.columns, *table.computed)
     ]
-    for name, unique, columns in KEYS.get(table.name, ()) if table.database == DATABASE else ():
+    for name, unique, columns in table.keys:
         names = ",".join(quoted(column) for column in columns)
         if name == "PRIMARY":
             lines.append(f"  PRIMARY KEY ({names})")

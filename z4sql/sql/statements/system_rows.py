@@ -16,7 +16,7 @@ from z4sql.sql.catalog.charsets import CHARACTER_SETS, COLLATIONS
 from z4sql.sql.catalog.help_topics import list_help_topics
 from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.catalog.views import VIEW_DEFINER, View
-from z4sql.sql.catalog.z4_tables import DATABASE, KEYS
+from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.parser.tokens import ALL_KEYWORDS, RESERVED_KEYWORDS
 from z4sql.sql.statements.process_list import ConnectionInfo, ProcessList
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION, Session
@@ -147,7 +147,7 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
 
 def _statistics(catalog: Z4Catalog) -> Iterator[Row]:
     for table in catalog.tables(DATABASE):
-        for name, unique, columns in KEYS.get(table.name, ()):
+        for name, unique, columns in table.keys:
             for position, column in enumerate(columns, 1):
                 yield (
                     *("def", DATABASE, table.name, int(not unique), DATABASE, name, position, column),
@@ -157,7 +157,7 @@ def _statistics(catalog: Z4Catalog) -> Iterator[Row]:
 
 def _key_column_usage(catalog: Z4Catalog) -> Iterator[Row]:
     for table in catalog.tables(DATABASE):
-        for name, unique, columns in KEYS.get(table.name, ()):
+        for name, unique, columns in table.keys:
             if unique:
                 for position, column in enumerate(columns, 1):
                     yield "def", DATABASE, name, "def", DATABASE, table.name, column, position
@@ -165,7 +165,7 @@ def _key_column_usage(catalog: Z4Catalog) -> Iterator[Row]:
 
 def _table_constraints(catalog: Z4Catalog) -> Iterator[Row]:
     for table in catalog.tables(DATABASE):
-        for name, unique, _ in KEYS.get(table.name, ()):
+        for name, unique, _ in table.keys:
             if unique:
                 yield "def", DATABASE, name, DATABASE, table.name, "PRIMARY KEY", "YES"
 
@@ -256,9 +256,7 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
     ),
     ("information_schema", "table_constraints"): _table_constraints,
     ("information_schema", "table_constraints_extensions"): lambda catalog: (
-        ("def", DATABASE, name, table.name)
-        for table in catalog.tables(DATABASE)
-        for name, *_ in KEYS.get(table.name, ())
+        ("def", DATABASE, name, table.name) for table in catalog.tables(DATABASE) for name, *_ in table.keys
     ),
     ("information_schema", "views"): _views,
     ("mysql", "help_category"): lambda _: [(0, "Contents", 0, "")],

@@ -21,7 +21,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 
@@ -122,6 +122,14 @@ class ColumnDefinition:
         return replace(self.type, declared=self.data_type)
 
 
+class Key(NamedTuple):
+    """An index of a table, as SHOW INDEX reports it."""
+
+    name: str
+    is_unique: bool
+    columns: tuple[str, ...]
+
+
 @dataclass(slots=True, frozen=True)
 class TableDefinition:
     """The name, columns and properties of a table.
@@ -157,6 +165,18 @@ class TableDefinition:
     """
     unlisted: tuple[ColumnDefinition, ...] = ()
     """The computed columns that no listing shows, because some tools select every listed column."""
+    keys: tuple[Key, ...] = ()
+    """The indexes that are reported to clients."""
+    enumerations: dict[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
+    """The values of the enumerated columns. A comparison with any other value raises a warning."""
+    namespace_column: str | None = None
+    """The column by which the rows of a `z4` table are filtered for a user with restricted access.
+
+    If there is none, such a user is denied access, unless the table is public.
+    """
+    is_public: bool = False
+    has_row_limit: bool = False
+    """Whether the reader limits the rows, after applying the grants and the query's namespace filter."""
 
     def column(self, name: str) -> ColumnDefinition | None:
         """Return the column with this name or alias, ignoring case, or None if there is none."""

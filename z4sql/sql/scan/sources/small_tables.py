@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import fields
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, fields
 from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Final
@@ -12,7 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from raftcore import Store
-from z4sql.sql.catalog.z4_tables import MAX_CHANGES, MAX_LANES
+from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES, SCHEDULES
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.commands.schedules import format_next_times
 from z4sql.tasks.formats.clock_steps import read_clock
@@ -26,27 +26,45 @@ from z4sql.tasks.tables.archives import archives_in, position_us
 from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, compile_patterns
 from z4sql.times import format_rate
 
+MAX_LANES: Final = 100_000
+MAX_CHANGES: Final = 100_000
 _NEXT_TIME_COUNT: Final = 5
 
 
 Row = Mapping[str, object]
 
 
-def build_namespaces_table(definition: TableDefinition, store: Store, now_us: int) -> pa.Table:
+@dataclass(slots=True, frozen=True)
+class TableRequest:
+    """The arguments of a table's reader.
+
+    Attributes:
+        patterns: The namespaces that the query needs. Only a reader with a row limit must apply them, because
+            the executor filters the rows by the user's grants.
+    """
+
+    store: Store
+    now_us: int
+    patterns: Sequence[str] = (ANY,)
+
+
+def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return a table with one row per namespace, holding its settings and task counts by state."""
-    reader = TaskReader(store)
+    reader = TaskReader(request.store)
     counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
     settings, zero_counts = list(found.values()), dict.fromkeys(State, 0)
     tasks = [counts.get(name, zero_counts) for name in found]
-    archives = {part[1:].decode(): archive for part, archive in archives_in(store)}
+    archives = {part[1:].decode(): archive for part, archive in archives_in(request.store)}
     # Build the table column by column for speed, because there may be thousands of namespaces.
     values: dict[str, list[object]] = {
         "name": list(found),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
         "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
-        "paused": [item.is_paused(now_us) for item in settings],
-        "paused_until": [item.paused_until_us if item.is_paused(now_us) else None for item in settings],
+        "paused": [item.is_paused(request.now_us) for item in settings],
+        "paused_until": [
+            item.paused_until_us if item.is_paused(request.now_us) else None for item in settings
+        ],
         "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
         "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
         "archive": [archives[name].location if name in archives else None for name in found],
@@ -58,10 +76,8 @@ def build_namespaces_table(definition: TableDefinition, store: Store, now_us: in
         ],
         **{f"tasks_{state.name.lower()}": list(map(itemgetter(state), tasks)) for state in State},
     }
-    return pa.table(
-        [_column(column, values[column.name]) for column in definition.columns],
-        names=[column.name for column in definition.columns],
-    )
+    columns = [_column(column, values[column.name]) for column in NAMESPACES.columns]
+    return pa.table(columns, names=[column.name for column in NAMESPACES.columns]), False
 
 
 def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
@@ -75,20 +91,20 @@ def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
             yield from lanes_in(store, owner)
 
 
-def build_lanes_table(
-    definition: TableDefinition, store: Store, patterns: Sequence[str], now_us: int
-) -> tuple[pa.Table, bool]:
-    """Return the groups and limit keys of the namespaces that match `patterns`, and whether more exist."""
-    reader = TaskReader(store)
+def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
+    """Return the groups and limit keys of the namespaces that match the patterns, and whether more exist."""
+    reader = TaskReader(request.store)
     clock, settings = reader.clock(), reader.namespaces()
     rows: list[Row] = []
-    lanes = (lane for lane in _scan_lanes(store, patterns) if lane.is_group or lane.is_limit_key)
+    lanes = (
+        lane for lane in _scan_lanes(request.store, request.patterns) if lane.is_group or lane.is_limit_key
+    )
     for lane in islice(lanes, MAX_LANES):
         name = lane.ns_prefix[1:].decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None or lane.is_home:
             continue
-        lane.read_latest(store)
+        lane.read_latest(request.store)
         rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
         limits = lane.limits(namespace_settings)
         next_start_us = lane.next_start_us - (limits.burst - 1) * limits.interval_us + clock.offset_us
@@ -101,23 +117,27 @@ def build_lanes_table(
                 "waiting": lane.waiting,
                 "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
                 "rate_limit": rate,
-                "next_start_at": next_start_us if lane.next_start_us and next_start_us > now_us else None,
+                "next_start_at": next_start_us
+                if lane.next_start_us and next_start_us > request.now_us
+                else None,
                 "burst": limits.burst if limits.burst > 1 else None,
                 "rate_limit_text": format_rate(rate) or None,
             }
         )
-    return build_table(definition, rows), next(lanes, None) is not None
+    return build_table(LANES, rows), next(lanes, None) is not None
 
 
-def build_batches_table(
-    definition: TableDefinition, store: Store, patterns: Sequence[str]
-) -> tuple[pa.Table, bool]:
-    """Return the batches of the namespaces that match `patterns`, and whether more exist."""
-    clock = TaskReader(store).clock()
+def read_batches(request: TableRequest) -> tuple[pa.Table, bool]:
+    """Return the batches of the namespaces that match the patterns, and whether more exist."""
+    clock = TaskReader(request.store).clock()
     rows: list[Row] = []
-    batches = ((lane, lane.progress) for lane in _scan_lanes(store, patterns) if lane.progress is not None)
+    batches = (
+        (lane, lane.progress)
+        for lane in _scan_lanes(request.store, request.patterns)
+        if lane.progress is not None
+    )
     for lane, progress in islice(batches, MAX_LANES):
-        lane.read_latest(store)
+        lane.read_latest(request.store)
         times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
         rows.append(
             {
@@ -126,24 +146,26 @@ def build_batches_table(
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,
                 **progress.result._asdict(),
-                "waiting_callbacks": sum(one.waiting for one in read_gates(store, lane) or [lane]),
+                "waiting_callbacks": sum(one.waiting for one in read_gates(request.store, lane) or [lane]),
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )
-    return build_table(definition, rows), next(batches, None) is not None
+    return build_table(BATCHES, rows), next(batches, None) is not None
 
 
-def build_changes_table(
-    definition: TableDefinition, store: Store, patterns: Sequence[str]
-) -> tuple[pa.Table, bool]:
-    """Return the history of the namespaces that match `patterns`, oldest first, and whether more exists."""
-    clock, history, matches = read_clock(store), HistoryReader(store), compile_patterns(patterns)
+def read_changes(request: TableRequest) -> tuple[pa.Table, bool]:
+    """Return the history of the namespaces that match the patterns, oldest first, and whether more exists."""
+    clock, history, matches = (
+        read_clock(request.store),
+        HistoryReader(request.store),
+        compile_patterns(request.patterns),
+    )
     names = (name for name in history.list_namespaces() if not name or matches(name))
     changes = chain.from_iterable(map(history.read, names))
     rows = sorted((change.to_columns(clock) for change in islice(changes, MAX_CHANGES)), key=itemgetter("at"))
     for row in rows:
         row["detail"] = json.dumps(_sort_keys(row["detail"]), ensure_ascii=False)
-    return build_table(definition, rows), next(changes, None) is not None
+    return build_table(CHANGES, rows), next(changes, None) is not None
 
 
 def _sort_keys(value: object) -> object:
@@ -153,9 +175,9 @@ def _sort_keys(value: object) -> object:
     return {key: _sort_keys(value[key]) for key in sorted(sorted(value), key=len)}
 
 
-def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table:
+def read_schedules(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return a table with one row per schedule, including its upcoming run times."""
-    reader = TaskReader(store)
+    reader = TaskReader(request.store)
     rows: list[Row] = []
     for schedule in reader.schedules():
         plan, latest = schedule.plan, next(iter(schedule.history.recent), None)
@@ -180,7 +202,7 @@ def build_schedules_table(definition: TableDefinition, store: Store) -> pa.Table
                 "last_task_id": (latest.task_id or None) if latest else None,
             }
         )
-    return build_table(definition, rows)
+    return build_table(SCHEDULES, rows), False
 
 
 def build_table(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
@@ -195,3 +217,13 @@ def _column(column: ColumnDefinition, values: list[object]) -> pa.Array:
     if column.type.kind is Kind.BOOL:
         values = [None if value is None else int(bool(value)) for value in values]
     return pa.array(values, arrow_type(column.type))
+
+
+READERS: Final[Mapping[str, Callable[[TableRequest], tuple[pa.Table, bool]]]] = {
+    NAMESPACES.name: read_namespaces,
+    LANES.name: read_lanes,
+    BATCHES.name: read_batches,
+    SCHEDULES.name: read_schedules,
+    CHANGES.name: read_changes,
+}
+"""The reader of each stored table. It returns the rows, and whether its row limit omitted any."""

@@ -19,6 +19,7 @@ from functools import lru_cache, wraps
 from typing import Final, TypeVar
 
 from z4sql.sql.errors import SqlError, UdfError, udf_error
+from z4sql.sql.errors.codes import ErrorCode
 
 PACKET_BYTES: Final = 67_108_864
 """MySQL's default ``max_allowed_packet``, which limits the results of string functions."""
@@ -83,7 +84,7 @@ def start_budget(limit_mb: int, start_bytes: int) -> None:
 
 def out_of_memory(limit_mb: int) -> UdfError:
     """Return the error (1104) for a query that exceeds the memory limit."""
-    return udf_error(1104, limit_mb)
+    return udf_error(ErrorCode.TOO_BIG_SELECT, limit_mb)
 
 
 def require_running() -> None:

@@ -27,6 +27,7 @@ from z4sql.sql.errors import (
     mysql_error,
     unsupported,
 )
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.nodes import (
     column_header,
     has_aggregate,
@@ -90,7 +91,7 @@ class QueryBlock(_Shared):
         """
         first, *others = self.named.get(name.lower(), [-1])
         if any(not is_same_expression(self.items[at], self.items[first]) for at in others):
-            raise mysql_error(1052, name, clause)
+            raise mysql_error(ErrorCode.NON_UNIQ_ERROR, name, clause)
         return None if first < 0 else ListItem(self, first)
 
     def with_table(self, node: exp.Table) -> CommonTable | None:
@@ -350,17 +351,17 @@ def _column_names(node: exp.Expression, own: Sequence[str]) -> tuple[str, ...]:
     """
     column_names = [column.name for column in node.args["alias"].args.get("columns") or ()]
     if column_names and len(column_names) != len(own):
-        raise mysql_error(1353)
+        raise mysql_error(ErrorCode.VIEW_WRONG_LIST)
     return _distinct(column_names or own)
 
 
 def _distinct(names: Sequence[str]) -> tuple[str, ...]:
     """Return ``names`` as unique engine column names. Raise error 1060 if a name is duplicated."""
-    _require_distinct(names, 1060, str.lower)
+    _require_distinct(names, ErrorCode.DUP_FIELDNAME, str.lower)
     return tuple(unique_names(names))
 
 
-def _require_distinct(names: Sequence[str], code: int, spelled: Callable[[str], str] = str) -> None:
+def _require_distinct(names: Sequence[str], code: ErrorCode, spelled: Callable[[str], str] = str) -> None:
     """Raise MySQL error ``code`` if two names are equal after normalizing them with ``spelled``."""
     seen: set[str] = set()
     for name in names:
@@ -418,7 +419,7 @@ class _NameScope:
             _check_item_reference(found, node, self)
             return found
         if len(found) > 1:
-            raise mysql_error(1052, node.name, self.clause)
+            raise mysql_error(ErrorCode.NON_UNIQ_ERROR, node.name, self.clause)
         if not found or (self.items is _ItemVisibility.BEFORE_COLUMNS and not self._is_grouped(found[0])):
             raise unknown_column(node.name, node.table, self.clause)
         return found[0]
@@ -573,7 +574,7 @@ class _Binder:
 
     def _with(self, clause: exp.Expression, known: _WithTables, outer: _NameScope | None) -> _WithTables:
         """Bind a WITH clause and return ``known`` plus its CTEs. Each CTE can reference earlier ones."""
-        _require_distinct([node.alias for node in clause.expressions], 1066)
+        _require_distinct([node.alias for node in clause.expressions], ErrorCode.NONUNIQ_TABLE)
         for node in clause.expressions:
             name = node.alias
             table = node.meta[_BINDING_KEY] = CommonTable(node, self._engine_name(name))
@@ -586,7 +587,7 @@ class _Binder:
 
     def _select(self, select: exp.Select, known: _WithTables, outer: _NameScope | None) -> QueryBlock:
         windows = select.args.get("windows") or ()
-        _require_distinct([each.name for each in windows], 3591, str.lower)
+        _require_distinct([each.name for each in windows], ErrorCode.WINDOW_DUPLICATE_NAME, str.lower)
         block = QueryBlock(select, None if outer is None else outer.block, known)
         block.windows = {each.name.lower(): each for each in windows}
         select.meta[_BINDING_KEY] = block
@@ -711,7 +712,12 @@ class _Binder:
         if table is not None:
             if not table.result_blocks:
                 # The CTE references itself before a non-recursive part has defined its columns.
-                raise mysql_error(3574 if isinstance(table.node.this, exp.Union) else 3573, table.node.alias)
+                raise mysql_error(
+                    ErrorCode.CTE_RECURSIVE_REQUIRES_NONRECURSIVE_FIRST
+                    if isinstance(table.node.this, exp.Union)
+                    else ErrorCode.CTE_RECURSIVE_REQUIRES_UNION,
+                    table.node.alias,
+                )
             reference = TableReference(
                 alias, node, block, table.columns, with_table=table, result_blocks=table.result_blocks
             )
@@ -745,7 +751,7 @@ class _Binder:
             if database.lower() not in known:
                 raise UnknownDatabase(f"Unknown database '{database}'")
             if database.lower() == "information_schema":
-                raise mysql_error(1109, node.name.upper())
+                raise mysql_error(ErrorCode.UNKNOWN_TABLE, node.name.upper())
             raise UnknownTable(f"Table '{database}.{node.name}' doesn't exist")
         return definition
 
@@ -756,7 +762,7 @@ class _Binder:
         return left
 
     def _join(self, node: exp.Join, left: FromItem, right: FromItem, names: _NameScope) -> Join:
-        _require_distinct([each.alias for each in (*left.tables, *right.tables)], 1066)
+        _require_distinct([each.alias for each in (*left.tables, *right.tables)], ErrorCode.NONUNIQ_TABLE)
         join = Join(left, right, node.side.lower(), node.args.get("on"), [*left.visible, *right.visible])
         for each in join.optional:
             each.optional = True
@@ -826,9 +832,9 @@ def _check_item_reference(item: ListItem, node: exp.Column, names: _NameScope) -
     """
     is_inside = item.block is not names.block
     if is_inside and has_aggregate(item.node):
-        raise mysql_error(1247, node.name, "reference to group function")
+        raise mysql_error(ErrorCode.ILLEGAL_REFERENCE, node.name, "reference to group function")
     if (is_inside or names.clause == "having clause") and item.node.find(exp.Window) is not None:
-        raise mysql_error(3594, node.name)
+        raise mysql_error(ErrorCode.WINDOW_INVALID_WINDOW_FUNC_ALIAS_USE, node.name)
 
 
 def _check_set_operation_order(order: exp.Expression) -> None:
@@ -840,9 +846,9 @@ def _check_set_operation_order(order: exp.Expression) -> None:
     for at, each in enumerate(order.expressions, 1):
         node = strip_parentheses(each.this)
         if isinstance(node, exp.Column) and node.table:
-            raise mysql_error(1250, node.table)
+            raise mysql_error(ErrorCode.TABLENAME_NOT_ALLOWED_HERE, node.table)
         if has_aggregate(node):
-            raise mysql_error(3028, at)
+            raise mysql_error(ErrorCode.AGGREGATE_ORDER_FOR_UNION, at)
 
 
 def _require_windows(function: exp.Func, names: _NameScope) -> None:
@@ -852,10 +858,10 @@ def _require_windows(function: exp.Func, names: _NameScope) -> None:
         SqlError: If it is inside a window specification (3595) or in another invalid position (3593).
     """
     if names.window:
-        raise mysql_error(3595, names.window)
+        raise mysql_error(ErrorCode.WINDOW_NESTED_WINDOW_FUNC_USE_IN_WINDOW_SPEC, names.window)
     if names.window is not None or names.clause not in ("field list", "order clause"):
         name = function.name if isinstance(function.this, str) else function.sql_name()
-        raise mysql_error(3593, name.lower())
+        raise mysql_error(ErrorCode.WINDOW_INVALID_WINDOW_FUNC_USE, name.lower())
 
 
 def window_name(node: exp.Expression) -> str:
@@ -893,7 +899,7 @@ def _common(side: FromItem, name: str) -> BoundColumn:
     if not found:
         raise unknown_column(name, "", "from clause")
     if len(found) > 1:
-        raise mysql_error(1052, name, "from clause")
+        raise mysql_error(ErrorCode.NON_UNIQ_ERROR, name, "from clause")
     return found[0]
 
 
@@ -909,10 +915,10 @@ def _expand_star(star: exp.Expression, names: _NameScope) -> Sequence[BoundColum
     if isinstance(star, exp.Column):
         table = _find_by_name({each.alias: each for each in names.tables}, star.table)
         if table is None:
-            raise mysql_error(1051, star.table)
+            raise mysql_error(ErrorCode.BAD_TABLE_ERROR, star.table)
         return table.visible
     if not names.tables:
-        raise mysql_error(1096)
+        raise mysql_error(ErrorCode.NO_TABLES_USED)
     return names.visible
 
 

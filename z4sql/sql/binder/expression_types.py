@@ -32,6 +32,7 @@ from z4sql.sql.binder.origins import selects
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.nodes import function_name, is_within, strip_parentheses
 from z4sql.sql.values.types import Collation, Kind, ResultColumn, SqlType
 
@@ -283,7 +284,7 @@ class Types:
         if isinstance(query, exp.SetOperation):
             left, right = self.columns(query.this), self.columns(query.expression)
             if len(left) != len(right):
-                raise mysql_error(1222)
+                raise mysql_error(ErrorCode.WRONG_NUMBER_OF_COLUMNS_IN_SELECT)
             return [unify(pair) for pair in zip(left, right, strict=True)]
         found = self.each(get_block(query).items)
         return [INT if type_.kind is Kind.BOOL else type_ for type_ in found]

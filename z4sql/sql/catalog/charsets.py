@@ -6,6 +6,7 @@ MySQL manual: Supported Character Sets and Collations.
 from __future__ import annotations
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 
 CHARACTER_SETS: tuple[tuple[str, str, str, int], ...] = (
     ("ascii", "ascii_general_ci", "US ASCII", 1),
@@ -48,7 +49,7 @@ def character_set(name: str) -> str:
     """
     wanted = _SPELLINGS.get(name.lower(), name.lower())
     if all(wanted != known for known, *_ in CHARACTER_SETS):
-        raise mysql_error(1115, name)
+        raise mysql_error(ErrorCode.UNKNOWN_CHARACTER_SET, name)
     return wanted
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.values.types import Kind, SqlType
 
 Value = str | int | float | None
@@ -96,11 +97,11 @@ class Variable:
         """
         match self.scope:
             case VariableScope.GLOBAL:
-                raise mysql_error(1229, self.name)
+                raise mysql_error(ErrorCode.GLOBAL_VARIABLE, self.name)
             case VariableScope.GLOBAL_FIXED | VariableScope.SESSION_FIXED:
-                raise mysql_error(1238, self.name, "read only")
+                raise mysql_error(ErrorCode.INCORRECT_GLOBAL_LOCAL_VAR, self.name, "read only")
             case VariableScope.BOTH_SET_GLOBALLY:
-                raise mysql_error(1621, self.name)
+                raise mysql_error(ErrorCode.VARIABLE_IS_READONLY, self.name)
             case VariableScope.BOTH | VariableScope.SESSION:
                 pass
 
@@ -144,7 +145,7 @@ def system_variable(name: str) -> Variable:
     wanted = name.lower()
     variable = VARIABLES.get(SYNONYMS.get(wanted, wanted))
     if variable is None:
-        raise mysql_error(1193, name)
+        raise mysql_error(ErrorCode.UNKNOWN_SYSTEM_VARIABLE, name)
     return variable
 
 
@@ -160,7 +161,7 @@ def variable_in(scope: str, name: str) -> Variable:
     """
     variable = system_variable(name)
     if scope in ("session", "local") and not variable.scope.of_session:
-        raise mysql_error(1238, variable.name, "GLOBAL")
+        raise mysql_error(ErrorCode.INCORRECT_GLOBAL_LOCAL_VAR, variable.name, "GLOBAL")
     if scope == "global" and not variable.scope.of_server:
-        raise mysql_error(1238, variable.name, "SESSION")
+        raise mysql_error(ErrorCode.INCORRECT_GLOBAL_LOCAL_VAR, variable.name, "SESSION")
     return variable

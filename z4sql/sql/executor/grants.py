@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
@@ -25,7 +26,7 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
         return
     for one in ranges:
         if not context.grant.allows(one.namespace):
-            raise mysql_error(1142, context.user, context.host, one.namespace)
+            raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, context.user, context.host, one.namespace)
 
 
 def select_patterns(names: Iterable[str] | None, context: StatementContext) -> tuple[str, ...]:
@@ -48,8 +49,7 @@ def filter_granted_rows(table: TableDefinition, rows: pa.Table, context: Stateme
         raise SqlError(
             f"SELECT command denied to user '{context.user}'@'{context.host}' for table '{table.name}': "
             "it requires the role 'read' in all namespaces",
-            code=1142,
-            state="42000",
+            code=ErrorCode.TABLEACCESS_DENIED_ERROR,
         )
     namespaces = rows.column(table.namespace_column).to_pylist()
     granted = [not namespace or context.grant.allows(namespace) for namespace in namespaces]

@@ -22,6 +22,7 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.computed_columns import compute_column
 from z4sql.sql.lowering.explanations import explain_key, has_explanation
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
@@ -106,16 +107,14 @@ def ungrouped_column_error(location: str, column: str, *, grouped: bool) -> SqlE
     """
     if not grouped:
         message = f"In aggregated query without GROUP BY, {location} contains nonaggregated column '{column}'"
-        code = 1140
+        code = ErrorCode.MIX_OF_GROUP_FUNC_AND_FIELDS
     else:
         message = (
             f"{location[0].upper()}{location[1:]} is not in GROUP BY clause and contains nonaggregated column"
             f" '{column}' which is not functionally dependent on columns in GROUP BY clause"
         )
-        code = 1055
-    return SqlError(
-        f"{message}; this is incompatible with sql_mode=only_full_group_by", code=code, state="42000"
-    )
+        code = ErrorCode.WRONG_FIELD_WITH_GROUP
+    return SqlError(f"{message}; this is incompatible with sql_mode=only_full_group_by", code=code)
 
 
 _MAX_DEPTH = 200
@@ -281,7 +280,7 @@ class Lowering:
         ungrouped_count = len(self.scopes[-1].ungrouped) if groups else 0
         self.depth += 1
         if self.depth > _MAX_DEPTH:
-            raise SqlError("The expression is nested too deeply", code=1436)
+            raise SqlError("The expression is nested too deeply", code=ErrorCode.STACK_OVERRUN_NEED_MORE)
         result = handler(self, node)
         self.depth -= 1
         lowered = result if isinstance(result, Typed) else Typed(result, self.result_type)

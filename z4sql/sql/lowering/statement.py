@@ -28,6 +28,7 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.dependencies import functionally_dependent_columns
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.computed_columns import PAYLOAD_COLUMNS
 from z4sql.sql.lowering.explanations import (
     LateColumns,
@@ -87,7 +88,7 @@ class Lowered:
         node: The generated SQL.
         columns: The columns of the result.
         sources: The tables that the SQL reads, keyed by the names that it uses for them.
-        is_deterministic: Whether the query is deterministic, so that the same input rows always give the same result.
+        is_deterministic: Whether the same input rows always give the same result.
         row: The result, if it is a single row of constants.
     """
 
@@ -123,7 +124,7 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
     lowered = lower_query(lowering, query)
     if lowered.node.weight.size > MAX_SIZE:
         message = "The statement is too complex: nest fewer functions, or use a derived table for each step"
-        raise SqlError(message, code=1436)
+        raise SqlError(message, code=ErrorCode.STACK_OVERRUN_NEED_MORE)
     sources = {}
     for table in lowering.tables:
         if table.definition is not None:
@@ -336,7 +337,7 @@ def _scalar_subquery(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         return bool_to_int(lowering.expression(alone))
     lowered = lower_query(lowering, node)
     if len(lowering.types.columns(node)) != 1:
-        raise mysql_error(1241, 1)
+        raise mysql_error(ErrorCode.OPERAND_COLUMNS, 1)
     return clause("({})", lowered)
 
 
@@ -564,9 +565,9 @@ class _Select:
         """
         item = list_item(strip_parentheses(node))
         if item is None and has_aggregate(node):
-            raise mysql_error(1111)
+            raise mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
         if item is not None and (has_aggregate(item.node) or item.node.find(exp.Window) is not None):
-            raise mysql_error(1056, item.name)
+            raise mysql_error(ErrorCode.WRONG_GROUP_FIELD, item.name)
         return strip_parentheses(node if item is None else item.node)
 
     def _list(self) -> None:
@@ -609,7 +610,7 @@ class _Select:
         if order is None or not self._aggregated or aggregates(self._query, ordered=False):
             return
         at = next(at for at, each in enumerate(order.expressions, 1) if has_aggregate(each))
-        raise mysql_error(3029, at)
+        raise mysql_error(ErrorCode.AGGREGATE_ORDER_NON_AGG_QUERY, at)
 
     def _having(self) -> Node | None:
         node = self._query.args.get("having")
@@ -710,14 +711,14 @@ class _Select:
         description = f"Expression #{at} of ORDER BY clause is not in SELECT list"
         if has_aggregate(node):
             description += ", contains aggregate function"
-            raise mysql_error(3066, description)
+            raise mysql_error(ErrorCode.AGGREGATE_IN_ORDER_NOT_SELECT, description)
         listed_columns = set(map(get_column, self._block.items))
         for each in node.walk(prune=lambda each: function_name(each) == "ANY_VALUE"):
             found = get_column(each) if isinstance(each, exp.Column) else None
             if found is not None and found.table in self._block.tables and found not in listed_columns:
                 column = self._lowering.types.named(found)
                 description += f", references column '{column}' which is not in SELECT list"
-                raise mysql_error(3065, description)
+                raise mysql_error(ErrorCode.FIELD_IN_ORDER_NOT_SELECT, description)
 
 
 _DEPTH = "cte_max_recursion_depth"
@@ -758,7 +759,7 @@ def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]
     lowering.with_tables[table] = Cte(rows, step)
     following = [lower_query(lowering, each) for each in steps]
     if any(len(lowering.types.columns(each)) != len(table.columns) for each in steps):
-        raise mysql_error(1222)
+        raise mysql_error(ErrorCode.WRONG_NUMBER_OF_COLUMNS_IN_SELECT)
     types = lowering.types.of_table(table)
     united = partial(side, lowering, types=types)
     first = united(base, also=clause("0") if step else None)
@@ -807,12 +808,12 @@ def _parts(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:
     """
     query, name = table.node.this, table.node.alias
     if not isinstance(query, exp.Union):
-        raise mysql_error(3573, name)
+        raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_UNION, name)
     parts = [*_flatten_unions(query.this, bool(query.args.get("distinct"))), query.expression]
     recursive = [bool(_readers(table, each)) for each in parts]
     first = recursive.index(True)
     if first == 0 or not all(recursive[first:]):
-        raise mysql_error(3574, name)
+        raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_NONRECURSIVE_FIRST, name)
     base, steps = query, parts[first:]
     for step in steps:
         _check_step(step, table)
@@ -839,10 +840,10 @@ def _check_step(step: exp.Expression, table: CommonTable) -> None:
     if any(each.args.get(key) is not None for each in blocks for key in ("order", "limit", "distinct")):
         raise unsupported(_IN_BLOCK, by="MySQL")
     if aggregates(select) or any(each.parent_select is select for each in select.find_all(exp.Window)):
-        raise mysql_error(3575, name)
+        raise mysql_error(ErrorCode.CTE_RECURSIVE_FORBIDS_AGGREGATION, name)
     readers = _readers(table, select)
     if len(readers) > 1 or readers[0].block.select is not select:
-        raise mysql_error(3577, name)
+        raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_SINGLE_REFERENCE, name)
 
 
 def _recursion_depth(lowering: Lowering) -> Node:
@@ -852,7 +853,7 @@ def _recursion_depth(lowering: Lowering) -> Node:
     """
     variable = lowering.context.variable
     depth = int(str(variable(_DEPTH))) if variable is not None else _USUAL_DEPTH
-    error = Constant(str(udf_error(3636, depth + 1, _DEPTH)))
+    error = Constant(str(udf_error(ErrorCode.CTE_MAX_RECURSION_DEPTH, depth + 1, _DEPTH)))
     step = Column("side_", _STEP)
     return clause("case when {0} >= {1} then error({2})::integer else {0} end", step, depth, error)
 

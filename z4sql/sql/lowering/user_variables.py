@@ -17,6 +17,7 @@ from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import IMPLICIT, INT, Types, type_of_value
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.operators import build_arithmetic
 from z4sql.sql.lowering.functions.session import constant
@@ -202,7 +203,7 @@ def _reads(node: exp.Expression, name: str) -> bool:
 
 
 def _unsupported_assignment(where: str) -> SqlError:
-    return mysql_error(1235, where, _REMEDY)
+    return mysql_error(ErrorCode.NOT_SUPPORTED_YET, where, _REMEDY)
 
 
 _INITIAL: Final = frozenset({"expressions", "limit"})

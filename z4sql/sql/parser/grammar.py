@@ -21,6 +21,7 @@ from sqlglot.tokenizer_core import Token
 from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.errors import InvalidTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.nodes import HEADERS, SOURCE_SPAN
 from z4sql.sql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_error
 from z4sql.sql.values.date_parsing import read_time
@@ -255,7 +256,7 @@ class MySQL(mysql.MySQL):
 
         def _parse_statement(self) -> _Node:
             if not self._curr:
-                raise mysql_error(1065)
+                raise mysql_error(ErrorCode.EMPTY_QUERY)
             if self._at_word(*_WRITES):
                 raise ReadOnly()
             if not self._at_query() and self._curr.token_type is not T.L_PAREN:
@@ -311,7 +312,7 @@ class MySQL(mysql.MySQL):
                 this = self._set_operations(this, T.INTERSECT)
             while self._curr.token_type in kinds:
                 if self._variables and self._depth == 1:
-                    raise mysql_error(3954)
+                    raise mysql_error(ErrorCode.MISPLACED_INTO)
                 operation = _SETS[self._curr.token_type]
                 self._advance()
                 distinct = not self._match(T.ALL)
@@ -346,14 +347,14 @@ class MySQL(mysql.MySQL):
                 quantifiers.add(self._curr.token_type)
                 self._advance()
             if {T.ALL, T.DISTINCT} <= quantifiers:
-                raise mysql_error(1221)
+                raise mysql_error(ErrorCode.WRONG_USAGE)
             headers: list[str] = []
             columns = [exp.Star() if self._match(T.STAR) else self._column_of_list(headers)]
             headers = headers or [""]
             while self._match(T.COMMA):
                 columns.append(self._column_of_list(headers))
             if len(columns) > MAX_COLUMNS:
-                raise mysql_error(1117)
+                raise mysql_error(ErrorCode.TOO_MANY_FIELDS)
             query = exp.Select(expressions=columns)
             if any(headers):
                 query.meta[HEADERS] = headers
@@ -451,14 +452,14 @@ class MySQL(mysql.MySQL):
             query: _Node = exp.Select(expressions=named)
             for number, cells in enumerate(others, 2):
                 if len(cells) != len(first):
-                    raise mysql_error(1136, number)
+                    raise mysql_error(ErrorCode.WRONG_VALUE_COUNT_ON_ROW, number)
                 query = exp.Union(this=query, expression=exp.Select(expressions=cells), distinct=False)
             return query
 
         def _row(self) -> _Node:
             self._expect(T.ROW)
             if self._curr.token_type is T.L_PAREN and self._next.token_type is T.R_PAREN:
-                raise mysql_error(3942)
+                raise mysql_error(ErrorCode.TABLE_VALUE_CONSTRUCTOR_MUST_HAVE_COLUMNS)
             return exp.Tuple(expressions=self._parenthesized(self._operations))
 
         def _with(self) -> _Node:
@@ -524,11 +525,11 @@ class MySQL(mysql.MySQL):
                 raise ReadOnly()
             if self._curr.token_type is not T.PARAMETER:
                 name = self._identifier().name
-                raise mysql_error(1327, name)
+                raise mysql_error(ErrorCode.SP_UNDECLARED_VAR, name)
             if self._depth > 1:
-                raise mysql_error(3954)
+                raise mysql_error(ErrorCode.MISPLACED_INTO)
             if self._variables:
-                raise mysql_error(3953)
+                raise mysql_error(ErrorCode.MULTIPLE_INTO_CLAUSES)
             self._variables = tuple(one.name.lower() for one in self._comma_list(self._user_variable))
 
         def _lock(self) -> None:
@@ -577,7 +578,7 @@ class MySQL(mysql.MySQL):
                 else:
                     break
                 if len(joins) >= MAX_TABLES:
-                    raise mysql_error(1116, MAX_TABLES)
+                    raise mysql_error(ErrorCode.TOO_MANY_TABLES, MAX_TABLES)
             return joins
 
         def _join(self) -> exp.Join:
@@ -609,19 +610,19 @@ class MySQL(mysql.MySQL):
                 query = self._parenthesized(self._query)
                 alias = self._table_alias()
                 if alias is None:
-                    self._defer_error(mysql_error(1248))
+                    self._defer_error(mysql_error(ErrorCode.DERIVED_MUST_HAVE_ALIAS))
                 return exp.Lateral(this=exp.Subquery(this=query), alias=alias)
             if self._at_word("JSON_TABLE") and self._next.token_type is T.L_PAREN:
                 self._advance()
                 table = exp.Table(this=self._parenthesized(self._json_table))
                 table.set("alias", self._table_alias())
                 if not table.alias:
-                    self._defer_error(mysql_error(3667))
+                    self._defer_error(mysql_error(ErrorCode.TF_MUST_HAVE_ALIAS))
                 return table
             table = self._table_name()
             if self._match(T.PARTITION):
                 self._list_in_parentheses(self._identifier)
-                self._defer_error(mysql_error(1747))
+                self._defer_error(mysql_error(ErrorCode.PARTITION_CLAUSE_ON_NONPARTITIONED))
             table.set("alias", self._table_alias())
             while self._match_set((T.USE, T.FORCE, T.IGNORE)):
                 self._index_hint()
@@ -645,7 +646,7 @@ class MySQL(mysql.MySQL):
             if _is_nameless(table):
                 table.set("alias", self._table_alias())
                 if _is_nameless(table):
-                    self._defer_error(mysql_error(1248))
+                    self._defer_error(mysql_error(ErrorCode.DERIVED_MUST_HAVE_ALIAS))
             return table
 
         def _inside_parentheses(self) -> _Node:
@@ -859,7 +860,9 @@ class MySQL(mysql.MySQL):
                 hex_bytes += "..." * (len(data) > error.start + 6)
                 set_ = "utf8mb3" if name == "_utf8" else name[1:]
                 other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
-                wrong = SqlError(f"Invalid {set_} character string: '{hex_bytes}'", code=1300)
+                wrong = SqlError(
+                    f"Invalid {set_} character string: '{hex_bytes}'", code=ErrorCode.INVALID_CHARACTER_STRING
+                )
                 self._defer_error(other if name == "_latin1" else wrong)
             return exp.Null()
 
@@ -1011,7 +1014,7 @@ class MySQL(mysql.MySQL):
         def _call(self) -> _Node:
             token, name = self._curr, self._curr.text.upper()
             if token.token_type is T.IDENTIFIER:
-                raise mysql_error(1630, token.text)
+                raise mysql_error(ErrorCode.FUNC_INEXISTENT_NAME_COLLISION, token.text)
             self._enter_nesting()
             self._advance(2)
             function, rule = SIGNATURES.get(name), self._CALLS.get(name)
@@ -1052,13 +1055,13 @@ class MySQL(mysql.MySQL):
                 if (function is None or function.is_counted) and self._accept_alias():
                     # MySQL's grammar allows an alias here because user-defined functions accept one.
                     self._alias()
-                    self._defer_error(mysql_error(1583, token.text))
+                    self._defer_error(mysql_error(ErrorCode.WRONG_PARAMETERS_TO_NATIVE_FCT, token.text))
                 if not self._match(T.COMMA):
                     break
             if function is not None and not function.least <= len(found) <= function.most:
                 if not function.is_counted:
                     self._fail()
-                self._defer_error(mysql_error(1582, token.text))
+                self._defer_error(mysql_error(ErrorCode.WRONG_PARAMCOUNT_TO_NATIVE_FCT, token.text))
             return found
 
         def _count_arguments(self) -> _Node:
@@ -1445,11 +1448,15 @@ def constant_bytes(node: exp.Expression) -> bytes:
 
 def nesting_error() -> SqlError:
     """Return error 1436, for a statement that is nested too deeply."""
-    return SqlError("Thread stack overrun: the statement is nested too deeply", code=1436)
+    return SqlError(
+        "Thread stack overrun: the statement is nested too deeply", code=ErrorCode.STACK_OVERRUN_NEED_MORE
+    )
 
 
 def _too_long(most: int) -> SqlError:
-    return SqlError(f"The list exceeds the limit of {most} items; shorten it", code=3170)
+    return SqlError(
+        f"The list exceeds the limit of {most} items; shorten it", code=ErrorCode.CAPACITY_EXCEEDED
+    )
 
 
 def _data_type(kind: exp.DType) -> exp.DataType:

@@ -19,6 +19,7 @@ from sqlglot.tokenizer_core import Token
 from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.errors import ReadOnly, SqlError, SqlSyntaxError, access_denied, mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 
 MAX_TEXT_BYTES: Final = 1 << 20
 MAX_TOKENS: Final = 50_000
@@ -352,11 +353,11 @@ def read_statement(text: str, modes: Set[str] = NO_MODES) -> Statement:
     try:
         too_long = len(text) > MAX_TEXT_BYTES or len(text.encode()) > MAX_TEXT_BYTES
     except UnicodeEncodeError:
-        raise mysql_error(1300) from None
+        raise mysql_error(ErrorCode.INVALID_CHARACTER_STRING) from None
     if too_long:
-        raise mysql_error(1153, MAX_TEXT_BYTES)
+        raise mysql_error(ErrorCode.NET_PACKET_TOO_LARGE, MAX_TEXT_BYTES)
     if not text.strip(" \t\r\n\0;"):
-        raise mysql_error(1065)
+        raise mysql_error(ErrorCode.EMPTY_QUERY)
     tokens, hints = _lex(text, modes)
     end = next((at for at, token in enumerate(tokens) if token.token_type is T.SEMICOLON), len(tokens))
     for token in tokens[end:]:
@@ -452,7 +453,7 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
             case "number":
                 type_ = T.NUMBER
                 if len(value) > MAX_NUMBER or ("e" in value.lower() and not isfinite(float(value))):
-                    raise mysql_error(1367, value[:_MAX_NEAR])
+                    raise mysql_error(ErrorCode.ILLEGAL_VALUE_FOR_TYPE, value[:_MAX_NEAR])
             case "string" | "double" if kind == "string" or not ansi_quotes:
                 type_, value = T.STRING, unescape(value[1:-1], value[0], backslashes=backslashes)
             case "quoted" | "double":
@@ -470,7 +471,7 @@ def _lex(text: str, modes: Set[str]) -> tuple[list[Token], list[str]]:
         before, previous_end = type_, at
         if len(tokens) > MAX_TOKENS:
             message = f"The statement exceeds the limit of {MAX_TOKENS} tokens; shorten its lists"
-            raise SqlError(message, code=3170)
+            raise SqlError(message, code=ErrorCode.CAPACITY_EXCEEDED)
     return tokens, markup.finish(at)
 
 

@@ -13,6 +13,7 @@ from z4sql.sql.errors import (
     Unsupported,
     mysql_error,
 )
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.parser.tokens import QUERY_WORDS, Cursor, Statement, read_statement, reject_unsupported
 from z4sql.sql.statements.fixed_results import (
@@ -85,7 +86,7 @@ def _format(name: str) -> PlanFormat:
     try:
         return PlanFormat(name.upper())
     except ValueError:
-        raise mysql_error(1791, name) from None
+        raise mysql_error(ErrorCode.UNKNOWN_EXPLAIN_FORMAT, name) from None
 
 
 def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
@@ -93,7 +94,7 @@ def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
 
     See "Extended EXPLAIN Output Format" in the MySQL manual.
     """
-    return RaisedCondition(1003, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
+    return RaisedCondition(ErrorCode.YES, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
 
 
 def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat) -> ResultSet:

@@ -20,6 +20,7 @@ from z4sql.sql.catalog.help_topics import HelpTopic, find_help_topics
 from z4sql.sql.catalog.system_variables import Value
 from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.executor import QueryService, run_off_loop_if_long
 from z4sql.sql.executor.result import (
     ObservedBatches,
@@ -60,7 +61,23 @@ from z4sql.sql.statements.user_variables import assign_row, cell_value
 from z4sql.sql.values.types import ResultColumn, Scalar
 
 _TIME_HINT = re.compile(r"MAX_EXECUTION_TIME\s*\(\s*(\d{1,10})\s*\)", re.IGNORECASE)
-_NOT_PREPARABLE = frozenset({1064, 1146, 1054, 1049, 1046, 1290, 1235, 1295, 1305, 1116, 1117, 1436, 3170})
+_NOT_PREPARABLE = frozenset(
+    {
+        ErrorCode.PARSE_ERROR,
+        ErrorCode.NO_SUCH_TABLE,
+        ErrorCode.BAD_FIELD_ERROR,
+        ErrorCode.BAD_DB_ERROR,
+        ErrorCode.NO_DB_ERROR,
+        ErrorCode.OPTION_PREVENTS_STATEMENT,
+        ErrorCode.NOT_SUPPORTED_YET,
+        ErrorCode.UNSUPPORTED_PS,
+        ErrorCode.SP_DOES_NOT_EXIST,
+        ErrorCode.TOO_MANY_TABLES,
+        ErrorCode.TOO_MANY_FIELDS,
+        ErrorCode.STACK_OVERRUN_NEED_MORE,
+        ErrorCode.CAPACITY_EXCEEDED,
+    }
+)
 """The error codes that are reported at prepare time, because no parameter values can fix them."""
 
 
@@ -470,7 +487,7 @@ class Front:
         try:
             return await self._columns(session, bound)
         except SqlError as error:
-            if error.code in _NOT_PREPARABLE and (not offsets or error.code != 1235):
+            if error.code in _NOT_PREPARABLE and (not offsets or error.code != ErrorCode.NOT_SUPPORTED_YET):
                 raise
         except RecursionError:
             raise nesting_error() from None
@@ -495,7 +512,7 @@ class Front:
                     return format_plan([], explain.format).columns
                 return await self._listed_columns(session, self._show(session, source).describe())
             case Verb.PREPARE | Verb.EXECUTE | Verb.DEALLOCATE:
-                raise mysql_error(1295)
+                raise mysql_error(ErrorCode.UNSUPPORTED_PS)
             case _:
                 return ()
 
@@ -540,7 +557,7 @@ class Front:
         """
         user = self._users.by_name(session.user)
         if user is None or not user.has(UserRole.READ):
-            raise mysql_error(1045, session.user, session.host)
+            raise mysql_error(ErrorCode.ACCESS_DENIED_ERROR, session.user, session.host)
         return EVERYTHING if user.has(UserRole.ADMIN) else user.grant
 
     def _show(self, session: Session, source: Statement) -> Show:

@@ -13,6 +13,7 @@ from sqlglot import exp
 from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.grammar import parse_query
 from z4sql.sql.parser.nodes import column_header
 from z4sql.sql.parser.tokens import MAX_TEXT_BYTES, Cursor, Statement
@@ -101,10 +102,10 @@ def bind(text: str, offsets: Sequence[int], parameters: Sequence[Parameter], cou
             the values are too long (1153).
     """
     if len(offsets) != len(parameters):
-        raise mysql_error(1210, "EXECUTE")
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, "EXECUTE")
     # Checked first because EXECUTE can pass the same long variable for every placeholder.
     if sum(len(value) for value in parameters if isinstance(value, (str, bytes))) > MAX_TEXT_BYTES:
-        raise mysql_error(1153, MAX_TEXT_BYTES)
+        raise mysql_error(ErrorCode.NET_PACKET_TOO_LARGE, MAX_TEXT_BYTES)
     parts: list[str] = []
     after = 0
     for index, (offset, value) in enumerate(zip(offsets, parameters, strict=True)):
@@ -133,7 +134,7 @@ def _count(value: Parameter) -> str:
         case str() if value.isascii() and value.isdigit():
             return value
         case _:
-            raise mysql_error(1210, "EXECUTE")
+            raise mysql_error(ErrorCode.WRONG_ARGUMENTS, "EXECUTE")
 
 
 def _pad_literal(written: str, text: str, offset: int) -> str:
@@ -161,13 +162,15 @@ def literal(value: Parameter) -> str:
             return str(value)
         case float():
             if not isfinite(value):
-                raise SqlError(f"Illegal double value '{value}' found", code=1367, state="22007")
+                raise SqlError(f"Illegal double value '{value}' found", code=ErrorCode.ILLEGAL_VALUE_FOR_TYPE)
             # An exponent makes the literal a DOUBLE; without one it would be a DECIMAL.
             written = repr(value)
             return written if "e" in written else f"{written}e0"
         case Decimal():
             if not value.is_finite():
-                raise SqlError(f"Illegal decimal value '{value}' found", code=1367, state="22007")
+                raise SqlError(
+                    f"Illegal decimal value '{value}' found", code=ErrorCode.ILLEGAL_VALUE_FOR_TYPE
+                )
             return f"{value:f}"
         case str():
             return f"'{value.translate(_ESCAPED)}'"
@@ -288,9 +291,9 @@ def require_capacity(texts_bytes: Sequence[int], text_bytes: int, max_statements
             (3170).
     """
     if len(texts_bytes) >= max_statements:
-        raise mysql_error(1461, max_statements)
+        raise mysql_error(ErrorCode.MAX_PREPARED_STMT_COUNT_REACHED, max_statements)
     if text_bytes + sum(texts_bytes) > MAX_TOTAL_TEXT_BYTES:
         message = (
             f"The session's prepared statements exceed {MAX_TOTAL_TEXT_BYTES} bytes; close unused statements"
         )
-        raise SqlError(message, code=3170)
+        raise SqlError(message, code=ErrorCode.CAPACITY_EXCEEDED)

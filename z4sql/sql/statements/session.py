@@ -16,6 +16,7 @@ from z4sql.sql.catalog.system_variables import (
 )
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.tokens import MODES, Statement
 from z4sql.sql.statements.prepared import PreparedStatement, require_capacity
 from z4sql.sql.statements.user_variables import UserVariables
@@ -130,7 +131,7 @@ class NamedStatements:
         """
         statement = self._statements.get(name.lower())
         if statement is None:
-            raise mysql_error(1243, name, command)
+            raise mysql_error(ErrorCode.UNKNOWN_STMT_HANDLER, name, command)
         return statement
 
     def meant(self, source: Statement) -> Statement:

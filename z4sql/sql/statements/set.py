@@ -16,6 +16,7 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.sql.catalog.charsets import character_set, default_collation
 from z4sql.sql.catalog.system_variables import system_variable
 from z4sql.sql.errors import ReadOnly, SqlSyntaxError, access_denied, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_error
 from z4sql.sql.statements.session import Session
 from z4sql.sql.statements.variables import clamp_warning, resolve_collation, validate_variable
@@ -162,7 +163,7 @@ class _Reader:
     def _system(self, scope: str) -> _Assignment:
         name = self._name()
         if self._cursor.symbol("."):
-            raise mysql_error(1193, f"{name}.{self._name()}")
+            raise mysql_error(ErrorCode.UNKNOWN_SYSTEM_VARIABLE, f"{name}.{self._name()}")
         value = self._assigned()
         variable = system_variable(name)
         if scope in _GLOBAL_SCOPES:
@@ -227,7 +228,7 @@ class _Reader:
         if self._cursor.accept("COLLATE"):
             collation, of = resolve_collation(self._text())
             if of != chosen:
-                raise mysql_error(1253, collation, chosen)
+                raise mysql_error(ErrorCode.COLLATION_CHARSET_MISMATCH, collation, chosen)
         names = ("character_set_client", "character_set_connection", "character_set_results")
         return [
             *(self._keep(name, chosen) for name in names),

@@ -28,6 +28,7 @@ from z4sql.sql.errors import (
     access_denied,
     mysql_error,
 )
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.parser.tokens import Cursor, Statement
 from z4sql.sql.statements.fixed_results import (
@@ -319,7 +320,7 @@ class Show:
             diagnostics.errors if cursor.accept_any("WARNINGS", "ERRORS") == "ERRORS" else diagnostics.rows
         )
         skipped, wanted = cursor.limit()
-        rows = [(one.level, one.code, one.message) for one in reported]
+        rows = [(one.level, int(one.code), one.message) for one in reported]
         level, message = text_columns("Level", "Message", nullable=False)
         columns = (level, ResultColumn("Code", UINT, nullable=False), message)
         return result_set(columns, rows[skipped:] if wanted is None else rows[skipped : skipped + wanted])
@@ -346,7 +347,7 @@ class Show:
         if not cursor.accept("CODE"):
             return self._cursor.problem()
         cursor.table_name()
-        return mysql_error(1289)
+        return mysql_error(ErrorCode.FEATURE_DISABLED)
 
     def _create(self) -> ResultSet:
         cursor = self._cursor
@@ -369,7 +370,7 @@ class Show:
         if isinstance(table, View):
             return _create_view(table)
         if kind == "VIEW":
-            raise mysql_error(1347, table.database, table.name)
+            raise mysql_error(ErrorCode.WRONG_OBJECT, table.database, table.name)
         return definition("Table", table.name, create_table(table))
 
 
@@ -403,7 +404,7 @@ def _administration_error(cursor: Cursor) -> SqlError:
         name = cursor.name()
         if cursor.accept_any("STATUS", "MUTEX", "LOGS"):
             if name.upper() not in _ENGINE_NAMES:
-                return mysql_error(1286, name)
+                return mysql_error(ErrorCode.UNKNOWN_STORAGE_ENGINE, name)
             return access_denied("PROCESS")
     for words, privileges in _PRIVILEGES.items():
         if cursor.accept(*words):
@@ -427,10 +428,10 @@ def create_database(name: str, *, if_not_exists: bool) -> ResultSet:
 
 
 NO_SUCH_PROGRAM: dict[str, Callable[[str], SqlError]] = {
-    "PROCEDURE": lambda name: mysql_error(1305, name),
-    "FUNCTION": lambda name: SqlError(f"FUNCTION {name} does not exist", code=1305, state="42000"),
-    "TRIGGER": lambda _name: mysql_error(1360),
-    "EVENT": lambda name: mysql_error(1539, name),
+    "PROCEDURE": lambda name: mysql_error(ErrorCode.SP_DOES_NOT_EXIST, name),
+    "FUNCTION": lambda name: SqlError(f"FUNCTION {name} does not exist", code=ErrorCode.SP_DOES_NOT_EXIST),
+    "TRIGGER": lambda _name: mysql_error(ErrorCode.TRG_DOES_NOT_EXIST),
+    "EVENT": lambda name: mysql_error(ErrorCode.EVENT_DOES_NOT_EXIST, name),
 }
 """MySQL's "does not exist" error for each kind of stored program. z4 has no stored programs."""
 
@@ -504,9 +505,9 @@ def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> Resul
         own = users.by_name(session.user)
         if own is None or not own.has(UserRole.ADMIN):
             message = f"SELECT command denied to user '{session.user}'@'{session.host}' for table 'user'"
-            raise SqlError(message, code=1142, state="42000")
+            raise SqlError(message, code=ErrorCode.TABLEACCESS_DENIED_ERROR)
         if found is None:
-            raise mysql_error(1141, name)
+            raise mysql_error(ErrorCode.NONEXISTING_GRANT, name)
     account = f"{quoted(name)}@`%`"
     lines = [(f"GRANT USAGE ON *.* TO {account}",)]
     if found is None or found.has(UserRole.READ):
@@ -526,7 +527,7 @@ def show_create_user(cursor: Cursor, session: Session) -> ResultSet:
     name = _account(cursor, session)
     cursor.end()
     if name != session.user:
-        raise mysql_error(1044, session.user)
+        raise mysql_error(ErrorCode.DBACCESS_DENIED_ERROR, session.user)
     text = (
         f"CREATE USER {quoted(name)}@`%` IDENTIFIED WITH 'caching_sha2_password' REQUIRE NONE "
         "PASSWORD EXPIRE DEFAULT ACCOUNT UNLOCK PASSWORD HISTORY DEFAULT PASSWORD REUSE INTERVAL DEFAULT "

@@ -9,6 +9,7 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.values.text_encoding import render_text
 from z4sql.sql.values.types import Kind, ResultColumn, Scalar
@@ -38,7 +39,7 @@ class UserVariables(UserDict[str, Scalar]):
         """
         added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
         if added > 0 and self._bytes + added > MAX_BYTES:
-            raise mysql_error(3170, MAX_BYTES, name)
+            raise mysql_error(ErrorCode.CAPACITY_EXCEEDED, MAX_BYTES, name)
         self._bytes += added
         self.data[name] = value
 
@@ -72,7 +73,9 @@ def cell_value(column: pa.Array, result_column: ResultColumn) -> Scalar:
             return bytes(cell).decode(errors="replace")
 
 
-_NO_ROW: Final = RaisedCondition(1329, "No data - zero rows fetched, selected, or processed")
+_NO_ROW: Final = RaisedCondition(
+    ErrorCode.SP_FETCH_NO_DATA, "No data - zero rows fetched, selected, or processed"
+)
 
 
 async def assign_row(variables: UserVariables, names: tuple[str, ...], result: ResultSet) -> None:
@@ -84,11 +87,11 @@ async def assign_row(variables: UserVariables, names: tuple[str, ...], result: R
         SqlError: If the numbers of columns and names differ (1222), or there is more than one row (1172).
     """
     if len(result.columns) != len(names):
-        raise mysql_error(1222)
+        raise mysql_error(ErrorCode.WRONG_NUMBER_OF_COLUMNS_IN_SELECT)
     row: pa.RecordBatch | None = None
     async for batch in result.batches:
         if batch.num_rows > 1 or (row is not None and batch.num_rows):
-            raise mysql_error(1172)
+            raise mysql_error(ErrorCode.TOO_MANY_ROWS)
         row = batch if batch.num_rows else row
     if row is None:
         result.warnings.precede([_NO_ROW])

@@ -11,6 +11,7 @@ from decimal import Decimal
 from z4sql.sql.catalog.charsets import character_set, collation
 from z4sql.sql.catalog.system_variables import RANGES, WORDS, Value, Variable
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.values.temporal import find_time_zone
 from z4sql.sql.values.types import Scalar
 from z4sql.sql.values.warnings import RaisedCondition
@@ -74,7 +75,7 @@ def validate_variable(variable: Variable, value: Scalar) -> Value:
             return _timestamp(value)
         case "lc_time_names" if not str(value).startswith("en_"):
             # Only English month and day names are supported.
-            raise mysql_error(1649, value)
+            raise mysql_error(ErrorCode.UNKNOWN_LOCALE, value)
         case _:
             return _default_value(variable, value)
 
@@ -89,7 +90,11 @@ def clamp_warning(variable: Variable, requested: Scalar, stored: Value) -> list[
         return []
     if requested == stored or variable.boolean:
         return []
-    return [RaisedCondition(1292, f"Truncated incorrect {variable.name} value: '{requested}'")]
+    return [
+        RaisedCondition(
+            ErrorCode.TRUNCATED_WRONG_VALUE, f"Truncated incorrect {variable.name} value: '{requested}'"
+        )
+    ]
 
 
 def _default_value(variable: Variable, value: Scalar) -> Value:
@@ -97,11 +102,11 @@ def _default_value(variable: Variable, value: Scalar) -> Value:
     match variable.default:
         case int():
             if not isinstance(value, int):
-                raise mysql_error(1232, variable.name)
+                raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, variable.name)
             return max(least, min(greatest, value))
         case float():
             if not isinstance(value, (int, float, Decimal)):
-                raise mysql_error(1232, variable.name)
+                raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, variable.name)
             return float(max(least, min(greatest, value)))
         case _:
             return None if value is None else str(value)
@@ -109,7 +114,7 @@ def _default_value(variable: Variable, value: Scalar) -> Value:
 
 def _timestamp(value: Scalar) -> Value:
     if not isinstance(value, (int, float, Decimal)):
-        raise mysql_error(1232, "timestamp")
+        raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "timestamp")
     if not 0 <= value <= _MAX_TIMESTAMP:
         raise _wrong_value("timestamp", value)
     return float(value)
@@ -117,12 +122,12 @@ def _timestamp(value: Scalar) -> Value:
 
 def _wrong_value(name: str, value: Scalar) -> SqlError:
     display_value = "NULL" if value is None else value
-    return mysql_error(1231, name, display_value)
+    return mysql_error(ErrorCode.WRONG_VALUE_FOR_VAR, name, display_value)
 
 
 def _switch(name: str, value: Scalar) -> Value:
     if isinstance(value, (float, Decimal)):
-        raise mysql_error(1232, name)
+        raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, name)
     wanted = value if isinstance(value, int) else _SWITCH.get(str(value).upper())
     if wanted not in (0, 1):
         raise _wrong_value(name, value)
@@ -139,7 +144,7 @@ def _word(name: str, value: Scalar) -> Value:
         if str(value).casefold() == one.casefold():
             return one
     if name.endswith("storage_engine") and value is not None:
-        raise mysql_error(1286, value)
+        raise mysql_error(ErrorCode.UNKNOWN_STORAGE_ENGINE, value)
     raise _wrong_value(name, value)
 
 
@@ -147,7 +152,7 @@ def _time_zone(value: Scalar) -> Value:
     if value is None:
         raise _wrong_value("time_zone", value)
     if not isinstance(value, str):
-        raise mysql_error(1232, "time_zone")
+        raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "time_zone")
     time_zone(value)
     return "SYSTEM" if value.upper() == "SYSTEM" else value
 
@@ -160,7 +165,7 @@ def resolve_collation(value: Scalar) -> tuple[str, str]:
     """
     known = collation(str(value))
     if known is None:
-        raise mysql_error(1273, value)
+        raise mysql_error(ErrorCode.UNKNOWN_COLLATION, value)
     return known
 
 
@@ -190,7 +195,11 @@ def _sql_mode(value: Scalar) -> Value:
     elif isinstance(value, str):
         wanted = [written.strip() for written in value.split(",") if written.strip()]
     else:
-        raise _wrong_value("sql_mode", value) if value is None else mysql_error(1232, "sql_mode")
+        raise (
+            _wrong_value("sql_mode", value)
+            if value is None
+            else mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "sql_mode")
+        )
     chosen: set[str] = set()
     for written in wanted:
         mode = written.upper()
@@ -208,5 +217,5 @@ def time_zone(name: str) -> tzinfo:
     """
     zone = find_time_zone(name)
     if zone is None:
-        raise mysql_error(1298, name)
+        raise mysql_error(ErrorCode.UNKNOWN_TIME_ZONE, name)
     return zone

@@ -7,6 +7,7 @@ import re
 from typing import Any, Final
 
 from z4sql.sql.errors import udf_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.memory import cache_patterns
 
 Leg = str | int | tuple[Any, ...]
@@ -46,7 +47,7 @@ def path_legs(text: str) -> JsonPath:
         if found is not None:
             legs.append(_leg(found))
     if found is None:
-        raise udf_error(3143, at)
+        raise udf_error(ErrorCode.INVALID_JSON_PATH, at)
     return tuple(legs)
 
 
@@ -57,16 +58,16 @@ def _leg(found: re.Match[str]) -> Leg:
         case "name" if is_identifier(found["name"]):
             return found["name"]
         case "name":
-            raise udf_error(3143, found.end("name"))
+            raise udf_error(ErrorCode.INVALID_JSON_PATH, found.end("name"))
         case "quoted":
             return str(json.loads(found["quoted"], strict=False))
     first, last = (_position(found[each] or "0") for each in ("first", "last"))
     if max(abs(first), abs(last)) >= _POSITION_END:
-        raise udf_error(3143, found.start("first"))
+        raise udf_error(ErrorCode.INVALID_JSON_PATH, found.start("first"))
     if found["last"] is None:
         return first
     if (first < 0) == (last < 0) and first > last:
-        raise udf_error(3143, found.start("last"))
+        raise udf_error(ErrorCode.INVALID_JSON_PATH, found.start("last"))
     return ("to", first, last)
 
 
@@ -101,5 +102,5 @@ def require_single_match(legs: JsonPath) -> JsonPath:
         UdfError: If the path contains a wildcard or an array range (3149).
     """
     if any(isinstance(leg, tuple) for leg in legs):
-        raise udf_error(3149)
+        raise udf_error(ErrorCode.INVALID_JSON_PATH_WILDCARD)
     return legs

@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-TRUNCATED = 1265
-"""The code of MySQL's warning about truncated data (WARN_DATA_TRUNCATED)."""
 MAX_CONDITIONS: Final = 1_024
 """The default number of warnings stored per query (MySQL's ``max_error_count``)."""
 MAX_CONCAT_BYTES: Final = 1_024

@@ -10,6 +10,7 @@ import struct
 from typing import Final
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import Ok
 from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.session import Session
@@ -85,7 +86,7 @@ class Commands:
                 self.replies.end()
             case Command.COM_SET_OPTION:
                 if PacketReader(body).uint(2) not in _SET_OPTIONS:
-                    raise mysql_error(1047)
+                    raise mysql_error(ErrorCode.UNKNOWN_COM_ERROR)
                 self.replies.end()
             case Command.COM_RESET_CONNECTION:
                 await self._statements.close_all()
@@ -113,7 +114,7 @@ class Commands:
                 if len(body) >= 4:
                     await self._statements.close(PacketReader(body).uint(4))
             case _:
-                raise mysql_error(1047)
+                raise mysql_error(ErrorCode.UNKNOWN_COM_ERROR)
 
     async def _query(self, sql: str) -> None:
         self.text = sql

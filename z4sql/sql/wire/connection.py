@@ -16,6 +16,7 @@ import structlog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.frontend import Front
 from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.session import OWN_ATTRIBUTES, SSL_CIPHER, SSL_VERSION
@@ -163,7 +164,7 @@ class Connection:
         if self._running is not None:
             return
         if self._stream is not None and self._commands is not None:
-            self._stream.send_final_packet(error_packet(mysql_error(1053)))
+            self._stream.send_final_packet(error_packet(mysql_error(ErrorCode.SERVER_SHUTDOWN)))
         else:
             self.abort()
 
@@ -220,7 +221,7 @@ class Connection:
         self._nonce = opened.nonce
         login = read_login(opened.login_packet, encrypted=opened.cipher is not None)
         if opened.cipher is None and self._settings.requires_tls(self.host):
-            raise mysql_error(3159)
+            raise mysql_error(ErrorCode.SECURE_TRANSPORT_REQUIRED)
         if opened.cipher is not None:
             self._server_attributes[SSL_CIPHER], self._server_attributes[SSL_VERSION] = opened.cipher
         user = await self._authenticate(stream, login)
@@ -255,10 +256,10 @@ class Connection:
         name = login.user
         held = self._registry.count_for_user(name)
         if user is not None and 0 < user.max_connections <= held:
-            raise mysql_error(1226, name, user.max_connections)
+            raise mysql_error(ErrorCode.USER_LIMIT_REACHED, name, user.max_connections)
         free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
         if not is_within_share(user, held, free):
-            raise mysql_error(1226, name, held)
+            raise mysql_error(ErrorCode.USER_LIMIT_REACHED, name, held)
         attributes = {
             key: value for key, value in login.attributes.items() if not key.startswith(OWN_ATTRIBUTES)
         }
@@ -277,7 +278,7 @@ class Connection:
                 payload = await stream.read(session.max_allowed_packet, session.wait_timeout_s)
             except TimeoutError:
                 stream.sequence = 0
-                raise mysql_error(4031) from None
+                raise mysql_error(ErrorCode.CLIENT_INTERACTION_TIMEOUT) from None
             command = payload[0] if payload else None
             if command == Command.COM_QUIT:
                 return
@@ -288,7 +289,7 @@ class Connection:
                 await self._execute_command(stream, self._commands, payload)
             self._record_command(_IDLE)
             if self._draining:
-                stream.send_final_packet(error_packet(mysql_error(1053)))
+                stream.send_final_packet(error_packet(mysql_error(ErrorCode.SERVER_SHUTDOWN)))
                 return
 
     def _record_command(self, command: str) -> None:
@@ -332,7 +333,11 @@ class Connection:
                 task.exception()  # Retrieve the exception, so that asyncio does not log it as unhandled.
             raise ClientLost
         if task.cancelled():
-            return mysql_error(1053) if self._stop_reason is _StopReason.SHUTDOWN else Interrupted()
+            return (
+                mysql_error(ErrorCode.SERVER_SHUTDOWN)
+                if self._stop_reason is _StopReason.SHUTDOWN
+                else Interrupted()
+            )
         match task.exception():
             case None:
                 return None

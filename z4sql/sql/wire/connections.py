@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.process_list import ConnectionInfo
 
 _MAX_ID = 0xFFFFFFFF
@@ -100,7 +101,7 @@ class ConnectionRegistry:
         """
         connection = self._live.get(connection_id) or self._queries.get(connection_id)
         if connection is None or connection.user is None:
-            raise mysql_error(1094, connection_id)
+            raise mysql_error(ErrorCode.NO_SUCH_THREAD, connection_id)
         if by_user is not None and connection.user != by_user:
-            raise mysql_error(1095, connection_id)
+            raise mysql_error(ErrorCode.KILL_DENIED_ERROR, connection_id)
         connection.kill(query_only=query_only)

@@ -30,6 +30,7 @@ from z4sql.access.users import UserStore
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import ReplicaPosition
 from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.options import MAX_TIMEOUT_MS
 from z4sql.sql.statements.frontend import Front
@@ -75,7 +76,7 @@ _FIELDS: Final = tuple(field.name for field in fields(_Request))
 
 def _invalid_field(field: str, problem: str) -> SqlError:
     """Return MySQL's "incorrect arguments" error (1210) for an invalid request field."""
-    return SqlError(f"{field}: {problem}", code=1210)
+    return SqlError(f"{field}: {problem}", code=ErrorCode.WRONG_ARGUMENTS)
 
 
 def _read(body: bytes) -> _Request:
@@ -267,7 +268,7 @@ class JsonQueries:
         free = _MAX_SESSIONS - self._sessions.total()
         account = None if self._book is None else self._book.by_name(user)
         if free <= 0 or not is_within_share(account, self._sessions[user], free):
-            raise mysql_error(1040, "connections")
+            raise mysql_error(ErrorCode.CON_COUNT_ERROR, "connections")
         session = self._front.open_session(connection_id, user, host, DATABASE, {})
         self._sessions[user] += 1
         query = _Query(connection_id, user, host, request.query)

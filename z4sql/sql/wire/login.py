@@ -22,6 +22,7 @@ from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.access.users import PasswordHashes, User, UserRole
 from z4sql.sql.catalog.system_variables import VARIABLES
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.wire.packets import (
     Capabilities,
     MalformedPacket,
@@ -49,7 +50,7 @@ _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 class AccessDenied(SqlError):
     """The login error (1045). Its message is the same for an unknown user and a wrong password."""
 
-    code, state = 1045, "28000"
+    code = ErrorCode.ACCESS_DENIED_ERROR
     text = "Access denied for user '{}'@'{}' (using password: {})"
 
 
@@ -66,7 +67,7 @@ class LoginThrottled(SqlError):
     It uses MySQL's error code for a temporarily locked account.
     """
 
-    code, state = 3955, "HY000"
+    code = ErrorCode.USER_ACCESS_DENIED_FOR_USER_ACCOUNT_BLOCKED_BY_PASSWORD_LOCK
     text = "Access denied for user '{}'@'{}': too many failed logins from this address. Retry later"
 
 
@@ -239,15 +240,15 @@ def read_login(packet: bytes, *, encrypted: bool) -> LoginRequest:
     try:
         return _read_login(PacketReader(packet), encrypted=encrypted)
     except MalformedPacket:
-        raise mysql_error(1043) from None
+        raise mysql_error(ErrorCode.HANDSHAKE_ERROR) from None
 
 
 def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
     client_capabilities = Capabilities(reader.uint(4))
     if not client_capabilities & Capabilities.CLIENT_PROTOCOL_41:
-        raise mysql_error(1043)
+        raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
     if client_capabilities & Capabilities.CLIENT_SSL and not encrypted:
-        raise mysql_error(1043)
+        raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
     capabilities = client_capabilities & SERVER_CAPABILITIES
     reader.uint(4)
     codec = text_codec(reader.uint(1))
@@ -362,7 +363,7 @@ async def open_stream(
     packet = await _read_packet(accepted, sequence=1)
     encrypt = is_ssl_request(packet)
     if encrypt and settings.tls is None:
-        raise mysql_error(1043)
+        raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
     reader = asyncio.StreamReader(limit=READ_BUFFER_BYTES)
     protocol = WatchedProtocol(reader, on_gone)
     if encrypt:
@@ -395,7 +396,7 @@ async def _read_packet(accepted: socket.socket, *, sequence: int) -> bytes:
     if length > MAX_LOGIN_PACKET_BYTES:
         raise PacketTooLarge
     if header[3] != sequence:
-        raise mysql_error(1156)
+        raise mysql_error(ErrorCode.NET_PACKETS_OUT_OF_ORDER)
     return await _read_exactly(accepted, length)
 
 

@@ -12,6 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.prepared import Parameter, PreparedStatement, require_capacity
 from z4sql.sql.values.types import SqlType
@@ -76,7 +77,7 @@ def read_types(reader: PacketReader, count: int, *, named: bool) -> tuple[Parame
         try:
             types.append(ParameterType(ColumnType(number), bool(flags & _UNSIGNED)))
         except ValueError:
-            raise mysql_error(1210, _EXECUTE) from None
+            raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE) from None
     return tuple(types)
 
 
@@ -143,7 +144,7 @@ def _bytes_value(data: bytes, kind: ColumnType, codec: str) -> Parameter:
         return _decimal(data)
     if kind in _BLOBS:
         return data
-    raise mysql_error(1210, _EXECUTE)
+    raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
 
 
 def _decimal(data: bytes) -> Decimal:
@@ -154,12 +155,12 @@ def _decimal(data: bytes) -> Decimal:
     try:
         value = Decimal(data.decode("ascii"))
     except (InvalidOperation, UnicodeDecodeError):
-        raise mysql_error(1210, _EXECUTE) from None
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE) from None
     if not value.is_finite():
-        raise mysql_error(1210, _EXECUTE)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     _, digits, exponent = value.as_tuple()
     if max(len(digits), len(digits) + int(exponent), -int(exponent)) > _MAX_DECIMAL_DIGITS:
-        raise mysql_error(1210, _EXECUTE)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     return value
 
 
@@ -174,7 +175,7 @@ def _datetime(data: bytes, *, day_only: bool) -> Parameter:
     fields = struct.unpack("<HBBBBBIh", data.ljust(13, b"\0"))
     year, month, day, hour, minute, second, microsecond, offset_minutes = fields
     if microsecond > _MAX_MICROSECOND:
-        raise mysql_error(1210, _EXECUTE)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     try:
         value = datetime(year, month, day, hour, minute, second, microsecond)
     except ValueError:
@@ -196,7 +197,7 @@ def _time(data: bytes) -> timedelta:
         raise MalformedPacket
     negative, days, hours, minutes, seconds, us = struct.unpack("<BIBBBI", data.ljust(12, b"\0"))
     if days > 10_000 or us > _MAX_MICROSECOND:
-        raise mysql_error(1210, _EXECUTE)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     value = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, microseconds=us)
     return -value if negative else value
 
@@ -269,7 +270,7 @@ class OpenStatement:
             SqlError: If no cursor is open (1421).
         """
         if self.cursor is None:
-            raise mysql_error(1421, self.statement_id)
+            raise mysql_error(ErrorCode.STMT_HAS_NO_OPEN_CURSOR, self.statement_id)
         return self.cursor
 
     def add_long_data(self, parameter: int, data: bytes, max_bytes: int) -> None:
@@ -281,10 +282,10 @@ class OpenStatement:
         if self.long_data_error is not None:
             return
         if parameter >= self.prepared.parameter_count:
-            self.long_data_error = mysql_error(1210, "mysqld_stmt_send_long_data")
+            self.long_data_error = mysql_error(ErrorCode.WRONG_ARGUMENTS, "mysqld_stmt_send_long_data")
         elif self.long_data_bytes + len(data) > max_bytes:
             self.long_data.clear()
-            self.long_data_error = mysql_error(1105)
+            self.long_data_error = mysql_error(ErrorCode.UNKNOWN_ERROR)
         else:
             self.long_data.setdefault(parameter, bytearray()).extend(data)
 
@@ -351,7 +352,7 @@ class Statements:
         """
         self.require_capacity(len(prepared.sql))
         if prepared.parameter_count > _MAX_PLACEHOLDERS:
-            raise mysql_error(1390)
+            raise mysql_error(ErrorCode.PS_MANY_PARAM)
         while True:
             self._last_id = self._last_id % _MAX_ID + 1
             if self._last_id not in self._statements:
@@ -380,7 +381,7 @@ class Statements:
         """
         statement = self._statements.get(statement_id)
         if statement is None:
-            raise mysql_error(1243, statement_id, command)
+            raise mysql_error(ErrorCode.UNKNOWN_STMT_HANDLER, statement_id, command)
         return statement
 
     async def close(self, statement_id: int) -> None:
@@ -415,14 +416,14 @@ def read_execution(
     if named and (expected or flags & _PARAMETER_COUNT_AVAILABLE):
         count = reader.length()
     if count < expected:
-        raise mysql_error(1210, _EXECUTE)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     values: list[Parameter] = []
     if count:
         nulls = reader.take((count + 7) // 8)
         if reader.uint(1):
             statement.types = read_types(reader, count, named=named)
         if statement.types is None or len(statement.types) != count:
-            raise mysql_error(1210, _EXECUTE)
+            raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
         values = read_parameters(reader, statement.types, nulls, long_data, codec)
     if reader.remaining:
         raise MalformedPacket

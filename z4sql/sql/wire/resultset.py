@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.executor.result import Ok, Result, size_bytes
 from z4sql.sql.statements.session import Session
 from z4sql.sql.values.temporal import DAY_US
@@ -409,7 +410,7 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
         try:
             return column.cast(pa.from_numpy_dtype(np.dtype(_get_number_format(sql_type))))
         except pa.ArrowInvalid:
-            raise mysql_error(1690) from None
+            raise mysql_error(ErrorCode.DATA_OUT_OF_RANGE) from None
     if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
         return column
     return render_text(column, sql_type)

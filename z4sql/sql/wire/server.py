@@ -12,6 +12,7 @@ import structlog
 
 from h2rpc.sockets import listening_sockets
 from z4sql.sql.errors import mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry
@@ -111,7 +112,12 @@ class WireServer:
         accepted.setblocking(False)
         if len(self.connections) >= self._settings.max_connections and not self._drop_unauthenticated():
             with contextlib.suppress(OSError):
-                accepted.send(frame(error_packet(mysql_error(1040, "connections"), with_state=False), 0).data)
+                accepted.send(
+                    frame(
+                        error_packet(mysql_error(ErrorCode.CON_COUNT_ERROR, "connections"), with_state=False),
+                        0,
+                    ).data
+                )
             accepted.close()
             return
         with contextlib.suppress(OSError):

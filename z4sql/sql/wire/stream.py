@@ -10,6 +10,7 @@ from typing import Final
 
 from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.wire.packets import MAX_PAYLOAD, Frames, frame
 
 
@@ -51,7 +52,7 @@ _MAX_LINGER_BYTES: Final = 64 << 20
 class PacketTooLarge(SqlError):
     """The error (1153) for an oversized packet. The connection must close, as the payload was not read."""
 
-    code, state = 1153, "08S01"
+    code = ErrorCode.NET_PACKET_TOO_LARGE
     text = "Got a packet bigger than 'max_allowed_packet' bytes"
 
 
@@ -116,7 +117,7 @@ class PacketStream:
         while True:
             length = int.from_bytes(header[:3], "little")
             if header[3] != self.sequence:
-                raise mysql_error(1156)
+                raise mysql_error(ErrorCode.NET_PACKETS_OUT_OF_ORDER)
             self.sequence = self.sequence + 1 & 0xFF
             total += length
             if total > max_bytes:

@@ -22,6 +22,7 @@ from z4sql.sql.binder.expression_types import (
     unify,
 )
 from z4sql.sql.errors import mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.dates import interval
 from z4sql.sql.lowering.functions.operators import group_key, order_text
@@ -219,7 +220,10 @@ def _percentile(lowering: Lowering, arguments: Arguments) -> Node:
     """
     (value, literal, descending), over = arguments, lowering.take_over_clause()
     if not (isinstance(literal, exp.Literal) and literal.is_number and 0 <= float(literal.name) <= 1):
-        raise mysql_error(1210, "PERCENTILE_CONT: the fraction must be a number from 0 to 1, such as 0.95")
+        raise mysql_error(
+            ErrorCode.WRONG_ARGUMENTS,
+            "PERCENTILE_CONT: the fraction must be a number from 0 to 1, such as 0.95",
+        )
     fraction = 1 - float(literal.name) if descending.this else float(literal.name)
     return clause("quantile_cont({}, {}::double){}", _double(argument(lowering, value)), repr(fraction), over)
 
@@ -349,7 +353,7 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
     MySQL manual: GROUPING().
     """
     if not lowering.scopes[-1].grouped:
-        raise mysql_error(1111)
+        raise mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
     keys = []
     for at, each in enumerate(arguments, start=1):
         lowered = lowering.expression(each).node
@@ -357,7 +361,7 @@ def _grouping(lowering: Lowering, arguments: Arguments) -> Node:
             (one for one in lowering.scopes[-1].grouped if one.after_grouping.node == lowered), None
         )
         if grouped is None:
-            raise mysql_error(3602, at)
+            raise mysql_error(ErrorCode.FIELD_IN_GROUPING_NOT_GROUP_BY, at)
         keys.append(grouped.rolled_up)
     if any(key is None for key in keys):
         return Constant(0)
@@ -382,7 +386,7 @@ def _row_count_argument(lowering: Lowering, node: exp.Expression, name: str, lea
     """
     is_variable = isinstance(node, (exp.Parameter, exp.SessionParameter))
     if not is_variable and not (isinstance(node, exp.Literal) and node.is_int and int(node.this) >= least):
-        raise mysql_error(1210, name)
+        raise mysql_error(ErrorCode.WRONG_ARGUMENTS, name)
     return integer(lowering.expression(node))
 
 
@@ -461,7 +465,7 @@ def window_specification(lowering: Lowering, node: exp.Expression) -> Node:
     keys = (*window.partition, *(each.this for each in ordered))
     if any(isinstance(each, exp.Literal) and each.is_int for each in keys):
         # Unlike GROUP BY, a window cannot refer to select list items by position.
-        raise mysql_error(3592, window_name(node))
+        raise mysql_error(ErrorCode.WINDOW_ILLEGAL_ORDER_BY, window_name(node))
     if window.partition:
         parted = [group_key(lowering.expression(each)) for each in window.partition]
         parts.append(clause("partition by {}", comma_list(parted)))
@@ -482,19 +486,19 @@ def _resolve_window(
         return own
     base = defined.get(alias.name.lower())
     if base is None:
-        raise mysql_error(3579, alias.name)
+        raise mysql_error(ErrorCode.WINDOW_NO_SUCH_WINDOW, alias.name)
     if alias.name.lower() in visited:
-        raise mysql_error(3580)
+        raise mysql_error(ErrorCode.WINDOW_CIRCULARITY_IN_WINDOW_GRAPH)
     inherited = _resolve_window(base, defined, (*visited, alias.name.lower()))
     if own == _Window():
         return inherited
     name = window_name(node)
     if own.partition:
-        raise mysql_error(3581)
+        raise mysql_error(ErrorCode.WINDOW_NO_CHILD_PARTITIONING)
     if inherited.frame is not None:
-        raise mysql_error(3582, base.name)
+        raise mysql_error(ErrorCode.WINDOW_NO_INHERIT_FRAME, base.name)
     if own.order is not None and inherited.order is not None:
-        raise mysql_error(3583, name, base.name)
+        raise mysql_error(ErrorCode.WINDOW_NO_REDEFINE_ORDER_BY, name, base.name)
     return _Window(inherited.partition, own.order or inherited.order, own.frame)
 
 
@@ -529,13 +533,13 @@ def _check_bounds(name: str, kind: str, bounds: Sequence[tuple[object, str]], ke
     offsets = [isinstance(each, exp.Interval) for each in (start, end) if isinstance(each, exp.Expression)]
     in_range = kind == "RANGE" and bool(offsets)
     problems = {
-        3584: start == "UNBOUNDED" and start_side == "FOLLOWING",
-        3585: end == "UNBOUNDED" and end_side == "PRECEDING",
-        3586: _PLACES[start_side] > _PLACES[end_side],
-        3587: in_range and not keys <= NUMBERS | _DATES | {Kind.TIME},
-        3589: in_range and keys <= NUMBERS and any(offsets),
-        3588: in_range and not keys <= NUMBERS and not all(offsets),
-        3596: kind == "ROWS" and any(offsets),
+        ErrorCode.WINDOW_FRAME_START_ILLEGAL: start == "UNBOUNDED" and start_side == "FOLLOWING",
+        ErrorCode.WINDOW_FRAME_END_ILLEGAL: end == "UNBOUNDED" and end_side == "PRECEDING",
+        ErrorCode.WINDOW_FRAME_ILLEGAL: _PLACES[start_side] > _PLACES[end_side],
+        ErrorCode.WINDOW_RANGE_FRAME_ORDER_TYPE: in_range and not keys <= NUMBERS | _DATES | {Kind.TIME},
+        ErrorCode.WINDOW_RANGE_FRAME_NUMERIC_TYPE: in_range and keys <= NUMBERS and any(offsets),
+        ErrorCode.WINDOW_RANGE_FRAME_TEMPORAL_TYPE: in_range and not keys <= NUMBERS and not all(offsets),
+        ErrorCode.WINDOW_ROWS_INTERVAL_USE: kind == "ROWS" and any(offsets),
     }
     for code, is_wrong in problems.items():
         if is_wrong:
@@ -548,10 +552,10 @@ def _bound(lowering: Lowering, name: str, kind: str, value: object, side: str) -
     if isinstance(value, exp.Interval):
         amount = value.this
         if isinstance(amount, exp.Neg) or str(amount.this).lstrip().startswith("-"):
-            raise mysql_error(3586, name)
+            raise mysql_error(ErrorCode.WINDOW_FRAME_ILLEGAL, name)
         return clause("{} {}", interval(lowering, amount, value.args["unit"].name), side)
     text = str(value.this) if isinstance(value, exp.Literal) and not value.is_string else ""
     whole = text.isdecimal()
     if not whole and (kind == "ROWS" or not text):
-        raise mysql_error(3586, name)
+        raise mysql_error(ErrorCode.WINDOW_FRAME_ILLEGAL, name)
     return f"{text} {side}"

@@ -26,6 +26,7 @@ from z4sql.sql.binder.expression_types import (
 )
 from z4sql.sql.catalog.charsets import character_set, collation
 from z4sql.sql.errors import SqlSyntaxError, mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.json_documents import as_json, member
 from z4sql.sql.lowering.tree import Node, call, constant, sql
@@ -65,7 +66,7 @@ def get_type_sizes(target: exp.Expression) -> list[int]:
         if not isinstance(written, exp.Literal) or written.is_string or not written.name.isdecimal():
             raise SqlSyntaxError("The size of a type must be a constant number")
         if len(written.name) > 10 or int(written.name) > _MAX_SIZE:
-            raise mysql_error(1439, _MAX_SIZE)
+            raise mysql_error(ErrorCode.TOO_BIG_DISPLAYWIDTH, _MAX_SIZE)
         sizes.append(int(written.name))
     return sizes
 
@@ -78,7 +79,7 @@ def _fractional_precision(kind: str, sizes: list[int]) -> int:
     """
     digits = sizes[0] if sizes else 0
     if digits > 6:
-        raise mysql_error(1426, digits, kind, 6)
+        raise mysql_error(ErrorCode.TOO_BIG_PRECISION, digits, kind, 6)
     return digits
 
 
@@ -133,11 +134,11 @@ def _precision(sizes: list[int], target: exp.Expression) -> tuple[int, int]:
     name = target.parent.this.sql("mysql") if target.parent is not None else ""
     precision = precision or max(_DECIMAL_DIGITS, scale)
     if scale > _MAX_SCALE:
-        raise mysql_error(1425, scale, name, _MAX_SCALE)
+        raise mysql_error(ErrorCode.TOO_BIG_SCALE, scale, name, _MAX_SCALE)
     if precision > _MAX_DIGITS:
-        raise mysql_error(1426, precision, name, _MAX_DIGITS)
+        raise mysql_error(ErrorCode.TOO_BIG_PRECISION, precision, name, _MAX_DIGITS)
     if scale > precision:
-        raise mysql_error(1427)
+        raise mysql_error(ErrorCode.M_BIGGER_THAN_D)
     return precision, scale
 
 
@@ -251,7 +252,7 @@ def _cast(lowering: Lowering, node: exp.Expression) -> Node | Typed:
         case "DECIMAL":
             return _to_decimal(value, sizes, target)
         case "FLOAT" if sizes and sizes[0] > _DOUBLE_BITS:
-            raise mysql_error(1426, sizes[0], "CAST", _DOUBLE_BITS)
+            raise mysql_error(ErrorCode.TOO_BIG_PRECISION, sizes[0], "CAST", _DOUBLE_BITS)
         case "FLOAT" if not sizes or sizes[0] <= _FLOAT_BITS:
             measured = number(value).double
             return Typed(call("my_float", measured), type_, exact=sql("{}::float::double", measured))
@@ -287,7 +288,7 @@ def _collation(name: str) -> Collation:
     """
     found = find_collation(name)
     if found is None:
-        raise mysql_error(1273, name)
+        raise mysql_error(ErrorCode.UNKNOWN_COLLATION, name)
     return found
 
 
@@ -305,5 +306,5 @@ def _collate(lowering: Lowering, node: exp.Expression) -> Node:
     # MySQL's system tables have utf8mb3 columns, so client tools apply utf8mb3 collations to them.
     also = "utf8mb3" if isinstance(node.this, exp.Column) else "binary"
     if known is not None and known[1] not in (charset, "binary", also):
-        raise mysql_error(1253, name, charset)
+        raise mysql_error(ErrorCode.COLLATION_CHARSET_MISMATCH, name, charset)
     return as_text(value).node

@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.functions.python_code import over_columns
 from z4sql.sql.memory import PACKET_BYTES, reserve
 from z4sql.sql.values.warnings import (
@@ -25,7 +26,7 @@ from z4sql.sql.values.warnings import (
 )
 
 
-def _warning(name: str, arguments: str, code: int, form: str, result_type: str = "TINYINT") -> None:
+def _warning(name: str, arguments: str, code: ErrorCode, form: str, result_type: str = "TINYINT") -> None:
     """Register the DuckDB function ``name``, which raises the MySQL warning ``code``.
 
     The function raises one warning for each row in which none of its arguments is NULL. The arguments fill
@@ -62,16 +63,40 @@ _NULLS: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.
 _JSON_CAST: Final = "Invalid JSON value for CAST to {} from column json_extract at row 1"
 _TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"
 
-_warning("my_bad_value", "VARCHAR VARCHAR", 1292, "Truncated incorrect {} value: '{}'")
-_warning("my_bad_argument", "VARCHAR VARCHAR", 1411, "Incorrect string value: ''{1}'' for function {0}")
-_warning("my_bad_json", "VARCHAR VARCHAR", 3156, _JSON_CAST)
-_warning("my_out_of_range", "VARCHAR VARCHAR", 1264, "Out of range value for column '{}' at row 1")
+_warning(
+    "my_bad_value", "VARCHAR VARCHAR", ErrorCode.TRUNCATED_WRONG_VALUE, "Truncated incorrect {} value: '{}'"
+)
+_warning(
+    "my_bad_argument",
+    "VARCHAR VARCHAR",
+    ErrorCode.WRONG_VALUE_FOR_TYPE,
+    "Incorrect string value: ''{1}'' for function {0}",
+)
+_warning("my_bad_json", "VARCHAR VARCHAR", ErrorCode.INVALID_JSON_VALUE_FOR_CAST, _JSON_CAST)
+_warning(
+    "my_out_of_range",
+    "VARCHAR VARCHAR",
+    ErrorCode.WARN_DATA_OUT_OF_RANGE,
+    "Out of range value for column '{}' at row 1",
+)
 # The divisor is passed only so that the call is not constant. With a constant dividend, DuckDB would
 # otherwise evaluate it unconditionally.
-_warning("my_by_zero", "VARCHAR VARCHAR", 1365, "Division by 0")
-_warning("my_no_logarithm", "DOUBLE", 3020, "Invalid argument for logarithm", "DOUBLE")
-_warning("my_out_of_calendar", "TIMESTAMP", 1441, "Datetime function: datetime field overflow", "TIMESTAMP")
-_warning("my_too_long", "VARCHAR VARCHAR", 1301, _TRUNCATED, "INTEGER")
+_warning("my_by_zero", "VARCHAR VARCHAR", ErrorCode.DIVISION_BY_ZERO, "Division by 0")
+_warning(
+    "my_no_logarithm",
+    "DOUBLE",
+    ErrorCode.INVALID_ARGUMENT_FOR_LOGARITHM,
+    "Invalid argument for logarithm",
+    "DOUBLE",
+)
+_warning(
+    "my_out_of_calendar",
+    "TIMESTAMP",
+    ErrorCode.DATETIME_FUNCTION_OVERFLOW,
+    "Datetime function: datetime field overflow",
+    "TIMESTAMP",
+)
+_warning("my_too_long", "VARCHAR VARCHAR", ErrorCode.WARN_ALLOWED_PACKET_OVERFLOWED, _TRUNCATED, "INTEGER")
 
 
 @over_columns("my_bad_constant", "VARCHAR VARCHAR", "TINYINT")
@@ -81,7 +106,10 @@ def bad_constant(kinds: pa.Array, texts: pa.Array) -> pa.Array:
     Unlike ``my_bad_value``, this warns only once, because MySQL converts a constant once for all rows.
     """
     for kind, text in islice(_pairs(kinds, texts), 1):
-        warn_once(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
+        warn_once(
+            ErrorCode.TRUNCATED_WRONG_VALUE,
+            f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'",
+        )
     return pa.array(np.zeros(len(texts), np.int8))
 
 
@@ -98,7 +126,7 @@ def fits_packet(function: str, size_bytes: int) -> bool:
     If it fits, also check the query's memory limit. If it does not fit, raise warning 1301.
     """
     if size_bytes > PACKET_BYTES:
-        warn(1301, _TRUNCATED.format(function))
+        warn(ErrorCode.WARN_ALLOWED_PACKET_OVERFLOWED, _TRUNCATED.format(function))
         return False
     reserve(3 * size_bytes)
     return True
@@ -121,7 +149,7 @@ def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
             continue
         prefix = data[:most].decode(errors="ignore")
         row = prefix.count(separator) + 1 if separator else 1
-        warn(1260, f"Row {row} was cut by GROUP_CONCAT()")
+        warn(ErrorCode.CUT_VALUE_GROUP_CONCAT, f"Row {row} was cut by GROUP_CONCAT()")
         cut.append(prefix)
     return pa.array(cut, pa.string())
 

@@ -13,6 +13,7 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
 from z4sql.sql.binder.expression_types import datetime as datetime_type
 from z4sql.sql.binder.expression_types import time as time_type
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.date_parsing import parse_partial_date
 from z4sql.sql.lowering.functions.python_code import in_python
@@ -319,10 +320,16 @@ def _parse_with_pattern(
         parts = zip(letters, found.groups(), strict=True)
         value = build({letter: part for letter, part in parts if part is not None})
     except (ValueError, OverflowError):
-        warn(1411, f"Incorrect {kinds[0]} value: '{truncate_for_message(text)}' for function str_to_date")
+        warn(
+            ErrorCode.WRONG_VALUE_FOR_TYPE,
+            f"Incorrect {kinds[0]} value: '{truncate_for_message(text)}' for function str_to_date",
+        )
         return None
     if text[found.end() :].strip():
-        warn(1292, f"Truncated incorrect {kinds[1]} value: '{truncate_for_message(text)}'")
+        warn(
+            ErrorCode.TRUNCATED_WRONG_VALUE,
+            f"Truncated incorrect {kinds[1]} value: '{truncate_for_message(text)}'",
+        )
     return value
 
 

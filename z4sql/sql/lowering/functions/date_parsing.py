@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from typing import Final
 
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.values.date_parsing import (
     MAX_TIME_US,
@@ -57,7 +58,10 @@ def _register_parsers(kind: str, on_warning: Callable[[int, str], None]) -> None
         """
         found = read_temporal(text)
         if found is None or found.has_trailing_text:
-            on_warning(1292, f"Truncated incorrect date value: '{truncate_for_message(text)}'")
+            on_warning(
+                ErrorCode.TRUNCATED_WRONG_VALUE,
+                f"Truncated incorrect date value: '{truncate_for_message(text)}'",
+            )
         return None if found is None else found.moment
 
     @in_python(f"my_{kind}_time", warns=True)
@@ -72,17 +76,24 @@ _register_parsers("constant", warn_once)
 def _datetime_with_warnings(text: str, on_warning: Callable[[int, str], None] = warn) -> Temporal | None:
     found = read_temporal(text)
     if found is None:
-        on_warning(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
+        on_warning(
+            ErrorCode.TRUNCATED_WRONG_VALUE, f"Incorrect datetime value: '{truncate_for_message(text)}'"
+        )
     elif found.has_trailing_text:
         kind = "date" if found.is_date else "datetime"
-        on_warning(1292, f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'")
+        on_warning(
+            ErrorCode.TRUNCATED_WRONG_VALUE,
+            f"Truncated incorrect {kind} value: '{truncate_for_message(text)}'",
+        )
     return found
 
 
 def _time_with_warnings(text: str, on_warning: Callable[[int, str], None] = warn) -> int | None:
     microseconds, whole = read_time(text)
     if not whole:
-        on_warning(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
+        on_warning(
+            ErrorCode.TRUNCATED_WRONG_VALUE, f"Truncated incorrect time value: '{truncate_for_message(text)}'"
+        )
     return microseconds
 
 
@@ -90,7 +101,7 @@ def _time_with_warnings(text: str, on_warning: Callable[[int, str], None] = warn
 def any_datetime_of_number(text: str) -> datetime | None:
     moment = datetime_of_number(text)
     if moment is None:
-        warn(1292, f"Incorrect datetime value: '{truncate_for_message(text)}'")
+        warn(ErrorCode.TRUNCATED_WRONG_VALUE, f"Incorrect datetime value: '{truncate_for_message(text)}'")
     return moment
 
 
@@ -98,7 +109,9 @@ def any_datetime_of_number(text: str) -> datetime | None:
 def any_time_of_number(text: str) -> int | None:
     microseconds = time_of_number(text)
     if microseconds is None:
-        warn(1292, f"Truncated incorrect time value: '{truncate_for_message(text)}'")
+        warn(
+            ErrorCode.TRUNCATED_WRONG_VALUE, f"Truncated incorrect time value: '{truncate_for_message(text)}'"
+        )
     return microseconds
 
 
@@ -151,7 +164,10 @@ def json_datetime(text: str) -> datetime | None:
     """
     found = try_temporal(_OFFSET.sub("", text))
     if found is None or text.endswith("Z"):
-        warn(3156, "Invalid JSON value for CAST to DATETIME from column json_extract at row 1")
+        warn(
+            ErrorCode.INVALID_JSON_VALUE_FOR_CAST,
+            "Invalid JSON value for CAST to DATETIME from column json_extract at row 1",
+        )
         return None
     return found.moment
 
@@ -164,7 +180,10 @@ def json_time(text: str) -> int | None:
     """
     microseconds, whole = read_time(_OFFSET.sub("", text))
     if not whole or "T" in text or (":" not in text and len(text.strip()) < len("YYMMDDhhmmss")):
-        warn(3156, "Invalid JSON value for CAST to TIME from column json_extract at row 1")
+        warn(
+            ErrorCode.INVALID_JSON_VALUE_FOR_CAST,
+            "Invalid JSON value for CAST to TIME from column json_extract at row 1",
+        )
         return None
     return microseconds
 

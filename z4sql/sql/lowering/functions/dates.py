@@ -32,6 +32,7 @@ from z4sql.sql.binder.expression_types import (
     time,
 )
 from z4sql.sql.errors import SqlSyntaxError, mysql_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.date_formats import (
     format_argument,
@@ -119,7 +120,7 @@ def _digits(name: str, arguments: Arguments) -> int:
         raise SqlSyntaxError(f"{name} requires a constant precision from 0 to 6")
     digits = int(node.name[:9])
     if digits > 6:
-        raise mysql_error(1426, digits, name.lower(), 6)
+        raise mysql_error(ErrorCode.TOO_BIG_PRECISION, digits, name.lower(), 6)
     return digits
 
 

@@ -22,6 +22,7 @@ from sqlglot import exp
 from z4sql.arguments import format_argument_values, format_arguments, format_keywords
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.explanations import EXPLAIN_FUNCTION, explain_keys
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.python_code import in_python, over_columns
@@ -112,7 +113,7 @@ def read_json(text: str) -> JsonValue:
     if text.count("[") + text.count("{") > MAX_DEPTH:
         marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
         if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > MAX_DEPTH:
-            raise udf_error(3157)
+            raise udf_error(ErrorCode.JSON_DOCUMENT_TOO_DEEP)
     value: JsonValue = json.loads(
         text, parse_int=_whole, parse_float=_finite, parse_constant=_reject_constant
     )
@@ -148,7 +149,9 @@ def parse_argument(text: str, number: int, function: str) -> JsonValue:
     try:
         return read_json(text)
     except json.JSONDecodeError as error:
-        raise UdfError(3141, _bad_argument(error, number, function), "22032") from error
+        raise UdfError(
+            ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _bad_argument(error, number, function)
+        ) from error
 
 
 def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> str:
@@ -168,7 +171,7 @@ def json_or_null(text: str, function: str) -> str | None:
     try:
         return canonical(read_json(text))
     except json.JSONDecodeError as error:
-        warn_once(3141, _bad_argument(error, 1, function))
+        warn_once(ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _bad_argument(error, 1, function))
         return None
 
 
@@ -389,7 +392,7 @@ def build_json_object(members: str) -> str:
     named: dict[str, JsonValue] = {}
     for name, member in zip(cells[::2], cells[1::2], strict=True):
         if name is None:
-            raise udf_error(3158)
+            raise udf_error(ErrorCode.JSON_DOCUMENT_NULL_KEY)
         named[str(name)] = member
     return canonical(named)
 
@@ -506,7 +509,7 @@ def document(value: Typed, argument: int, function: str) -> Typed:
         case Kind.NULL:
             return Typed(sql("null::json"), JSON)
         case Kind.BINARY:
-            error = mysql_error(3144)
+            error = mysql_error(ErrorCode.INVALID_JSON_CHARSET)
             if any(isinstance(node, Column) and node.name == "payload" for node in value.node.walk()):
                 raise SqlError(
                     f"{error.message} Use the column payload_json instead of payload.",
@@ -514,7 +517,7 @@ def document(value: Typed, argument: int, function: str) -> Typed:
                     state=error.state,
                 )
             raise error
-    raise mysql_error(3146, argument, function)
+    raise mysql_error(ErrorCode.INVALID_TYPE_FOR_JSON, argument, function)
 
 
 def unquote(value: Typed) -> Node:
@@ -693,7 +696,7 @@ def _is_all(mode: str, function: str) -> bool:
         UdfError: If it is neither (3154).
     """
     if mode.lower() not in ("one", "all"):
-        raise udf_error(3154, function)
+        raise udf_error(ErrorCode.JSON_BAD_ONE_OR_ALL_ARG, function)
     return mode.lower() == "all"
 
 
@@ -745,9 +748,9 @@ def json_edit(mode: str, document: str, edits: str) -> str | None:
     for path, new in changes:
         legs = require_single_match(read_paths(json.dumps(path))[0])
         if mode == "remove" and not legs:
-            raise udf_error(3153)
+            raise udf_error(ErrorCode.JSON_VACUOUS_PATH)
         if mode == "put" and not isinstance(legs[-1] if legs else "", int):
-            raise udf_error(3165)
+            raise udf_error(ErrorCode.INVALID_JSON_PATH_ARRAY_CELL)
         if mode == "remove":
             legs = _without_wrapping(value, legs)
         value = _apply_edit(value, legs, mode, new)

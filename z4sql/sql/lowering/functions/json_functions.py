@@ -24,6 +24,7 @@ from z4sql.sql.binder.expression_types import (
     define,
 )
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.casts import get_type_sizes, resolve_type
 from z4sql.sql.lowering.functions.json_documents import (
@@ -144,7 +145,7 @@ def _name_text(value: Typed) -> Node:
         SqlError: If it is a binary string (3144).
     """
     if value.kind is Kind.BINARY:
-        raise mysql_error(3144)
+        raise mysql_error(ErrorCode.INVALID_JSON_CHARSET)
     return json_text(as_text(value))
 
 
@@ -158,7 +159,7 @@ def _build_container(parts: Sequence[Operand], marks: str = "[]") -> Node:
 @function("JSON_OBJECT", JSON)
 def _object(lowering: Lowering, arguments: Arguments) -> Node:
     if len(arguments) % 2:
-        raise mysql_error(1582, "JSON_OBJECT")
+        raise mysql_error(ErrorCode.WRONG_PARAMCOUNT_TO_NATIVE_FCT, "JSON_OBJECT")
     pairs = list(zip(arguments[::2], arguments[1::2], strict=True))
     names = [str(name.this) if isinstance(name, exp.Literal) else None for name, _ in pairs]
     cells = [(_name_text(lowering.expression(name)), member_text(lowering, cell)) for name, cell in pairs]
@@ -185,7 +186,7 @@ def _register_edit(name: str, mode: str) -> None:
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         document_, *edits = arguments
         if len(edits) % step:
-            raise mysql_error(1582, name)
+            raise mysql_error(ErrorCode.WRONG_PARAMCOUNT_TO_NATIVE_FCT, name)
         text = _cast_to_text(_document(lowering, document_, 1, name.lower()))
         changes = []
         for at in range(0, len(edits), step):
@@ -210,9 +211,9 @@ def _require_string(value: Typed, function_: str) -> Typed:
         SqlError: If it is a binary string (3144) or has another type (3064).
     """
     if value.kind is Kind.BINARY:
-        raise mysql_error(3144)
+        raise mysql_error(ErrorCode.INVALID_JSON_CHARSET)
     if value.kind not in (Kind.STRING, Kind.NULL):
-        raise mysql_error(3064, function_)
+        raise mysql_error(ErrorCode.INCORRECT_TYPE, function_)
     return as_text(value)
 
 
@@ -253,7 +254,7 @@ def _one_or_all(lowering: Lowering, node: exp.Expression, function_: str) -> Typ
         SqlError: If it is a literal with any other value (3154).
     """
     if isinstance(node, exp.Literal) and str(node.this).lower() not in _ONE_OR_ALL:
-        raise mysql_error(3154, function_)
+        raise mysql_error(ErrorCode.JSON_BAD_ONE_OR_ALL_ARG, function_)
     return as_text(lowering.expression(node))
 
 
@@ -282,7 +283,7 @@ def _json_search(lowering: Lowering, arguments: Arguments) -> Node:
         raise unsupported("JSON_SEARCH with a case-insensitive collation")
     if len(arguments) > 3:
         if isinstance(arguments[3], exp.Literal) and len(arguments[3].name) > 1:
-            raise SqlError("Incorrect arguments to ESCAPE", code=1210)
+            raise SqlError("Incorrect arguments to ESCAPE", code=ErrorCode.WRONG_ARGUMENTS)
         escape = sql("coalesce({}, '')", as_text(lowering.expression(arguments[3])))
     inside = paths(lowering, arguments[4:]).listed
     found = call("my_json_search", _cast_to_text(value), mode, pattern, escape, inside)
@@ -457,7 +458,7 @@ _NUMBERS: Final = {
 }
 
 
-def _error_literal(code: int, *error_literal: object) -> Node:
+def _error_literal(code: ErrorCode, *error_literal: object) -> Node:
     """Return the MySQL error ``code`` as an encoded string literal for DuckDB's ``error()`` function."""
     return constant(str(udf_error(code, *error_literal)))
 
@@ -523,13 +524,18 @@ def _json_value(lowering: Lowering, node: exp.Expression) -> Node:
         return _as_type(Typed(sql("{}::json", json_text(lowering.expression(clauses))), JSON), target)
 
     type_name = _TYPE_DISPLAY_NAMES.get(target.this.name, target.this.name)
-    outside = UdfError(1690, f"{type_name} value is out of range in 'json_value'", "22003")
+    outside = UdfError(ErrorCode.DATA_OUT_OF_RANGE, f"{type_name} value is out of range in 'json_value'")
     error = constant(str(outside))
     if json_paths.names is None:
         error = sql(
-            "(case when my_json_length({}) > 1 then {} else {} end)", found, _error_literal(3967), error
+            "(case when my_json_length({}) > 1 then {} else {} end)",
+            found,
+            _error_literal(ErrorCode.MULTIPLE_JSON_VALUES),
+            error,
         )
-    handled = _ErrorClauses(node.args, {"empty": _error_literal(3966), "error": error}, target, default)
+    handled = _ErrorClauses(
+        node.args, {"empty": _error_literal(ErrorCode.MISSING_JSON_VALUE), "error": error}, target, default
+    )
     return handled.or_else(
         _as_type(_single_match(found, json_paths, column=False), target), argument, value, found
     )
@@ -586,16 +592,22 @@ def _cell(lowering: Lowering, column: exp.Expression, level: int) -> Node:
     def default(clauses: exp.Expression) -> Node:
         return _as_type(document(Typed(constant(clauses.name), TEXT), 1, "JSON_TABLE"), target, column=True)
 
-    error, number_type = _error_literal(3669, column.name), _NUMBERS.get(resolve_type(target).kind)
+    error, number_type = (
+        _error_literal(ErrorCode.JT_VALUE_OUT_OF_RANGE, column.name),
+        _NUMBERS.get(resolve_type(target).kind),
+    )
     if number_type is not None:
-        no_number = _error_literal(3156, number_type, column.name)
+        no_number = _error_literal(ErrorCode.INVALID_JSON_VALUE_FOR_CAST, number_type, column.name)
         error = sql("(case when json_type({})='VARCHAR' then {} else {} end)", found, no_number, error)
-    no_scalar = _error_literal(3666, column.name)
+    no_scalar = _error_literal(ErrorCode.WRONG_JSON_TABLE_VALUE, column.name)
     error = sql(
         "(case when json_type({}) in ('ARRAY','OBJECT') then {} else {} end)", found, no_scalar, error
     )
     handled = _ErrorClauses(
-        column.args, {"empty": _error_literal(3665, column.name), "error": error}, target, default
+        column.args,
+        {"empty": _error_literal(ErrorCode.MISSING_JSON_TABLE_VALUE, column.name), "error": error},
+        target,
+        default,
     )
     return handled.or_else(_as_type(found, target, column=True), value, value, found)
 

@@ -14,6 +14,7 @@ from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import DOUBLE, INT, NUMBERS, TEXT, Types, decimal, numeric
 from z4sql.sql.context import StatementContext
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.operators import remainder, remainder_type
 from z4sql.sql.lowering.functions.python_code import in_python
@@ -280,7 +281,7 @@ _INDIAN: Final = frozenset({"en_in", "ta_in", "te_in"})
 def _written(value: Decimal, locale: str) -> str:
     name = locale.lower()
     if name not in _MARKS_OF:
-        warn_once(1649, f"Unknown locale: '{locale}'")
+        warn_once(ErrorCode.UNKNOWN_LOCALE, f"Unknown locale: '{locale}'")
     if name in _INDIAN:
         return re.sub(r"(?<=\d)(?=(\d\d)*\d{3}(\.|$))", ",", f"{value:f}")
     marks = _MARKS_OF.get(name, ",.")
@@ -349,7 +350,10 @@ def conv(text: str, source: int, target: int) -> str | None:
     # Cap the value at 2**64, because parsing a million digits exactly would take minutes.
     number = reduce(lambda value, digit: min(value * source + digit, 2**64), read, 0)
     if not read or number >= 2**64:
-        warn(1292, f"Truncated incorrect DECIMAL value: '{truncate_for_message(text)}'")
+        warn(
+            ErrorCode.TRUNCATED_WRONG_VALUE,
+            f"Truncated incorrect DECIMAL value: '{truncate_for_message(text)}'",
+        )
     number = -number % 2**64 if sign == "-" else min(number, 2**64 - 1)
     digits, sign = "", ""
     if signed and number >= 2**63:

@@ -20,6 +20,7 @@ from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import BOOL, INT, common_type
 from z4sql.sql.errors import UdfError, mysql_error, udf_error
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.json_documents import is_content
 from z4sql.sql.lowering.functions.python_code import in_python
@@ -50,15 +51,15 @@ _DOT_ALL: Final = re.compile(r"\(\?[imwx]*s")
 _NOT_LINE_END: Final = "[^\\n-\\r\x85\u2028\u2029]"
 
 _ERROR_CODES: Final = {
-    3691: r"missing \)|unbalanced parenthesis",
-    3696: r"unterminated character set",
-    3689: r"bad escape|incomplete escape",
-    3693: r"min repeat",
-    3697: r"bad character range",
-    3694: r"invalid group reference",
-    3887: r"unknown group",
-    3685: r"unknown property|undefined character",
-    4007: r"repeat count too big",
+    ErrorCode.REGEXP_MISMATCHED_PAREN: r"missing \)|unbalanced parenthesis",
+    ErrorCode.REGEXP_MISSING_CLOSE_BRACKET: r"unterminated character set",
+    ErrorCode.REGEXP_BAD_ESCAPE_SEQUENCE: r"bad escape|incomplete escape",
+    ErrorCode.REGEXP_MAX_LT_MIN: r"min repeat",
+    ErrorCode.REGEXP_INVALID_RANGE: r"bad character range",
+    ErrorCode.REGEXP_INVALID_BACK_REF: r"invalid group reference",
+    ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME: r"unknown group",
+    ErrorCode.REGEXP_ILLEGAL_ARGUMENT: r"unknown property|undefined character",
+    ErrorCode.REGEX_NUMBER_TOO_BIG: r"repeat count too big",
 }
 """For each MySQL error number, a pattern for the corresponding error messages of `regex`."""
 
@@ -74,21 +75,21 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         UdfError: If the mode or the pattern is invalid, or if the pattern is too large.
     """
     if set(mode) - set("cimnu"):
-        raise udf_error(1210, name)
+        raise udf_error(ErrorCode.WRONG_ARGUMENTS, name)
     if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
-        raise udf_error(3685)
+        raise udf_error(ErrorCode.REGEXP_ILLEGAL_ARGUMENT)
     if len(pattern) > _MAX_PATTERN:
-        raise udf_error(3700)
+        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
     operators = _ESCAPED.sub(lambda found: "x" * len(found[0]), pattern)
     problem = _NO_GROUP.search(operators)
     if problem is not None:
         raise _syntax(pattern, problem.start() + 1)
     if _NO_INTERVAL.search(operators, 1):
-        raise udf_error(3692)
+        raise udf_error(ErrorCode.REGEXP_BAD_INTERVAL)
     repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
     most = max((int(count) for count in re.findall(r"[{,](\d{1,9})\}", operators)), default=1)
     if repeated > 1 and repeated * most > _MAX_REPEATED:
-        raise udf_error(3700)
+        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
     cases = [letter for letter in mode if letter in "ci"]
     flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)
     flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
@@ -103,7 +104,7 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
                 raise udf_error(code) from error
         raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
     except RecursionError as error:
-        raise udf_error(3698) from error
+        raise udf_error(ErrorCode.REGEXP_STACK_OVERFLOW) from error
 
 
 def _translate_dots(pattern: str) -> str:
@@ -121,7 +122,7 @@ def _translate_escape(found: re.Match[str]) -> str:
 
 def _syntax(pattern: str, at: int) -> UdfError:
     line, character = pattern.count("\n", 0, at) + 1, at - pattern.rfind("\n", 0, at)
-    return udf_error(3688, line, character)
+    return udf_error(ErrorCode.REGEXP_RULE_SYNTAX, line, character)
 
 
 def _matches(  # noqa: PLR0917 - as above
@@ -137,11 +138,11 @@ def _matches(  # noqa: PLR0917 - as above
     """
     found = _compile(pattern, mode, name)
     if position < 1 or position > max(len(text) + max_overrun, 1):
-        raise udf_error(3686)
+        raise udf_error(ErrorCode.REGEXP_INDEX_OUTOFBOUNDS_ERROR)
     try:
         yield from found.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
     except TimeoutError as error:
-        raise udf_error(3699) from error
+        raise udf_error(ErrorCode.REGEXP_TIME_OUT) from error
 
 
 def _find_occurrence(matches: Iterator[regex.Match[str]], occurrence: int) -> regex.Match[str] | None:
@@ -163,7 +164,9 @@ def regexp_instr(  # noqa: PLR0917 - as MySQL has them
     If ``return_option`` is 1, the result is the position after the end of the match instead of its start.
     """
     if return_option not in (0, 1):
-        raise UdfError(1210, "Incorrect arguments to regexp_instr: return_option must be 1 or 0.")
+        raise UdfError(
+            ErrorCode.WRONG_ARGUMENTS, "Incorrect arguments to regexp_instr: return_option must be 1 or 0."
+        )
     found = _find_occurrence(_matches(text, pattern, position, mode, "regexp_instr", 0), occurrence)
     return 0 if found is None else found.span()[return_option] + 1
 
@@ -192,14 +195,14 @@ def regexp_replace(  # noqa: PLR0917 - as MySQL has them
         pieces.append(piece)
         length, end = length + len(piece), match.end()
         if length > PACKET_BYTES:
-            raise udf_error(3684)
+            raise udf_error(ErrorCode.REGEXP_BUFFER_OVERFLOW)
     reserve(3 * length)
     return "".join([*pieces, text[end:]])
 
 
 def _require_position(position: int, name: str) -> None:
     if position < 1:
-        raise udf_error(1583, name)
+        raise udf_error(ErrorCode.WRONG_PARAMETERS_TO_NATIVE_FCT, name)
 
 
 _REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}|(\$)", re.DOTALL)
@@ -219,10 +222,10 @@ def _replacement(match: regex.Match[str], new: str) -> str:
         if number is not None:
             digits = next((n for n in range(len(number), 1, -1) if int(number[:n]) <= match.re.groups), 1)
             if int(number[:digits]) > match.re.groups:
-                raise udf_error(3686)
+                raise udf_error(ErrorCode.REGEXP_INDEX_OUTOFBOUNDS_ERROR)
             return (match[int(number[:digits])] or "") + number[digits:]
         if name not in match.re.groupindex:
-            raise udf_error(3887)
+            raise udf_error(ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME)
         return match[name] or ""
 
     if "$" not in new and "\\" not in new:
@@ -259,7 +262,7 @@ def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand,
     ):
         charsets = ("binary", "utf8mb4_0900_ai_ci")
         one, other = charsets if value.kind is Kind.BINARY else charsets[::-1]
-        raise mysql_error(3995, one, other, name)
+        raise mysql_error(ErrorCode.CHARACTER_SET_MISMATCH, one, other, name)
     value, pattern = as_text(value), as_text(pattern)
     collation = common_type([value.type, pattern.type]).collation
     return value, pattern, "i" if collation.ignores_case else "c"

@@ -14,6 +14,7 @@ from z4sql.sql.binder.expression_types import INT, TEXT, UINT, Types, type_of_va
 from z4sql.sql.catalog.system_variables import VARIABLES, system_variable
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import UdfError, unsupported
+from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
 from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, declare_unsupported, formula, function
@@ -99,7 +100,7 @@ def sleep(seconds: float | None) -> int:
         SqlError: If the query is stopped while it waits.
     """
     if seconds is None or seconds < 0:
-        raise UdfError(1210, "Incorrect arguments to sleep.")
+        raise UdfError(ErrorCode.WRONG_ARGUMENTS, "Incorrect arguments to sleep.")
     end_s = time.monotonic() + seconds
     while (left_s := end_s - time.monotonic()) > 0:
         require_running()

@@ -1,7 +1,7 @@
 """SQL errors with MySQL's error numbers, SQLSTATE values and messages.
 
 Messages are written for the client and never include the text of a Python exception. An error has a class
-only if callers need to distinguish it. All other messages are listed by number in ``errors.txt``.
+only if callers need to distinguish it. All other messages are listed in `ErrorCode`.
 
 MySQL manual: Server Error Message Reference.
 """
@@ -9,9 +9,9 @@ MySQL manual: Server Error Message Reference.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Final
+
+from z4sql.sql.errors.codes import ErrorCode
 
 
 class SqlError(Exception):
@@ -19,13 +19,12 @@ class SqlError(Exception):
 
     Attributes:
         code: The MySQL error number.
-        state: The five-character SQLSTATE.
+        state: The five-character SQLSTATE. The default is that of the code.
         text: The message template of the class. The constructor's positional arguments fill its placeholders.
         message: The formatted message.
     """
 
-    code = 1105
-    state = "HY000"
+    code: int = ErrorCode.UNKNOWN_ERROR
     text = "{}"
 
     def __init__(self, *arguments: object, code: int | None = None, state: str | None = None) -> None:
@@ -33,41 +32,35 @@ class SqlError(Exception):
         super().__init__(self.message)
         if code is not None:
             self.code = code
-        if state is not None:
-            self.state = state
+        self.state = ErrorCode(self.code).state if state is None else state
 
     @property
     def is_permission_denial(self) -> bool:
         """Whether this error reports a missing permission, which the audit log must record."""
-        return self.code in (1044, 1045, 1095, 1142, 1227)
+        return self.code in (
+            ErrorCode.DBACCESS_DENIED_ERROR,
+            ErrorCode.ACCESS_DENIED_ERROR,
+            ErrorCode.KILL_DENIED_ERROR,
+            ErrorCode.TABLEACCESS_DENIED_ERROR,
+            ErrorCode.SPECIFIC_ACCESS_DENIED_ERROR,
+        )
 
 
-def _messages() -> Iterator[tuple[int, tuple[str, str]]]:
-    for line in Path(__file__).with_name("errors.txt").read_text().splitlines():
-        code, state, text = line.split(" ", 2)
-        yield int(code), (state, text)
-
-
-_MESSAGES: Final = dict(_messages())
-"""The SQLSTATE and message template for each MySQL error number."""
-
-
-def mysql_error(code: int, *arguments: object) -> SqlError:
+def mysql_error(code: ErrorCode, *arguments: object) -> SqlError:
     """Create the MySQL error ``code``, with ``arguments`` as the arguments of its message template."""
-    state, text = _MESSAGES[code]
-    return SqlError(text.format(*arguments), code=code, state=state)
+    return SqlError(code.template.format(*arguments), code=code)
 
 
 class SqlSyntaxError(SqlError):
     """The statement has a syntax error."""
 
-    code, state = 1064, "42000"
+    code = ErrorCode.PARSE_ERROR
 
 
 class Unsupported(SqlError):
     """The statement uses a MySQL feature that is not implemented."""
 
-    code, state = 1235, "42000"
+    code = ErrorCode.NOT_SUPPORTED_YET
 
 
 def unsupported(feature: str, by: str = "z4") -> Unsupported:
@@ -81,30 +74,30 @@ def unsupported(feature: str, by: str = "z4") -> Unsupported:
 
 
 class UnknownColumn(SqlError):
-    code, state = 1054, "42S22"
+    code = ErrorCode.BAD_FIELD_ERROR
 
 
 class UnknownTable(SqlError):
-    code, state = 1146, "42S02"
+    code = ErrorCode.NO_SUCH_TABLE
 
 
 class UnknownDatabase(SqlError):
-    code, state = 1049, "42000"
+    code = ErrorCode.BAD_DB_ERROR
 
 
 class NoDatabase(SqlError):
-    code, state = 1046, "3D000"
+    code = ErrorCode.NO_DB_ERROR
     text = "No database selected"
 
 
 class UnknownFunction(SqlError):
-    code, state = 1305, "42000"
+    code = ErrorCode.SP_DOES_NOT_EXIST
 
 
 class ReadOnly(SqlError):
     """The statement would modify data, but the SQL interface is read-only."""
 
-    code, state = 1290, "HY000"
+    code = ErrorCode.OPTION_PREVENTS_STATEMENT
     text = (
         "The MySQL server is running with the --read-only option so it cannot execute this "
         "statement: to modify tasks, use z4t or the gRPC API"
@@ -118,7 +111,7 @@ class Unbounded(SqlError):
         corrected: The full statement with the missing conditions added, or None if they could not be added.
     """
 
-    code, state = 1104, "42000"
+    code = ErrorCode.TOO_BIG_SELECT
 
     def __init__(self, message: str, corrected: str | None = None) -> None:
         super().__init__(message)
@@ -128,17 +121,17 @@ class Unbounded(SqlError):
 class LimitExceeded(SqlError):
     """The query exceeded a limit on memory, scanned rows or size."""
 
-    code, state = 1104, "42000"
+    code = ErrorCode.TOO_BIG_SELECT
 
 
 class InvalidTemporal(SqlError):
     """A literal is not a valid date or time."""
 
-    code, state = 1525, "HY000"
+    code = ErrorCode.WRONG_VALUE
 
 
 class Interrupted(SqlError):
-    code, state = 1317, "70100"
+    code = ErrorCode.QUERY_INTERRUPTED
     text = "Query execution was interrupted"
 
 
@@ -149,7 +142,7 @@ NARROWING_ADVICE: Final = (
 
 
 class TimedOut(SqlError):
-    code, state = 3024, "HY000"
+    code = ErrorCode.QUERY_TIMEOUT
     text = (
         f"Query execution was interrupted, maximum statement execution time exceeded. {NARROWING_ADVICE}, or "
         "raise the timeout (the lower of the session's max_execution_time and the peer's "
@@ -161,7 +154,7 @@ class TimedOut(SqlError):
 class ReplicaUnavailable(SqlError):
     """The SQL replica is unavailable or did not catch up in time. Retrying is safe."""
 
-    code, state = 1205, "HY000"
+    code = ErrorCode.LOCK_WAIT_TIMEOUT
     text = "{}; try restarting transaction"
 
 
@@ -175,8 +168,7 @@ def access_denied(privileges: str) -> SqlError:
     """
     return SqlError(
         f"Access denied; you need (at least one of) the {privileges} privilege(s) for this operation",
-        code=1227,
-        state="42000",
+        code=ErrorCode.SPECIFIC_ACCESS_DENIED_ERROR,
     )
 
 
@@ -190,20 +182,19 @@ class UdfError(SqlError):
     `decode_udf_error` decodes them.
     """
 
-    def __init__(self, code: int, message: str, state: str = "HY000") -> None:
-        super().__init__(message, code=code, state=state)
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message, code=code)
 
     def __str__(self) -> str:
         return _MARK + json.dumps([self.code, self.state, self.message])
 
 
-def udf_error(code: int, *arguments: object) -> UdfError:
+def udf_error(code: ErrorCode, *arguments: object) -> UdfError:
     """Create the MySQL error ``code`` as a `UdfError`, for Python functions that DuckDB calls.
 
     ``arguments`` fills the placeholders of the error's message template.
     """
-    state, text = _MESSAGES[code]
-    return UdfError(code, text.format(*arguments), state)
+    return UdfError(code, code.template.format(*arguments))
 
 
 def decode_udf_error(text: str) -> SqlError | None:

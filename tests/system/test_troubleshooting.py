@@ -43,7 +43,9 @@ STATEMENTS = {
     for section in re.split(r"^## (?=\d+\.)", GUIDE, flags=re.MULTILINE)[1:]
 }
 """The statements of the guide, by the number of their question. The search at its top counts as 1."""
-STATEMENTS[1] = [re.search(r"```sql\n(.*?)```", GUIDE, re.DOTALL)[1].replace("Ada@Example", "ada@example")]
+SEARCH = re.search(r"```sql\n(.*?)```", GUIDE, re.DOTALL)[1].replace("Ada@Example", "ada@example")
+# The staged applications share their customers.
+STATEMENTS[1] = [SEARCH.replace("WHERE", "WHERE namespace LIKE 'shop.%' AND")]
 TOKEN, PASSWORD = new_token(), "secret"
 CUSTOMERS = [f"customer{number}@example.com" for number in range(MIN_FAILING_TASKS + 1)]
 TRACE_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736
@@ -295,7 +297,7 @@ def test_guide_has_no_untested_statements() -> None:
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
-    sql = STATEMENTS[1][0].replace("ada@example.com", CUSTOMERS[1].upper())
+    sql = SEARCH.replace("ada@example.com", CUSTOMERS[1].upper())
     rows = pick(run_statement(session.peer.ports.sql, sql), "task_name state explanation")
     (text,) = (row[2] for row in rows if row[:2] == (session.shop.name, "dead"))
     assert re.search(f"/v2, .*GatewayError.*\n{len(CUSTOMERS) - 1} other tasks", check_brevity(text))

@@ -244,6 +244,8 @@ def test_a_dry_run_counts_and_changes_nothing(channel: grpc.Channel, namespace: 
     assert change_many(channel, namespace, "redrive", states=["dead"]) == 0
     assert change_many(channel, namespace, "redrive") == 0
     assert change_many(channel, namespace, "redrive", states=["canceled"]) == 2_300
+    assert all(task.next_attempt_at == task.deliver_at for task in list_all(channel, namespace))
+    assert change_many(channel, namespace, "run_now") == 2_300
     with ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) as consumer:
         consumer.wait(2_300)
 

@@ -15,10 +15,13 @@ import pytest
 
 from raftcore.storage import kv
 from tests.delivery.world import Listener, World, run
+from z4sql.delivery.due_counter import DueCounter
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.lanes import lanes_in
+from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 
@@ -60,6 +63,10 @@ class CountingWorld(World):
         )
         for start in range(0, count, 1_000):
             await self.create([NewTask("n", **due | fields)] * min(count - start, 1_000))
+
+    async def create_unleased(self, task: NewTask) -> None:
+        """Create a task that must be found in the index, even if it is due and a consumer is waiting."""
+        await self.execute_command(self.builder.create_tasks([task]).data or b"")
 
     async def purge(self) -> None:
         change = RangeChange(
@@ -146,5 +153,61 @@ def test_scheduler_does_not_read_past_runs_again(tmp_path: Path, monkeypatch: py
             await world.execute_command(commands.set("other", f"s{number}", None))
         assert world.reader.counts("other")[State.SCHEDULED] >= DELETED
         await world.assert_tombstones_are_not_read()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(("field", "lanes"), [("", 1), ("group", DELETED), ("limit_key", 100)])
+def test_reads_without_a_floor_do_not_skip_flushed_tombstones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, field: str, lanes: int
+) -> None:
+    def build_task(number: int, at_us: int) -> NewTask:
+        fields: dict[str, Any] = {field: f"k{number % lanes}"} if field else {}
+        return NewTask("n", deliver_at_us=at_us, **fields)
+
+    async def scenario() -> None:
+        world = CountingWorld(tmp_path, monkeypatch)
+        now_us = world.clock_us()
+        for start in range(0, 2 * DELETED, 1_000):
+            await world.create([build_task(start + number, now_us) for number in range(1_000)])
+        world.machine.sync()
+        world.start_consumer()
+        await asyncio.sleep(10)
+        later_us = now_us + 3_600 * SECOND_US
+        await world.create([build_task(number, later_us) for number in range(100 if lanes == 100 else 1)])
+        for _ in range(2):
+            world.machine.sync()
+            await world.create([NewTask("other")])
+        before = world.count_skipped()
+        assert DueCounter(world).estimate("n", world.monotonic_us()) == 0
+        assert world.reader.count_due("n", world.clock_us(), 1_000) == 0
+        assert world.reader.first_due_us("n") == world.reader.first_dues_us()["n"] == later_us
+        assert any(list(lanes_in(world.store(), b"\1n", b""))) == bool(field)
+        await world.create_unleased(build_task(1, SECOND_US))
+        await asyncio.sleep(1)
+        assert world.reader.counts("n")[State.DONE] == 2 * DELETED + 1
+        assert world.count_skipped() - before < DELETED
+        world.machine.close()
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("priority", [0, 3])
+def test_old_task_behind_a_wrong_floor_is_delivered(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, priority: int
+) -> None:
+    async def scenario() -> None:
+        world = CountingWorld(tmp_path, monkeypatch)
+        await world.add(1, 3_600, by_clock=True, priority=priority)
+        world.start_consumer()
+        await asyncio.sleep(10)
+        with monkeypatch.context() as bug:
+            bug.setattr(Effects, "group_insertions", lambda *_: ())
+            await world.create_unleased(NewTask("n", deliver_at_us=SECOND_US, priority=priority))
+            await asyncio.sleep(10)
+        assert not world.reader.counts("n")[State.DONE]
+        await asyncio.sleep(300)
+        assert world.reader.counts("n")[State.DONE] == 1
+        world.machine.close()
 
     run(scenario())

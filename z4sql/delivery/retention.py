@@ -15,7 +15,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import cycle, islice
 from typing import Final
 from zlib import crc32
 
@@ -69,6 +69,8 @@ _STEP_S: Final = 0.05
 A jump occurs if the machine was suspended or the cluster time was adjusted.
 """
 _CHECK_S: Final = 60.0
+_CHECKS_PER_FULL_CHECK: Final = 5
+"""How often the search for missed tasks discards the floors, because a wrong floor would hide a task."""
 _ARCHIVE_LATE_S: Final = 60
 """How long archiving may delay a task's deletion before a warning is logged, in seconds."""
 _SURVEY_S: Final = 2.0
@@ -246,9 +248,11 @@ class Retention:
             self._context.observer.on_survey_complete()
 
     async def _run_checks(self) -> None:
-        while True:
+        for checks_left in cycle(reversed(range(_CHECKS_PER_FULL_CHECK))):
             await asyncio.sleep(_CHECK_S)
             for name in _list_names(self._queues.names):
+                if not checks_left:
+                    self._context.due.discard_floors(namespace_prefix(name.encode()))
                 self._check_archive(name, self._context.settings(name))
                 self._check_holds(name)
                 self._lane_cursors.setdefault(name, b"")

@@ -1,0 +1,67 @@
+"""Limits the tombstones that a scan of the due-time indexes or the lanes must skip.
+
+RocksDB keeps a tombstone until it compacts the whole store, and scans skip them one by one. However, a scan
+seeks past a range deletion that is in a newer memtable or file. Deleting the empty range between two adjacent
+rows therefore makes it cheap to scan. That changes no data, so each replica does it independently.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from raftcore import Batch, StorageError, Store
+from z4sql.tasks.formats.keys import AT_TIME, DUE, LANE, SUFFIX_BYTES, TIME_BYTES, WAITING
+
+_STEPS_PER_KIND: Final = 64
+_ROWS_PER_STEP: Final = 64
+_MIN_GAP_ROWS: Final = 64
+"""The number of consecutive deleted or overwritten rows that is worth a range deletion."""
+_UNLIMITED: Final = 0
+
+
+class TombstoneMerger:
+    """Covers long runs of tombstones with range deletions, in a limited number of steps after each flush."""
+
+    def __init__(self) -> None:
+        self._memtable_rows = 0
+        self._cursors = {kind: kind for kind in (DUE, AT_TIME, LANE, WAITING)}
+        """The key at which the search resumes, for each kind of key."""
+
+    def merge_if_flushed(self, store: Store) -> None:
+        """Continue to merge if the store has started a new memtable. Call this before each write.
+
+        Only the thread that applies entries may call this, because a concurrent insert could be deleted.
+        """
+        previous_rows = self._memtable_rows
+        self._memtable_rows = store.property_int("rocksdb.num-entries-active-mem-table") or 0
+        if self._memtable_rows > previous_rows:
+            return
+        # Merging is optional. The store records any damage, and the caller's write reports other failures.
+        with suppress(StorageError):
+            batch = Batch()
+            for kind, cursor in self._cursors.items():
+                self._cursors[kind] = _cover_gaps(store, batch, kind, cursor)
+            if len(batch):
+                store.write(batch)
+
+
+def _cover_gaps(store: Store, batch: Batch, kind: bytes, lo: bytes) -> bytes:
+    """Add deletions of empty ranges from ``lo`` onward to ``batch``, and return the key to resume at."""
+    hi = bytes([kind[0] + 1])
+    for _ in range(_STEPS_PER_KIND):
+        rows, is_complete = store.read_first(lo, hi, _ROWS_PER_STEP, max_skipped=_MIN_GAP_ROWS)
+        if is_complete:
+            return kind
+        if rows:
+            lo = rows[-1][0] + b"\0"
+        if len(rows) < _ROWS_PER_STEP:
+            rows, is_complete = store.read_first(lo, hi, 1, max_skipped=_UNLIMITED)
+            batch.delete_range(lo, hi if is_complete else rows[0][0])
+            if is_complete:
+                return kind
+            lo = rows[0][0] + b"\0"
+        elif kind != LANE:
+            # Tombstones accumulate at the front of a queue or a level, so skip the rest of a long one.
+            lo = rows[-1][0][: -SUFFIX_BYTES - TIME_BYTES] + b"\xff" * (TIME_BYTES + 1)
+    return lo

@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 import pymysql
 import pytest
+from google.protobuf.descriptor import Descriptor
 from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message_factory import GetMessageClass
 
@@ -26,7 +27,9 @@ from z4sql.access.users import format_password_hashes, new_token, password_hashe
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.runtime.namespace_metrics import MAX_LABELS
+from z4sql.sql.catalog.z4_tables import TABLES
 
 pytestmark = pytest.mark.system
 
@@ -37,6 +40,7 @@ ROLES = {
     "producer": 'roles = ["produce"]\nnamespaces = ["a_*"]',
     "consumer": 'roles = ["consume"]\nnamespaces = ["a_*"]',
     "team": 'roles = ["operate"]\nnamespaces = ["a_*"]',
+    "tenant": 'roles = ["operate"]\nnamespaces = ["t_own*"]',
     "owner": 'roles = ["operate"]\nnamespaces = ["owned"]',
     "reader": 'roles = ["read"]',
     "victim": 'roles = ["read"]',
@@ -103,11 +107,13 @@ def http(
         return response.status, response.read().decode()
 
 
-def call(peer: PeerProcess, path: str, user: str, request: Json) -> tuple[grpc.StatusCode, Json | str]:
+def call(
+    peer: PeerProcess, path: str, user: str, request: Json, headers: tuple[tuple[str, str], ...] = ()
+) -> tuple[grpc.StatusCode, Json | str]:
     """Send one message to any method. Return the status, and the first response or the error text."""
     method = METHODS[path]
     data = ParseDict(request, GetMessageClass(method.input_type)()).SerializeToString()
-    metadata = (("authorization", f"Bearer {TOKENS.get(user, user)}"),)
+    metadata = (("authorization", f"Bearer {TOKENS.get(user, user)}"), *headers)
     with grpc.insecure_channel(peer.service_address) as channel:
         try:
             responses = list(
@@ -492,3 +498,119 @@ def test_selection_by_metadata_needs_the_read_role_and_is_not_recorded(peers: li
         lambda: all(map(read_records().count, ('"purged"', '"selected_by"'))), "the history and the audit"
     )
     assert MARKER not in read_records()
+
+
+OWN, HIDDEN = "t_own", "t_hidden"
+"""A namespace of the user `tenant`, and one that is hidden from that user."""
+PUBLIC_METHODS = {"/z4.Admin/CheckHealth", "/z4.Admin/GetClusterId"}
+CLUSTER_READS = {"/z4.Admin/GetClusterInfo", "/z4.Admin/GetPlan", "/z4.Admin/ListNamespaces"}
+"""The other methods that a restricted user may call although their requests name no namespace or key."""
+
+
+def build_hidden_requests(kind: Descriptor, fields: tuple[str, ...]) -> Iterator[Json]:
+    """Yield a request for each of the `fields` at any depth of a message, in which that field is `HIDDEN`."""
+    for field in kind.fields:
+        if field.message_type is None:
+            if field.name in fields:
+                yield {field.name: [OWN, HIDDEN] if field.is_repeated else HIDDEN}
+        elif not field.message_type.GetOptions().map_entry:
+            for inner in build_hidden_requests(field.message_type, fields):
+                yield {field.name: [{}, inner] if field.is_repeated else inner}
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_every_method_needs_a_token_and_a_grant_for_each_name(peers: list[PeerProcess], index: int) -> None:
+    """The requests follow from the protocol, so the test also finds a field that its declaration omits."""
+    peer = peers[index]
+    for path in sorted(METHODS.keys() - PUBLIC_METHODS):
+        method = METHODS[path]
+        is_unary = not (method.client_streaming or method.server_streaming)
+        with grpc.insecure_channel(peer.service_address) as channel:
+            code = channel.stream_stream(path)(iter([b""]), timeout=HANG_TIMEOUT_S).code()
+        assert code is grpc.StatusCode.UNAUTHENTICATED, path
+        assert not is_unary or http(peer, path, body={})[0] == 401, path
+        if path in CLUSTER_READS:
+            continue
+        fields = ("namespace", "namespaces", "queue", "scope")
+        fields += ("key", "prefix", "lease", "name") if "KeyValue" in path else ()
+        # A stream of the original API takes its namespace from a header.
+        headers = (("queue", OWN),) if path == "/z4.Queue/Pull" else ()
+        for request in [*build_hidden_requests(method.input_type, fields)] or [{}]:
+            code, response = call(peer, path, "tenant", request, headers)
+            assert code is grpc.StatusCode.PERMISSION_DENIED, (path, request, response)
+            assert not is_unary or http(peer, path, "tenant", request)[0] == 403, (path, request)
+
+
+def test_pages_need_a_token_and_a_grant(peers: list[PeerProcess]) -> None:
+    for page in ("/v1/overview", "/v1/cluster/history"):
+        assert http(peers[0], page)[0] == 401, page
+    assert http(peers[0], "/v1/sql", body={"query": "SELECT 1"})[0] == 401
+    for page in ("/v1/explain?namespace=", "/v1/kv/", "/v1/kv?prefix=", "/v1/watch?prefix="):
+        assert [http(peers[0], page + HIDDEN, user)[0] for user in ("", "tenant")] == [401, 403], page
+
+
+@pytest.mark.parametrize("line", ["POST /z4.Collection/GetTask", "PUT /v1/kv/key", "GET /v1/watch?invalid"])
+def test_request_without_a_token_is_rejected_before_its_body_is_read(
+    peers: list[PeerProcess], line: str
+) -> None:
+    with closing(HTTPConnection(peers[0].service_address, timeout=HANG_TIMEOUT_S)) as connection:
+        connection.request(
+            *line.split(), headers={"content-type": "application/json", "content-length": "100"}
+        )
+        assert connection.getresponse().status == 401
+
+
+@pytest.fixture(scope="module")
+def filled_namespaces(peers: list[PeerProcess]) -> None:
+    """Give both namespaces a dead task, a lease, a due task, a schedule, a full quota and a key."""
+    peer = peers[0]
+    for name in (HIDDEN, OWN):
+        where = {"namespace": name}
+        succeed(peer, "Collection/CreateTasks", "root", {"tasks": [where] * 3})
+        lease = {"namespaces": [name], "max_tasks": 1, "lease_ms": 600_000, "wait_ms": 30_000}
+        tokens = [
+            succeed(peer, "Queue/Lease", "root", lease)["deliveries"][0]["lease_token"] for _ in range(2)
+        ]
+        nack = {"lease_token": tokens[0], "error": f"failed in {name}", "dead": True}
+        succeed(peer, "Queue/Settle", "root", {"namespaces": [name], "nacks": [nack]})
+        succeed(peer, "Schedules/SetSchedule", "root", {"schedule": where | {"cron": "0 0 1 1 *"}})
+        succeed(peer, "Admin/SetQuota", "root", where | {"max_tasks": 1})
+        succeed(peer, "KeyValue/SetKey", "root", {"key": name})
+
+
+@pytest.mark.usefixtures("filled_namespaces")
+def test_no_list_of_any_interface_includes_a_hidden_namespace(peers: list[PeerProcess]) -> None:
+    """The administrator reads first, which shows that there is something to hide, and fills the caches."""
+    peer = peers[0]
+    queries = [
+        f"SELECT * FROM {table.name}"
+        for table in TABLES
+        if table.live and table.name not in ("members", "metrics", "task_explanations")
+    ]
+    queries.append("SELECT namespace FROM tasks WHERE namespace LIKE 't%' AND deliver_at > '2020-01-01'")
+    for path, body in (
+        *(
+            (f"/z4.{name}", {})
+            for name in ("Admin/ListNamespaces", "Admin/ListQuotas", "Schedules/ListSchedules")
+        ),
+        *(("/v1/sql", {"query": query}) for query in queries),
+        ("/v1/overview", None),
+    ):
+        for user, name in (("root", HIDDEN), ("tenant", OWN)):
+            text = wait_for_text(peer, path, user, body, name)
+        assert HIDDEN not in text, (path, body)
+    rows = succeed(
+        peer, "Admin/GetRows", "tenant", {"table": "leases", "namespace": OWN, "namespaces": ["*"]}
+    )
+    assert {row["namespace"] for row in json.loads(rows["rows"])} == {OWN}
+    # The permission check accepts an empty name, so no handler may take it for all namespaces.
+    for path, method in METHODS.items():
+        if DECLARATIONS[path].role == "read" and not method.server_streaming:
+            assert HIDDEN not in http(peer, path, "tenant", {})[1], path
+
+
+def wait_for_text(peer: PeerProcess, path: str, user: str, body: object, text: str) -> str:
+    """Repeat a request until its response contains `text`, and return that response."""
+    return wait_for(
+        lambda: text in (response := http(peer, path, user, body)[1]) and response, f"{text} in {path} {body}"
+    )

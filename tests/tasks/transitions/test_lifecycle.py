@@ -123,6 +123,23 @@ class TestLeases:
         assert token
         assert lease_outcome(bench.execute_command(bench.life.lease("w", bench.now_us, [early]))) == [0]
 
+    @pytest.mark.parametrize("offset_us", [-MINUTE_US, 0, MINUTE_US])
+    @pytest.mark.parametrize("is_delay", [True, False])
+    def test_task_is_due_at_its_exact_microsecond_after_a_clock_step(
+        self, bench: Bench, is_delay: bool, offset_us: int
+    ) -> None:
+        """An absolute time follows the wall clock, but a delay does not."""
+        due_us = START_US + 2 * MINUTE_US
+        task_id = bench.create(tts_seconds=120) if is_delay else bench.create(deliver_at_us=due_us)
+        due = Due(bench.get(task_id).task_key, due_us, 0, None)
+        outdated = Due(due.task_key, 0, 0, None)
+        bench.execute_command(bench.log.builder.set_clock(offset_us))
+        for early_us in (1, 0):
+            bench.log.now_us = due_us - (0 if is_delay else offset_us) - early_us
+            command = bench.life.lease("w", bench.now_us + MINUTE_US, [outdated, due, due])
+            tokens = lease_outcome(bench.execute_command(command))
+            assert [*map(bool, tokens)] == [False, not early_us, False]
+
     def test_lease_extension_overrides_expiry_at_old_deadline(self, bench: Bench) -> None:
         task_id = bench.create()
         (token,) = bench.lease(bench.now_us + MINUTE_US)

@@ -112,9 +112,8 @@ VALUES = st.recursive(
 @given(st.lists(VALUES, max_size=4))
 def test_values_that_celery_truncates_from_its_default_repr_are_found(args: list[object]) -> None:
     """Protocol 1 has no repr, so it shows every value."""
-    assert read_values(celery_payload(*args, "last")) == read_values(
-        celery_payload(*args, "last", protocol=1)
-    )
+    values = read_values(celery_payload(*args, "last"))
+    assert values and values == read_values(celery_payload(*args, "last", protocol=1))
 
 
 @pytest.mark.parametrize(

@@ -131,6 +131,7 @@ def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
     with owner.consume(["shop.hidden", mine], limit=2, name="worker") as deliveries:
         failing, running = islice(deliveries, 2)
         failing.nack("hidden error", delay=3600)
+        member = owner.create(mine, scope="shop.*", batch="shared", delay=3600)
         forged = {"parent_namespace": "shop.hidden", "parent_id": ids[0]}
         related = [{"group": "head"}, {"group": "running"}, {"after_batch": "shared"}]
         tasks = [owner.create(mine, scope="shop.*", **options) for options in related]
@@ -153,6 +154,7 @@ def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
         )
         for text in (text for one in tasks for text in explain("shop.eu.*", one)):
             assert "The task" in text and not any(secret in text for secret in ("hidden", *ids))
+        assert all(member in text for text in explain("shop.eu.*", tasks[2])), "a hidden member displaced it"
         running.ack()
 
 

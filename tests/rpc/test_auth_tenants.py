@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import grpc
@@ -614,3 +615,23 @@ def wait_for_text(peer: PeerProcess, path: str, user: str, body: object, text: s
     return wait_for(
         lambda: text in (response := http(peer, path, user, body)[1]) and response, f"{text} in {path} {body}"
     )
+
+
+def test_alerts_omit_the_workers_of_a_hidden_namespace(peers: list[PeerProcess]) -> None:
+    peer, name, requests = peers[0], f"{HIDDEN}_worker", SimpleQueue[bytes]()
+    succeed(peer, "Collection/CreateTask", "root", {"namespace": name})
+    requests.put(pb.ConsumeRequest(start={"namespaces": [name]}, credit=1).SerializeToString())
+    with grpc.insecure_channel(peer.service_address) as channel, ExitStack() as stack:
+        stack.callback(requests.put, b"")
+        responses = channel.stream_stream("/z4.Queue/Consume", None, pb.ConsumeResponse.FromString)(
+            iter(requests.get, b""), HANG_TIMEOUT_S, (("authorization", f"Bearer {TOKENS['root']}"),)
+        )
+        token = next(one.lease_token for response in responses for one in response.deliveries)
+        snooze = pb.Nack(
+            lease_token=token, snooze=True, delay_ms=600_000, error="too new", error_kind="incompatible"
+        )
+        requests.put(pb.ConsumeRequest(nacks=[snooze]).SerializeToString())
+        query = {"query": "SELECT * FROM alerts"}
+        wait_for_text(peer, "/v1/sql", "root", query, "too new")
+        status, text = http(peer, "/v1/sql", "tenant", query)
+        assert status == 200 and name not in text

@@ -18,6 +18,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
 from tests.system.peers import FaultyCluster, FaultyPeer
@@ -34,6 +35,7 @@ from z4sql.client import (
     Client,
     Dead,
     NewTask,
+    PreconditionFailed,
     Task,
     Worker,
     current_attempt,
@@ -151,12 +153,14 @@ class Load:
 
 
 def check_options(cluster: FaultyCluster) -> None:
-    """Check that the peers of both releases accept the previous release's options."""
+    """Check that the peers of both releases accept the previous release's options, but no new one."""
     for count, address in enumerate(addresses_of(cluster), start=1):
         with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.quotas.set("accepted*", max_keys=count).max_keys == count
             assert list(client.list("load", linearizable=True))
             assert client.namespaces.set(f"accepted{count}", on_dead=True).on_dead
+            with raises_api_error(PreconditionFailed, "UPGRADE_INCOMPLETE", "metadata"):
+                list(client.list("load", metadata={"customer": "1"}))
 
 
 @contextmanager

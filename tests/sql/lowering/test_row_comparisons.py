@@ -77,7 +77,7 @@ async def test_keyset_pagination_returns_every_task_once(tasks: QueryService) ->
 )
 def test_row_comparison_bounds_its_first_column(rows: str, bound: str) -> None:
     query = f"SELECT id FROM tasks WHERE {NAME} AND "
-    assert ranges(query + rows) == ranges(query + bound)
+    assert (found := ranges(query + rows)) and found == ranges(query + bound)
 
 
 @pytest.mark.parametrize(

@@ -182,21 +182,22 @@ def outcome(
     return rows if "ORDER BY" in sql else sorted(rows, key=repr)
 
 
-@examples(60)
-@given(questions())
-def test_every_notation_of_a_bound_matches_a_full_scan(
-    world: World, requested: tuple[str, StatementContext]
-) -> None:
-    sql, context = requested
-    try:
-        found = outcome(world, sql, context, planned=True)
-    except Unbounded:
-        return
-    assert found == outcome(world, sql, context, planned=False), (
-        sql,
-        context.time_zone,
-        context.user_variables,
-    )
+@pytest.mark.randomized
+def test_every_notation_of_a_bound_matches_a_full_scan(world: World) -> None:
+    results = []
+
+    @examples(60)
+    @given(questions())
+    def compare(requested: tuple[str, StatementContext]) -> None:
+        sql, context = requested
+        try:
+            results.append(found := outcome(world, sql, context, planned=True))
+        except Unbounded:
+            return
+        assert found == outcome(world, sql, context, planned=False)
+
+    compare()
+    assert any(isinstance(rows, list) and len(rows) > 1 for rows in results), "only errors and empty results"
 
 
 @examples(60)

@@ -125,7 +125,7 @@ def test_invalid_binary_or_numeric_timestamp_is_rejected(bad: str) -> None:
 )
 def test_binary_and_numeric_timestamps_bound_like_strings(same: str) -> None:
     query = "SELECT id FROM tasks WHERE namespace = 'a' AND deliver_at > "
-    assert ranges(query + same) == ranges(query + "'2024-02-01'")
+    assert (found := ranges(query + same)) and found == ranges(query + "'2024-02-01'")
 
 
 MARKS = st.sampled_from(list("-/.:^@%*_~"))

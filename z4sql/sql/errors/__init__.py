@@ -146,8 +146,8 @@ class TimedOut(SqlError):
     text = (
         f"Query execution was interrupted, maximum statement execution time exceeded. {NARROWING_ADVICE}, or "
         "raise the timeout (the lower of the session's max_execution_time and the peer's "
-        "Z4_SQL_STATEMENT_TIMEOUT). If this is a search for a value among millions of tasks, the peer may "
-        "still be indexing them, so retry it in a few minutes"
+        "Z4_SQL_STATEMENT_TIMEOUT). Searches are slow while `z4t status` reports that the cluster is still "
+        "indexing its tasks"
     )
 
 

@@ -22,9 +22,9 @@ import grpc
 import uvloop
 
 from benchmarks import writes
-from benchmarks.cluster import BenchmarkCluster, start_cluster
-from benchmarks.processes import CpuMeter
-from benchmarks.workload import build_tasks
+from benchmarks.support.cluster import BenchmarkCluster, start_cluster
+from benchmarks.support.processes import CpuMeter
+from benchmarks.support.workload import build_tasks
 from z4sql.proto import z4_pb2 as pb
 
 BATCH: Final = 500

@@ -33,7 +33,7 @@ import prometheus_client
 import structlog
 import uvloop
 
-from benchmarks.workload import CONTENT, build_tasks
+from benchmarks.support.workload import CONTENT, build_tasks
 from raftcore import HostClocks, Role
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Worker

@@ -23,8 +23,9 @@ from pathlib import Path
 
 from celery import Celery
 
-from benchmarks.processes import CpuMeter, connect_when_listening, list_children
-from benchmarks.report import Report, print_environment
+from benchmarks.support.processes import CpuMeter, list_children
+from benchmarks.support.report import Report, print_environment
+from tests.ports import connect_when_listening
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.testing import ports
 

@@ -31,9 +31,9 @@ import grpc
 import structlog
 import uvloop
 
-from benchmarks import etcd, http2
-from benchmarks.load import Measurement, run_closed_loop
-from benchmarks.workload import UNIQUE_ID, repeat_with_fresh_ids
+from benchmarks.support import etcd, http2
+from benchmarks.support.load import Measurement, run_closed_loop
+from benchmarks.support.workload import UNIQUE_ID, repeat_with_fresh_ids
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import OutcomeUnknown, RaftError
 from raftcore.host.config import HostConfig

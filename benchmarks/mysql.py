@@ -50,8 +50,8 @@ import pymysql
 import pymysql.cursors
 import uvloop
 
-from benchmarks.reference import Reference
-from benchmarks.stored_tasks import store_tasks
+from benchmarks.support.reference import Reference
+from benchmarks.support.stored_tasks import store_tasks
 from tests.sql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask

@@ -21,19 +21,19 @@ from uuid import uuid4
 import grpc
 import uvloop
 
-from benchmarks import http2
-from benchmarks.beanstalkd import BeanstalkdQueue
-from benchmarks.cluster import (
+from benchmarks.support import http2
+from benchmarks.support.beanstalkd import BeanstalkdQueue
+from benchmarks.support.cluster import (
     BenchmarkCluster,
     Configuration,
     add_comparison_arguments,
     list_configurations,
     start_cluster,
 )
-from benchmarks.processes import CpuMeter, read_resident_mib
-from benchmarks.redis_queue import RedisQueue
-from benchmarks.report import Report, alternate, describe_latencies, print_environment
-from benchmarks.workload import build_tasks, encode_value, split
+from benchmarks.support.processes import CpuMeter, read_resident_mib
+from benchmarks.support.redis_queue import RedisQueue
+from benchmarks.support.report import Report, alternate, describe_latencies, print_environment
+from benchmarks.support.workload import build_tasks, encode_value, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

@@ -40,7 +40,7 @@ import psycopg
 
 from benchmarks.apps.servers import start_postgresql
 from benchmarks.mysql import wait_until_cached, wait_until_idle, z4_server
-from benchmarks.releases import CURRENT, add_release_argument
+from benchmarks.support.releases import CURRENT, add_release_argument
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask

@@ -41,7 +41,7 @@ from benchmarks.mysql import (
     wait_until_idle,
     z4_server,
 )
-from benchmarks.reference import Reference
+from benchmarks.support.reference import Reference
 from tests.sql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import NewTask

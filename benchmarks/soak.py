@@ -31,9 +31,9 @@ from urllib.request import urlopen
 
 import pymysql
 
-from benchmarks.growth import MIN_SAMPLES, Tolerance, find_growth
-from benchmarks.processes import CpuMeter, list_children, read_resident_mib
-from benchmarks.soak_tasks import LEDGER_VARIABLE, app, build_report, send_message
+from benchmarks.support.growth import MIN_SAMPLES, Tolerance, find_growth
+from benchmarks.support.processes import CpuMeter, list_children, read_resident_mib
+from benchmarks.support.soak_tasks import LEDGER_VARIABLE, app, build_report, send_message
 from raftcore import directory_bytes
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -173,7 +173,7 @@ class Soak:
             self.events["failed queries"] += 1
 
     def _start_worker(self) -> subprocess.Popen[bytes]:
-        command = [Path(sys.executable).with_name("z4-worker"), "benchmarks.soak_tasks", "-c", "50"]
+        command = [Path(sys.executable).with_name("z4-worker"), "benchmarks.support.soak_tasks", "-c", "50"]
         with (self._directory / "workers.log").open("ab") as log:
             return subprocess.Popen(
                 [*command, "--log-level", "error"],

@@ -19,14 +19,19 @@ from pathlib import Path
 import grpc
 import uvloop
 
-from benchmarks import etcd, http2
-from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
-from benchmarks.cluster import Configuration, add_comparison_arguments, list_configurations, start_cluster
-from benchmarks.load import Measurement, run_closed_loop
-from benchmarks.one_client import run_one_client
-from benchmarks.processes import CpuMeter
-from benchmarks.report import Report, alternate, describe_latencies, print_environment
-from benchmarks.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
+from benchmarks.support import etcd, http2
+from benchmarks.support.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
+from benchmarks.support.cluster import (
+    Configuration,
+    add_comparison_arguments,
+    list_configurations,
+    start_cluster,
+)
+from benchmarks.support.load import Measurement, run_closed_loop
+from benchmarks.support.one_client import run_one_client
+from benchmarks.support.processes import CpuMeter
+from benchmarks.support.report import Report, alternate, describe_latencies, print_environment
+from benchmarks.support.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 

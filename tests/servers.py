@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from benchmarks.processes import connect_when_listening
+from tests.ports import connect_when_listening
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing.ports import free_ports
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from benchmarks.apps import servers
 from benchmarks.apps.deployment import Application, Deployment, Load, Servers
-from benchmarks.cluster import start_cluster
-from benchmarks.releases import CURRENT, Release, add_release_argument
-from benchmarks.report import Report, alternate, print_environment
+from benchmarks.support.cluster import start_cluster
+from benchmarks.support.releases import CURRENT, Release, add_release_argument
+from benchmarks.support.report import Report, alternate, print_environment
 
 TYPED = Application("z4", "z4")
 CELERY = Application("Celery on z4", "celery")

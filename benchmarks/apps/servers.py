@@ -16,7 +16,7 @@ from typing import Any
 import psycopg
 
 from benchmarks.apps.deployment import Servers
-from benchmarks.releases import RIVALS
+from benchmarks.support.releases import RIVALS
 from z4sql.testing.ports import free_ports
 
 PROGRAMS = RIVALS.resolve() / "bin"

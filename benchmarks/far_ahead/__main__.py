@@ -17,8 +17,8 @@ from benchmarks.apps.servers import PROGRAMS
 from benchmarks.far_ahead.on_postgresql import start_postgresql
 from benchmarks.far_ahead.on_z4 import start_z4
 from benchmarks.far_ahead.phases import Plan, Run
-from benchmarks.releases import CURRENT, Release, add_release_argument
-from benchmarks.report import Report, print_environment
+from benchmarks.support.releases import CURRENT, Release, add_release_argument
+from benchmarks.support.report import Report, print_environment
 from z4sql.times import parse_duration
 
 _POSTGRESQL = "PostgreSQL"

@@ -27,7 +27,7 @@ from benchmarks.far_ahead.ledger import (
 )
 from benchmarks.far_ahead.system import SearchFailed, System
 from benchmarks.far_ahead.usage import is_idle, read_cpu_s, read_disk_mib, read_memory_mib
-from benchmarks.report import Report, describe_latencies
+from benchmarks.support.report import Report, describe_latencies
 
 _BURST: Final = "newsletter"
 _LIGHT: Final = "password_resets"

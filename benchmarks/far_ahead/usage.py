@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.far_ahead.system import Server
-from benchmarks.processes import read_tree_cpu_s
+from benchmarks.support.processes import read_tree_cpu_s
 
 _IDLE_CORES: Final = 0.15
 

@@ -14,7 +14,7 @@ from urllib.error import HTTPError
 import grpc
 from google.protobuf.message import Message
 
-from benchmarks.stalls.payloads import build_hostile_payloads
+from tests.tasks.hostile_payloads import build_hostile_payloads
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import StepSuffix
 from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS

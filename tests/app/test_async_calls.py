@@ -19,8 +19,8 @@ from typing import Any, NoReturn
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from tests.client.test_secured import TOKENS, Secured, secured  # noqa: F401 - `secured` is a fixture.
-from tests.client.test_timeouts import failing_address
+from tests.client.failing_addresses import failing_address
+from tests.client.secured_peer import TOKENS, Secured, secured  # noqa: F401 - `secured` is a fixture.
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App, TaskHandle
 from z4sql.client import (

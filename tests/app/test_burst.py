@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contrib.test_failures import run_worker
+from tests.contrib.shop_workers import run_worker
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.app.command import main

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from tests.app.test_deploys import working
-from tests.app.test_encryption_attacks import TOKENS, address  # noqa: F401 - a fixture
-from tests.app.test_policies import expire
-from tests.contrib.test_failures import run_worker
+from tests.app.declarations import expire
+from tests.app.secured_peer import TOKENS, address  # noqa: F401 - a fixture
+from tests.app.workers import working
+from tests.contrib.shop_workers import run_worker
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App, DeadTask
 from z4sql.app.policies import PolicyReconciler

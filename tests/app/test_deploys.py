@@ -1,10 +1,9 @@
 """Tests of typed tasks whose producer and worker run different versions of the code."""
 
-import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -18,13 +17,12 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model, model_validator
 from typing_extensions import TypedDict
 
+from tests.app.workers import PATIENCE, working
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import Retry, Snooze, TaskFailed, Z4Error, current_attempt
 from z4sql.client.serialization.serializer import Serializer
 from z4sql.testing import TestCluster
-
-PATIENCE = timedelta(seconds=HANG_TIMEOUT_S)
 
 
 class Model(BaseModel, frozen=True):
@@ -188,17 +186,6 @@ def test_waiting_value_is_rejected_after_an_unsafe_change(after: Any) -> None:
 def test_waiting_time_keeps_its_instant_when_the_rules_of_its_zone_change() -> None:
     received = build_serializer(datetime).decode_result(b'"2027-07-01T09:00:00+01:00[Europe/Berlin]"')
     assert (received.isoformat(), received.tzinfo.key) == ("2027-07-01T10:00:00+02:00", "Europe/Berlin")
-
-
-@asynccontextmanager
-async def working(app: App, import_path: str = "") -> AsyncIterator[None]:
-    worker = asyncio.create_task(app.run_worker_async(import_path=import_path))
-    try:
-        yield
-    finally:
-        worker.cancel()
-        with suppress(asyncio.CancelledError):
-            await worker
 
 
 def greet_old(user: Data) -> str:

@@ -19,11 +19,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import TypeAdapter
 
-from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.access.users import new_token, token_hash
+from tests.app.secured_peer import TOKENS, address  # noqa: F401 - a fixture
+from tests.waiting import until
 from z4sql.app import App, TaskHandle
 from z4sql.cli import z4t
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Retry, Snooze, Task, current_attempt
 from z4sql.client.consumer.blocking import Delivery
 from z4sql.proto import z4_pb2 as pb
@@ -33,33 +32,13 @@ pytestmark = pytest.mark.system
 
 KEYS = {"key": os.urandom(32)}
 SECRET = "sk_live_0123456789abcdefghij"
-ROLES = {"owner": ["operate"], "producer": ["read", "produce"], "consumer": ["consume"]}
-TOKENS = {name: new_token() for name in ROLES}
 DAY_S = 86_400
-
-
-@pytest.fixture(scope="module")
-def address(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    users = (directory := tmp_path_factory.mktemp("attacks")) / "access.toml"
-    users.write_text(
-        "".join(
-            f'[users.{name}]\nroles = {json.dumps(roles)}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
-            for name, roles in ROLES.items()
-        )
-    )
-    with LocalCluster(directory, free_ports(1), sql=False) as cluster:
-        (peer,) = cluster.peers
-        peer.environment = {"Z4_ACCESS_FILE": str(users)}
-        peer.start()
-        with Client(peer.service_address, token=TOKENS["owner"], rpc_timeout=HANG_TIMEOUT_S) as client:
-            client.create("ready")
-        yield peer.service_address
 
 
 class Shop:
     """An application with the key, and the clients of two attackers."""
 
-    def __init__(self, address: str, stack: ExitStack) -> None:
+    def __init__(self, address: str, stack: ExitStack) -> None:  # noqa: F811
         self.address = address
         self.app = App(f"shop{uuid.uuid4().hex}", address, token=TOKENS["owner"], encryption_keys=KEYS)
         stack.enter_context(self.app.client)
@@ -112,7 +91,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(address: str) -> Iterator[Shop]:
+def shop(address: str) -> Iterator[Shop]:  # noqa: F811
     with ExitStack() as stack:
         yield Shop(address, stack)
 

@@ -37,7 +37,7 @@ from pydantic import Base64Bytes, BaseModel, HttpUrl
 from starlette.datastructures import QueryParams
 from typing_extensions import TypedDict
 
-from tests.app.test_round_trip import REJECTIONS, USES, build, transfer
+from tests.app.round_trips import REJECTIONS, USES, build, transfer
 from tests.app.values import snapshot
 
 pytestmark = pytest.mark.system

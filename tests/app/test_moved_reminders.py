@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.app.test_deploys import working
-from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
+from tests.app.workers import working
+from tests.sql_cluster import cluster, query  # noqa: F401 - a fixture
 from tests.waiting import until
 from z4sql.app import App
 from z4sql.client import Dead, InvalidArgument, current_attempt

@@ -6,7 +6,7 @@ import logging
 
 import pytest
 
-from tests.app.test_deploys import working
+from tests.app.workers import working
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.client import NewTask

@@ -12,8 +12,9 @@ from types import ModuleType
 
 import pytest
 
+from tests.app.declarations import expire
 from tests.cli.runner import run_cli
-from tests.system.releases import COMMITS, LAST
+from tests.system.support.releases import COMMITS, LAST
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
@@ -47,13 +48,6 @@ def start(client: Client) -> Start:
         return worker
 
     return start
-
-
-def expire(client: Client, *workers: PolicyReconciler) -> None:
-    """Delete the keys that expire a minute after the workers have crashed."""
-    for key in client.keys.list():
-        if any(f"/{worker._generation}" in key.key for worker in workers):
-            client.keys.delete(key.key)
 
 
 def list_crons(client: Client) -> dict[str, str]:

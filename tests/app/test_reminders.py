@@ -24,7 +24,7 @@ from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.client.typescript_package import TYPESCRIPT
 from tests.documents.pages import DOCS, ROOT, Page
-from tests.documents.test_guides import try_execute
+from tests.documents.sql_examples import try_execute
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.client import InvalidArgument, NotFound, PreconditionFailed, Schedule, current_attempt

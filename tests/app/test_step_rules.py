@@ -6,7 +6,7 @@ import asyncio
 import gc
 import traceback
 import warnings
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -16,10 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.app.test_steps import capture
-from z4sql.app import App
+from tests.app.captured_tasks import capture, capture_async
 from z4sql.app.capture import CapturedTask
-from z4sql.client import Attempt, Dead, Retry, Snooze, current_attempt
+from z4sql.client import Attempt, Dead, Retry, Snooze
 from z4sql.client.workers.steps import Suspended
 
 
@@ -30,16 +29,6 @@ def never_awaited() -> Iterator[None]:
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         yield
         gc.collect()
-
-
-def capture_async(body: Callable[[Attempt], Any]) -> CapturedTask:
-    @(app := App("steps")).task
-    async def task() -> Any:
-        return await body(current_attempt())
-
-    with app.capture() as tasks:
-        task.enqueue()
-    return tasks[0]
 
 
 def throw(error: BaseException) -> None:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import re
 import traceback
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 from pydantic import SecretStr
 
+from tests.app.captured_tasks import capture
 from tests.client.executors import Sink, build_executor
 from z4sql.app import App
-from z4sql.app.capture import CapturedTask
 from z4sql.client import Attempt, Dead, Snooze, Task, TaskFailed, current_attempt
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.outbox import Outbox, Outcome
@@ -46,18 +46,6 @@ class Period:
 
 def read_days(connection: Connection | None) -> tuple[date, ...]:
     return (DAY,)
-
-
-def capture(body: Callable[[Attempt], Any], **options: Any) -> CapturedTask:
-    app = App("steps", encryption_keys={"key": os.urandom(32)})
-
-    @app.task(**options)
-    def task(secret: str = "") -> Any:
-        return body(current_attempt())
-
-    with app.capture() as tasks:
-        task.enqueue()
-    return tasks[0]
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.app.test_deploys import working
-from tests.app.test_round_trip import KEYS, annotate, draw_types
+from tests.app.round_trips import KEYS, annotate, draw_types
 from tests.app.values import snapshot
-from tests.system.releases import LAST, ROOT, source_of
+from tests.app.workers import working
+from tests.system.support.releases import LAST, ROOT, source_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.client import NewTask, current_attempt

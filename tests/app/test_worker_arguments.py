@@ -11,7 +11,7 @@ import pytest
 
 import z4sql.app
 import z4sql.client
-from tests.app.test_step_rules import capture_async
+from tests.app.captured_tasks import capture_async
 from z4sql.app import App
 from z4sql.client import Attempt, Worker
 

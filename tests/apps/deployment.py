@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import pymysql
 import pytest
 
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.server.config import without_settings

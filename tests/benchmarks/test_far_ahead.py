@@ -11,7 +11,7 @@ from benchmarks.far_ahead import phases
 from benchmarks.far_ahead.ledger import CheckFailed, State, read_clock_ms
 from benchmarks.far_ahead.on_z4 import start_z4
 from benchmarks.far_ahead.phases import Plan, Run
-from benchmarks.report import Report
+from benchmarks.support.report import Report
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from benchmarks.growth import Tolerance, find_growth
+from benchmarks.support.growth import Tolerance, find_growth
 
 pytestmark = pytest.mark.fast
 

@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from benchmarks.apps.deployment import Application, Deployment, Load, ProcessFailed, Servers
-from benchmarks.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
-from benchmarks.cluster import BenchmarkCluster, start_cluster
-from benchmarks.http2 import CallFailed
-from benchmarks.workload import UNIQUE_ID, build_tasks, repeat_with_fresh_ids
+from benchmarks.support.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
+from benchmarks.support.cluster import BenchmarkCluster, start_cluster
+from benchmarks.support.http2 import CallFailed
+from benchmarks.support.workload import UNIQUE_ID, build_tasks, repeat_with_fresh_ids
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

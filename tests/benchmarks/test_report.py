@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.report import Report, alternate, describe_latencies
+from benchmarks.support.report import Report, alternate, describe_latencies
 
 pytestmark = pytest.mark.fast
 

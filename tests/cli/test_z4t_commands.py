@@ -22,7 +22,7 @@ import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld

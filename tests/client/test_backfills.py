@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from z4sql.client import AsyncClient, Client, NewTask, Unavailable
 from z4sql.client.connections.batcher import MAX_LARGE_BATCHES_IN_FLIGHT, Created
 from z4sql.client.runtime.loops import call_in_thread

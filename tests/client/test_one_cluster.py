@@ -15,7 +15,7 @@ from google.protobuf.empty_pb2 import Empty
 
 from tests.cli.runner import run_cli
 from tests.client.breaking_proxy import BreakingProxy
-from tests.system.releases import LAST, run_source, source_of
+from tests.system.support.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.base.errors import USAGE
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports

@@ -15,7 +15,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.client.typescript_package import install_package
-from tests.system.releases import LAST, run_source, source_of
+from tests.system.support.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, TaskFailed

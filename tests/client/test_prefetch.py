@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import uvloop
 
-from tests.client.test_worker import running, state
+from tests.client.workers import running, state
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, NewTask, Task, Worker
 from z4sql.client.workers.prefetch import PrefetchBuffer

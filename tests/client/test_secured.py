@@ -5,81 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from collections.abc import Iterator
-from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.system.idle_process import within
-from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
+from tests.client.secured_peer import TOKENS, Secured, secured  # noqa: F401 - a fixture
+from tests.system.support.idle_process import within
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile, Unavailable
+from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile
 from z4sql.client.connections.connection import ClusterConnection
 
 pytestmark = pytest.mark.system
 
-TOKENS = {name: new_token() for name in ("root", "producer", "consumer", "renewed", "shop")}
 
-
-@dataclass
-class Secured:
-    address: str
-    ca: Path
-    users: Path
-
-
-@pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    directory = tmp_path_factory.mktemp("secured-client")
-    certificates, users = directory / "certificates", directory / "access.toml"
-    create_certificates(certificates, ["peer1"], ["localhost", "127.0.0.1"])
-    lines = [f'peer_token = "{"p" * 40}"']
-    for name, role in (
-        ("root", "admin"),
-        ("producer", "produce"),
-        ("consumer", "consume"),
-        ("renewed", "consume"),
-        ("shop", "produce"),
-    ):
-        lines += [
-            f"[users.{name}]",
-            f'roles = ["{role}"]',
-            f'tokens = ["{token_hash(TOKENS[name]).hex()}"]',
-        ]
-    lines.append('namespaces = ["shop.*"]')
-    users.write_text("\n".join(lines))
-    ca = certificates / "ca.crt"
-    with LocalCluster(directory, free_ports(1), sql=False) as cluster:
-        peer = cluster.peers[0]
-        peer.environment = {
-            "Z4_ACCESS_FILE": str(users),
-            "Z4_TLS_CERT_FILE": str(certificates / "peer1.crt"),
-            "Z4_TLS_KEY_FILE": str(certificates / "peer1.key"),
-            "Z4_TLS_CA_FILE": str(ca),
-        }
-        peer.start()
-
-        def has_leader() -> bool:
-            with (
-                suppress(Unavailable),
-                Client(
-                    peer.service_address, rpc_timeout=EXPIRING_TIMEOUT_S, token=TOKENS["root"], tls=Tls(ca)
-                ) as client,
-            ):
-                return bool(client.cluster_info().leader_service_address)
-            return False
-
-        wait_for(has_leader, f"a leader (see {peer.log})")
-        yield Secured(peer.service_address, ca, users)
-
-
-def create_client(secured: Secured, name: str) -> Client:
+def create_client(secured: Secured, name: str) -> Client:  # noqa: F811
     return Client(secured.address, token=TOKENS[name], tls=Tls(secured.ca))
 
 
@@ -88,7 +31,9 @@ def _lacks_role(error: AccessDenied) -> bool:
 
 
 async def test_clients_read_the_environment_unless_arguments_override_it(
-    secured: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    secured: Secured,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "token").write_text(TOKENS["producer"])
     monkeypatch.setenv("Z4_ENDPOINT", f"127.0.0.1:1, {secured.address}")
@@ -104,7 +49,7 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
 
 
 @pytest.mark.end_to_end
-def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:
+def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:  # noqa: F811
     with create_client(secured, "producer") as producer, create_client(secured, "consumer") as consumer:
         task_id = producer.create("mail")
         with consumer.consume("mail", limit=1) as deliveries:
@@ -116,7 +61,7 @@ def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured
             consumer.create("mail")
 
 
-async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:
+async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_path: Path) -> None:  # noqa: F811
     create_certificates(tmp_path, ["another"], ["localhost"])
     ca = tmp_path / "ca.crt"
     async with AsyncClient(
@@ -130,7 +75,9 @@ async def test_client_reloads_a_replaced_ca_certificate(secured: Secured, tmp_pa
 
 
 async def test_consumer_reconnects_with_the_new_token_from_its_file(
-    secured: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    secured: Secured,  # noqa: F811
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     former, new, ended = TOKENS["renewed"], new_token(), asyncio.Event()
     file, lost = tmp_path / "token", ClusterConnection.on_call_failed
@@ -160,7 +107,7 @@ async def test_consumer_reconnects_with_the_new_token_from_its_file(
             assert await delivery.ack() is Outcome.DONE
 
 
-def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> None:
+def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> None:  # noqa: F811
     with create_client(secured, "shop") as shop:
         names = ["shop.a", "mail", "shop.b", "shop.a"]
         results = shop.create_many([NewTask(name) for name in names])
@@ -177,7 +124,7 @@ def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> No
     assert [type(one) for one in asyncio.run(create_concurrently())] == [str, AccessDenied, str, str] * 5
 
 
-def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:
+def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:  # noqa: F811
     tls = Tls(secured.ca)
     with (
         within(5),
@@ -194,7 +141,7 @@ def test_token_requires_tls_for_a_remote_endpoint() -> None:
 
 @pytest.mark.end_to_end
 def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
-    secured: Secured,
+    secured: Secured,  # noqa: F811
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

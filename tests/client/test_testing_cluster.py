@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, ClusterFailed, TestCluster

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.client.failing_addresses import failing_address
 from z4sql.client import AsyncClient, Client, OutcomeUnknown, Unavailable
 from z4sql.client.connections.discovery import Discovery, Search
 from z4sql.client.errors import Code
@@ -19,20 +18,6 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 KINDS = pytest.mark.parametrize("kind", [Client, AsyncClient])
-
-
-@contextmanager
-def failing_address(failure: str) -> Iterator[str]:
-    """Yield an address that refuses connections, drops them, or accepts them and never responds."""
-    with ExitStack() as stack:
-        listener = stack.enter_context(socket.socket())
-        listener.bind(("127.0.0.1", 0))
-        if failure != "refused":
-            listener.listen(0 if failure == "black-holed" else 100)
-        if failure == "black-holed":
-            # The kernel ignores further connection requests while the backlog is full.
-            stack.enter_context(socket.create_connection(listener.getsockname()))
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
 
 
 async def create(client: Client | AsyncClient) -> str:

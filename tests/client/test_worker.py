@@ -20,9 +20,9 @@ from pathlib import Path
 import pytest
 
 from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS, LEASE_S
+from tests.client.workers import running, state
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import (
-    Client,
     Dead,
     NotFound,
     Retry,
@@ -38,22 +38,6 @@ from z4sql.client.consumer.leases import INTERRUPTED
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
-
-
-@contextmanager
-def running(worker: Worker) -> Iterator[None]:
-    thread = threading.Thread(target=worker.run)
-    thread.start()
-    try:
-        yield
-    finally:
-        worker.stop()
-        thread.join(HANG_TIMEOUT_S)
-        assert not thread.is_alive(), "the worker did not stop"
-
-
-def state(client: Client, namespace: str, task_id: str) -> str:
-    return client.get(namespace, task_id, linearizable=True).state
 
 
 def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: TestCluster) -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 import pyarrow.parquet
 import pytest
 
-from tests.contrib.test_failures import WHERE, run_worker
-from tests.proto.test_fields import cluster, query, run_z4t  # noqa: F401 - a fixture
+from tests.contrib.shop_workers import WHERE, run_worker
+from tests.sql_cluster import cluster, query, run_z4t  # noqa: F401 - a fixture
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster

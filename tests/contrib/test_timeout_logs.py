@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from kombu import pools
 
-from tests.contrib.test_failures import SHOP, run_worker
-from tests.proto.test_fields import cluster  # noqa: F401 - a fixture
+from tests.contrib.shop_workers import SHOP, run_worker
+from tests.sql_cluster import cluster  # noqa: F401 - a fixture
 from tests.waiting import wait_for
 from z4sql.client import Client, Failure
 from z4sql.testing import TestCluster

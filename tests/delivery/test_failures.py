@@ -5,25 +5,14 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.delivery.test_attempts import LEASE_S, Stream, play, read
+from tests.delivery.attempts import LEASE_S, Stream, fail, play, read
 from tests.delivery.world import World
-from z4sql.proto.failures import FailureReport
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
-from z4sql.tasks.formats.model import NewTask, Task
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
-from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
-
-
-async def fail(world: World, error: str, *texts: str, kind: SettleKind = SettleKind.NACK) -> Task:
-    """Lease the only task, end its attempt with `error` and the `texts` of a report, and return it."""
-    stream = Stream(world, credit=1)
-    await asyncio.sleep(1)
-    (delivery,) = stream.deliveries
-    report = FailureReport(*texts).truncate()
-    assert await stream.settle(delivery, kind, error=error, report=report, delay_ms=0) is SettleOutcome.DONE
-    return read(world, delivery)
+from z4sql.tasks.transitions.settlement import SettleKind
 
 
 def test_first_and_two_most_recent_distinct_failures_are_retained(tmp_path: Path) -> None:

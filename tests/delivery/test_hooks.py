@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcore import decode_group
-from tests.delivery.test_attempts import LEASE_S, Stream, play
+from tests.delivery.attempts import LEASE_S, Stream, play
 from tests.delivery.world import World, run
 from z4sql.proto.fields import HOLD_KEY
 from z4sql.tasks._pb import command_pb2 as pb

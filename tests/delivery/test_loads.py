@@ -11,18 +11,16 @@ import grpc
 import pymysql
 import pytest
 
-from raftcore.core.config import CoreConfig
+from tests.delivery.elections import ELECTION_TIMEOUT_S, elections
 from tests.delivery.streams import ConsumeCall, StuckConsumer
 from tests.metrics import read_metrics, sample_metrics
-from tests.system.idle_process import IdleProcess
+from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
 from z4sql.proto import z4_pb2 as pb
 
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
-
-ELECTION_TIMEOUT_S = CoreConfig().election_timeout_us / 1e6
 
 
 @pytest.fixture(scope="module")
@@ -37,10 +35,6 @@ def create_many(channel: grpc.Channel, items: list[pb.CreateTaskRequest]) -> Non
     step = 25 if len(items[0].payload) > 10_000 else 1_000
     for at in range(0, len(items), step):
         method(pb.CreateTasksRequest(tasks=items[at : at + step]).SerializeToString(), timeout=HANG_TIMEOUT_S)
-
-
-def elections(cluster: LocalCluster) -> int:
-    return sum(peer.log.read_text().count("role_changed") for peer in cluster.peers)
 
 
 class Heartbeats:

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.test_loads import ELECTION_TIMEOUT_S, elections
+from tests.delivery.elections import ELECTION_TIMEOUT_S, elections
 from tests.metrics import read_metrics
-from tests.system.idle_process import IdleProcess
+from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient

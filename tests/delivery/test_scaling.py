@@ -7,21 +7,18 @@ tests count the lines of product code that this activity executes, at two sizes.
 from __future__ import annotations
 
 import asyncio
-import sys
 import tracemalloc
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import pytest
 
-import z4sql
-from tests.delivery.world import Listener, World, run
+from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines, create_suspects
+from tests.delivery.world import World, run
 from z4sql.delivery import due_queue, retention
-from z4sql.delivery.consumer import Delivery, SessionClaim
-from z4sql.delivery.leases import SUSPECT_LOSSES, SettleRequest
+from z4sql.delivery.consumer import Delivery
+from z4sql.delivery.leases import SettleRequest
 from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
@@ -33,43 +30,6 @@ pytestmark = [pytest.mark.fast, pytest.mark.system]
 
 SMALL, LARGE = 300, 900
 ROUNDS = 10
-HOUR_MS = 3_600_000
-PRODUCT = str(Path(z4sql.__file__).parent)
-Scenario = Callable[[World, int], AsyncIterator[None]]
-"""Builds a state of the given size, yields, and then performs the activity that is measured."""
-
-
-class Client:
-    """A consumer that collects its deliveries."""
-
-    def __init__(
-        self, world: World, names: Sequence[str], credit: int, lease_ms: int = HOUR_MS, **claim: Any
-    ) -> None:
-        self.deliveries: list[Delivery] = []
-        self._received = asyncio.Event()
-        listener = Listener(on_ready=lambda: world.loop.call_soon(self._read))
-        self.consumer = world.dispatcher.register(
-            names, "worker", listener, lease_ms=lease_ms, credit=credit, claim=SessionClaim(**claim)
-        )
-
-    def _read(self) -> None:
-        while self.consumer.has_ready:
-            self.deliveries += self.consumer.take(128, 1 << 20)
-        self._received.set()
-
-    async def receive(self, count: int) -> list[int]:
-        """Wait for ``count`` more tasks, and return their lease tokens."""
-        async with asyncio.timeout(30):
-            while len(self.deliveries) < count:
-                self._received.clear()
-                await self._received.wait()
-        taken, self.deliveries = self.deliveries[:count], self.deliveries[count:]
-        return [delivery.token for delivery in taken]
-
-    async def work(self) -> None:
-        """Acknowledge the next task, and request another one."""
-        self.consumer.acknowledge(await self.receive(1), lambda *_: None)
-        self.consumer.add_credit(1)
 
 
 async def call(world: World, names: Sequence[str], count: int = 1, **claim: Any) -> Delivery:
@@ -78,14 +38,6 @@ async def call(world: World, names: Sequence[str], count: int = 1, **claim: Any)
     await asyncio.sleep(0.05)
     client.consumer.leave()
     return client.deliveries[0]
-
-
-async def create_suspects(world: World, count: int) -> None:
-    await world.create([NewTask("n")] * count)
-    for _ in range(SUSPECT_LOSSES):
-        client = Client(world, ["n"], count)
-        await client.receive(count)
-        client.consumer.leave(broken=True)
 
 
 async def create_namespaces(world: World, count: int, tasks: int = 1) -> list[str]:
@@ -265,27 +217,6 @@ async def idle_withheld_suspects(world: World, size: int) -> AsyncIterator[None]
     await asyncio.sleep(5)
     yield
     await idle(world)
-
-
-@contextmanager
-def count_lines() -> Iterator[list[int]]:
-    """Yield a list whose only item is the number of lines of product code that the block has executed."""
-    count, previous = [0], sys.gettrace()
-
-    def trace(frame: FrameType, event: str, _: object) -> Any:
-        count[0] += event == "line"
-        return trace if frame.f_code.co_filename.startswith(PRODUCT) else None
-
-    sys.settrace(trace)
-    try:
-        yield count
-    finally:
-        sys.settrace(previous)
-
-
-async def close(world: World) -> None:
-    await world.dispatcher.close()
-    world.machine.close()
 
 
 def measure(path: Path, scenario: Scenario, size: int) -> int:

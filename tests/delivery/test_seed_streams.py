@@ -16,7 +16,7 @@ import pytest
 from tests.api_errors import read_cause
 from tests.delivery.streams import ConsumeCall, TaskStream
 from tests.rpc.plain_calls import call, create
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb

@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.test_attempts import LEASE_S, Stream, play, read, revoke
-from tests.delivery.test_failures import fail
+from tests.delivery.attempts import LEASE_S, Stream, fail, play, read, revoke
 from tests.delivery.world import World, run
 from z4sql.delivery.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.test_attempts import Stream, play, read
-from tests.delivery.test_scaling import create_suspects
+from tests.delivery.attempts import Stream, play, read
+from tests.delivery.scaling import create_suspects
 from tests.delivery.world import World
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.transitions.changes import ChangeKind

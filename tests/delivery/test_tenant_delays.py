@@ -20,7 +20,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftcore import Store
-from tests.delivery.test_scaling import HOUR_MS, Client, Scenario, close, count_lines
+from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines
 from tests.delivery.world import Listener, World, run
 from tests.services.contexts import build_context
 from z4sql.delivery import attempts, dispatcher, due_queue, jobs, leases, retention, settlements, takeover

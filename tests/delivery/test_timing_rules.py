@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.test_attempts import LEASE_S, Stream, play, read
+from tests.delivery.attempts import LEASE_S, Stream, play, read
 from tests.delivery.world import World
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.cli.base.test_output import HOUR, NOW, TASK
+from tests.cli.base.sample_task import HOUR, NOW, TASK
 from tests.diagnostics.brevity import MAX_LINES, check_brevity
 from z4sql.client import ConnectedConsumer, Failure, Namespace, TaskEvent
 from z4sql.diagnostics.evidence import Evidence, OpenLease, SameCause

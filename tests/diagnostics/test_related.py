@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.celery_payloads import celery_payload
-from tests.cli.base.test_output import TASK
+from tests.cli.base.sample_task import TASK
 from z4sql.arguments import format_arguments
 from z4sql.diagnostics.related import name_task
 

@@ -22,10 +22,10 @@ from unittest import mock
 import yaml
 
 from tests.documents.command_lines import build_parsers
+from tests.documents.error_reasons import find_reasons
 from tests.documents.pages import ROOT
 from tests.documents.python_reference import render_python
 from tests.documents.reference_pages import find_metrics
-from tests.documents.test_errors import find_reasons
 from z4sql import versions
 from z4sql.access import access_log
 from z4sql.app import encryption

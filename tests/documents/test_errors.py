@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import ast
 import re
-from collections import defaultdict
 from functools import cache
 
 import pytest
@@ -12,9 +10,9 @@ import pytest
 import z4sql.app
 import z4sql.client
 import z4sql.testing
+from tests.documents.error_reasons import find_reasons
 from tests.documents.identifiers import read_code
 from tests.documents.pages import DOCS, ROOT, Page
-from z4sql.client.errors import Code, error_from_status
 
 PAGE = Page(DOCS / "reference" / "errors.md")
 ROWS = [
@@ -34,28 +32,6 @@ def read_messages() -> str:
 def is_in_code(message: str) -> bool:
     parts = [re.escape(part.strip()) for part in message.split("...") if part]
     return re.search(".*".join(parts), read_messages()) is not None
-
-
-@cache
-def find_reasons() -> dict[str, set[type[Exception]]]:
-    """Return every reason, with the exceptions that the client raises for it where those are evident."""
-    reasons = defaultdict(set)
-    for path, code in read_code(ROOT / "z4sql").items():
-        if path.suffix != ".py" or not re.search(r'reason="?[A-Z]', code):
-            continue
-        for call in ast.walk(ast.parse(path.read_text())):
-            # The reason of a snooze is free text, and not the reason of an error.
-            if not isinstance(call, ast.Call) or ast.unparse(call.func) == "Snooze":
-                continue
-            for keyword in call.keywords:
-                # A constant for a reason is named after its value.
-                reason = ast.unparse(keyword.value).strip("'") if keyword.arg == "reason" else ""
-                if re.fullmatch("[A-Z][A-Z_]+", reason):
-                    classes = reasons[reason]
-                    match call.args:
-                        case [ast.Attribute(ast.Name("StatusCode"), status), *_]:
-                            classes.add(type(error_from_status(Code[status], "", reason)))
-    return dict(reasons)
 
 
 def test_every_quoted_message_is_in_the_code() -> None:

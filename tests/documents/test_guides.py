@@ -20,9 +20,9 @@ import pytest
 
 from tests.documents.example_runner import OUTPUT
 from tests.documents.pages import GUIDES, ROOT, Page
+from tests.documents.sql_examples import try_execute
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.server.config import without_settings
-from z4sql.sql.errors import ReplicaUnavailable
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -67,17 +67,6 @@ class Examples:
                         wait_for(partial(try_execute, cursor, statement), "the SQL replica")
                     except pymysql.Error as error:
                         yield f"{guide.path.name}:{block.line}: {error}"
-
-
-def try_execute(cursor: pymysql.cursors.Cursor, statement: str) -> bool:
-    """Execute a statement. Return False if the SQL replica is not ready, as happens on a busy machine."""
-    try:
-        cursor.execute(statement)
-    except pymysql.OperationalError as error:
-        if error.args[0] != ReplicaUnavailable.code:
-            raise
-        return False
-    return True
 
 
 @pytest.fixture(scope="module")

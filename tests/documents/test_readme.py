@@ -24,7 +24,7 @@ import pytest
 
 from tests.documents.pages import DOCS, README, ROOT
 from tests.documents.quickstart import INSTALLED, mask_output
-from tests.sql.clients.test_programs import JDBC_JAR, PROGRAMS
+from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
 from z4sql.cli.dev.demo_flights import flight_rows

@@ -9,7 +9,7 @@ import pymysql
 import pytest
 
 from tests.engines.servers import ACCESS_KEY, PREFIX, SECRET_KEY, run_s3
-from tests.system.test_archived_tasks import BOUNDS, check_archived_tasks, query, start_peer
+from tests.system.support.archives import BOUNDS, check_archived_tasks, query, start_peer
 
 pytestmark = [pytest.mark.client, pytest.mark.skipif(not PREFIX.is_dir(), reason="needs `make test-engines`")]
 

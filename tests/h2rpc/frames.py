@@ -112,3 +112,9 @@ async def response_to(port: int, data: bytes, timeout_s: float = HANG_TIMEOUT_S)
     finally:
         writer.close()
     return received
+
+
+def windows(size: int) -> bytes:
+    """Return frames that set the stream windows to ``size`` and add ``size`` to the connection window."""
+    settings = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, size))
+    return settings + (frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", size)) if size else b"")

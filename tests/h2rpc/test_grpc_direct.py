@@ -14,6 +14,7 @@ from h2rpc import connection, grpc_messages
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded
 from h2rpc.listener import Listener
+from tests.h2rpc.echo_app import describe_request
 from tests.h2rpc.frames import (
     DATA,
     END_HEADERS,
@@ -25,8 +26,8 @@ from tests.h2rpc.frames import (
     literal,
     message,
     request,
+    windows,
 )
-from tests.h2rpc.test_listener import describe_request, windows
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.fast

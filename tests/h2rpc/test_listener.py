@@ -26,6 +26,7 @@ from h2rpc.asgi import Receive, Scope, Send
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import ALPN, Listener, ListenerConfig
+from tests.h2rpc.echo_app import describe_request
 from tests.h2rpc.frames import (
     ACK,
     CONTINUATION,
@@ -45,6 +46,7 @@ from tests.h2rpc.frames import (
     message,
     request,
     response_to,
+    windows,
 )
 from tests.h2rpc.serving import HANDLERS, SEEN, serving
 from tests.waiting import HANG_TIMEOUT_S
@@ -284,28 +286,6 @@ async def test_calls_fail_with_unavailable_after_the_grace_period() -> None:
         await chat.read()
         await listener.stop(0.1)
         assert await chat.code() is grpc.StatusCode.UNAVAILABLE
-
-
-async def describe_request(scope: Scope, receive: Receive, send: Send) -> None:
-    """Respond with the request's properties and body, as the ASGI application sees them."""
-    body = b""
-    while (event := await receive())["type"] == "http.request":
-        body += event["body"]
-        if not event["more_body"]:
-            break
-    hosts = [value for name, value in scope["headers"] if name == b"host"]
-    tls = scope["extensions"].get("tls", {}).get("client_cert_name")
-    request_fields = (
-        scope["method"],
-        scope["path"],
-        scope["query_string"],
-        hosts,
-        body,
-        scope["scheme"],
-        tls,
-    )
-    await send({"type": "http.response.start", "status": 200, "headers": []})
-    await send({"type": "http.response.body", "body": repr(request_fields).encode()})
 
 
 async def test_asgi_scope_is_the_same_for_http1_and_http2() -> None:
@@ -557,12 +537,6 @@ class Pages:
 
 def page(stream: int) -> bytes:
     return header(stream, request(b"/page"), END_HEADERS | END_STREAM)
-
-
-def windows(size: int) -> bytes:
-    """Return frames that set the stream windows to ``size`` and add ``size`` to the connection window."""
-    settings = frame(SETTINGS, 0, 0, struct.pack(">HI", 4, size))
-    return settings + (frame(WINDOW_UPDATE, 0, 0, struct.pack(">I", size)) if size else b"")
 
 
 async def test_unread_responses_apply_backpressure_to_new_requests() -> None:

@@ -12,20 +12,11 @@ import pytest
 
 from h2rpc import read_scheduler
 from h2rpc.read_scheduler import Metered, ReadScheduler, Share, call_task
+from tests.h2rpc.clock import Clock
 
 pytestmark = pytest.mark.fast
 
 PART_S = 0.001
-
-
-class Clock:
-    """A fake clock that advances only when simulated work is done."""
-
-    def __init__(self) -> None:
-        self.now_s = 100.0
-
-    def __call__(self) -> float:
-        return self.now_s
 
 
 class Caller:

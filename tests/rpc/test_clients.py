@@ -11,8 +11,8 @@ import pytest
 from h2rpc import read_scheduler
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener
-from tests.h2rpc.test_read_scheduler import Clock
-from tests.rpc.test_forwarding_outcomes import FakeLeadership, forwarding_to
+from tests.h2rpc.clock import Clock
+from tests.rpc.fake_leadership import FakeLeadership, forwarding_to
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import UserStore, token_hash
 from z4sql.proto.rpcs import Rpc

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import grpc
 import pytest
 from grpc import StatusCode
 
+from tests.rpc.fake_leadership import FakeLeadership, forwarding_to
 from tests.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
-from z4sql.rpc.forwarding import Forwarding, LeaderAddress, leadership_moved
+from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.methods import LocalCall
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.creation.forwarder import Forwarder
@@ -25,30 +25,6 @@ from z4sql.tasks.transitions.changes import RangeChangeResult, range_result
 from z4sql.versions import NEWEST
 
 Lead = Callable[[bytes], Awaitable[bytes]]
-
-
-@dataclass
-class FakeLeadership:
-    """A fake `Leadership` whose leader is remote, local or unknown."""
-
-    address: str = ""
-    local: bool = False
-    is_ready_leader: bool = False
-    channels: list[grpc.aio.Channel] = field(default_factory=list)
-
-    async def wait(self, timeout_s: float) -> LeaderAddress | None:
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not self.address and not self.local:
-                    await asyncio.sleep(0.01)
-        except TimeoutError:
-            return None
-        return LeaderAddress(self.address, self.local)
-
-    def channel(self, address: str, _user_name: str = "") -> grpc.aio.Channel:
-        if not self.channels:
-            self.channels.append(grpc.aio.insecure_channel(address))
-        return self.channels[0]
 
 
 async def start_closing_server() -> asyncio.Server:
@@ -79,10 +55,6 @@ async def reject_without_leader(_: bytes) -> bytes:
 
 async def fail_with_unknown_outcome(_: bytes) -> bytes:
     raise CallError(StatusCode.DEADLINE_EXCEEDED, "outcome unknown", reason=OUTCOME_UNKNOWN)
-
-
-def forwarding_to(known: FakeLeadership) -> Forwarding:
-    return Forwarding(None, known)  # type: ignore[arg-type]  # no host is asked
 
 
 async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> CallError:

@@ -31,12 +31,12 @@ from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
-from tests.delivery.test_fairness import SteadyConsumer
-from tests.delivery.test_scaling import Client
+from tests.delivery.scaling import Client
+from tests.delivery.steady_consumer import SteadyConsumer
 from tests.delivery.world import Listener, World, run
 from tests.h2rpc import frames
 from tests.h2rpc import serving as http2
-from tests.raftcore.kv.test_shard import command, serving
+from tests.raftcore.kv.serving import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
 from tests.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened

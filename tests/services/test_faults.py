@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, info_of
+from tests.system.support.peers import FaultyCluster, info_of
 from tests.waiting import wait_for
 from z4sql.cli.base.errors import UNAVAILABLE
 

@@ -21,7 +21,7 @@ from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.test_app_endpoints import HttpResponse, send_http
+from tests.web.http_requests import HttpResponse, send_http
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
 from z4sql.cluster.kv_stores import KvStores

@@ -15,7 +15,7 @@ import pytest
 from tests.api_errors import raises_api_error, read_cause
 from tests.cli.runner import run_cli
 from tests.rpc.plain_calls import call
-from tests.system.releases import run_source, source_of
+from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports

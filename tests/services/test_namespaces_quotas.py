@@ -7,68 +7,28 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import timedelta
 from itertools import islice
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 
 import grpc
 import pytest
 from google.protobuf.message import Message
 
 from tests.cli.runner import run_cli
+from tests.services.tenant_peer import TOKENS, connect, post, start_peer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.access.users import token_hash
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded
+from z4sql.cli.dev.local_cluster import PeerProcess
+from z4sql.client import AccessDenied, Conflict, InvalidArgument, NewTask, Quota, QuotaExceeded
 from z4sql.proto import z4_pb2 as pb
 
 pytestmark = pytest.mark.system
-
-TOKENS = {name: "z4_" + name[0] * 43 for name in ("root", "a", "b")}
 
 
 @pytest.fixture(scope="module")
 def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     with start_peer(tmp_path_factory.mktemp("quotas"), sql=False) as started:
         yield started
-
-
-@contextmanager
-def start_peer(directory: Path, *, sql: bool) -> Iterator[PeerProcess]:
-    lines = ['peer_token = "between peers"']
-    for name, token in TOKENS.items():
-        lines += [f"[users.{name}]", f'tokens = ["{token_hash(token).hex()}"]']
-        lines += (
-            ['roles = ["admin"]'] if name == "root" else ['roles = ["operate"]', f'namespaces = ["{name}_*"]']
-        )
-        (directory / name).write_text(token)
-    (directory / "access.toml").write_text("\n".join(lines))
-    with LocalCluster(directory, free_ports(1), sql=sql) as cluster:
-        (only,) = cluster.peers
-        only.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
-        cluster.form()
-        yield only
-        assert "call_failed" not in only.log.read_text()
-
-
-def connect(peer: PeerProcess, user: str) -> Client:
-    return Client(peer.service_address, token=TOKENS[user], rpc_timeout=HANG_TIMEOUT_S)
-
-
-def post(peer: PeerProcess, user: str, path: str, body: object = None) -> tuple[int, str]:
-    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS[user]}"}
-    data = None if body is None else json.dumps(body).encode()
-    try:
-        with urlopen(
-            Request(f"http://{peer.service_address}/{path}", data, headers), timeout=HANG_TIMEOUT_S
-        ) as response:
-            return response.status, response.read().decode()
-    except HTTPError as error:
-        with error:
-            return error.code, error.read().decode()
 
 
 def run_z4t(peer: PeerProcess, *arguments: str) -> tuple[int, str]:

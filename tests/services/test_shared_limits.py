@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from tests.delivery.streams import Stream
-from tests.services.test_namespaces_quotas import TOKENS, connect, post, start_peer
+from tests.services.tenant_peer import TOKENS, connect, post, start_peer
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import NewTask

@@ -15,7 +15,7 @@ import pymysql
 import pymysql.cursors
 import pytest
 
-from tests.system.idle_process import IdleProcess
+from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask

@@ -15,9 +15,9 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.delivery.test_loads import ELECTION_TIMEOUT_S
+from tests.delivery.elections import ELECTION_TIMEOUT_S
 from tests.metrics import read_metrics
-from tests.system.idle_process import IdleProcess
+from tests.system.support.idle_process import IdleProcess
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask

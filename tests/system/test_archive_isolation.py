@@ -11,7 +11,7 @@ import grpc
 import pymysql
 import pytest
 
-from tests.system.releases import ROOT, run_source
+from tests.system.support.releases import ROOT, run_source
 from z4sql.archive import archiver as archive
 from z4sql.archive.paths import format_folder_name
 from z4sql.cli import z4

@@ -5,76 +5,14 @@ The tests also check that a query cannot read a file directly by its path.
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pymysql
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
-from z4sql.client import Client
+from tests.system.support.archives import check_archived_tasks, query, start_peer
 
 pytestmark = pytest.mark.system
-
-NAMESPACE = "mail/ü=1"
-METADATA = {"user_id": "ada@example.com", "é": "ü", "b": '"', "aa": "", "template": "welcome"}
-BOUNDS = f"namespace = '{NAMESPACE}' AND deliver_at >= '2000-01-01'"
-
-
-def query(peer: PeerProcess, sql: str) -> list[tuple[Any, ...]]:
-    with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
-        cursor = connection.cursor()
-        cursor.execute("SET z4_consistency = 'linearizable'")
-        cursor.execute(sql)
-        return list(cursor.fetchall())
-
-
-@contextmanager
-def start_peer(directory: Path, location: str) -> Iterator[PeerProcess]:
-    """Run a cluster of one peer that serves the archive at `location`."""
-
-    def is_sql_ready() -> bool:
-        with suppress(pymysql.Error):
-            return bool(query(peer, "SELECT COUNT(*) FROM namespaces"))
-        return False
-
-    with LocalCluster(directory, free_ports(1)) as cluster:
-        (peer,) = cluster.peers
-        peer.environment["Z4_ARCHIVE_LOCATION"] = location
-        cluster.form()
-        wait_for(is_sql_ready, "SQL")
-        yield peer
-
-
-def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str]:
-    """Archive a done, a dead and a canceled task of the same user, and return their IDs."""
-    with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
-        client.namespaces.set(NAMESPACE, ack_deadline=timedelta(hours=1))
-        client.create(NAMESPACE, metadata=METADATA, payload=b"Hi", priority=3, group="g", batch="b")
-        with client.consume(NAMESPACE) as tasks:
-            deliveries = iter(tasks)
-            (done := next(deliveries)).ack(result=b"sent")
-            client.create(NAMESPACE, metadata=METADATA, unique_key="u")
-            (dead := next(deliveries)).dead("no such mailbox")
-        canceled = client.create(NAMESPACE, metadata=METADATA, delay=timedelta(days=1))
-        client.cancel(NAMESPACE, canceled)
-    command = ["archive", "-t", peer.service_address, "--to", location, "--format", kind, "--once"]
-    subprocess.run([sys.executable, "-m", "z4sql.cli.z4", *command], check=True)
-    return [done.task.id, dead.task.id, canceled]
-
-
-def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
-    archive_three_tasks(peer, location, kind)
-    assert query(peer, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
-    live = query(peer, f"SELECT * FROM tasks WHERE {BOUNDS} ORDER BY id")
-    assert len(live) == 3
-    assert query(peer, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live
 
 
 @pytest.mark.parametrize("kind", ["delta", "parquet"])

@@ -27,7 +27,7 @@ import pytest
 from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.archive import archiver
 from z4sql.archive.archiver import Archiver

@@ -24,7 +24,8 @@ from raftcore.storage.base import Seed
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
-from tests.system.releases import run_source, source_of
+from tests.system.support.backups import restored
+from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.backup.format import BackupInfo, write_backup
@@ -50,11 +51,6 @@ class CallLost(grpc.RpcError):
 
     def trailing_metadata(self) -> None:
         return None
-
-
-def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
-    directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
-    return run_cli("z4", "restore", file, *directories, *flags)
 
 
 def rows(peer: PeerProcess, table: str) -> list[tuple[object, ...]]:

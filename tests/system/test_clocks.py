@@ -17,9 +17,9 @@ import grpc
 import pytest
 
 from tests.samples import first_seed
-from tests.system.acknowledged import Ledger, Writer, tasks_of
-from tests.system.clocked_server import ERRORS, ERRORS_FILE
-from tests.system.peers import FaultyCluster, PeerProcess, info_of
+from tests.system.support.acknowledged import Ledger, Writer, tasks_of
+from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
+from tests.system.support.peers import FaultyCluster, PeerProcess, info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
@@ -40,7 +40,7 @@ class WrongClock:
         self._file = directory / f"clock-{peer.name}"
         self._file.write_bytes(ERRORS.pack(0, 0, 0, 0))
         peer.environment |= {ERRORS_FILE: str(self._file), "PYTHONPATH": str(ROOT)}
-        peer.program = [sys.executable, "-m", "tests.system.clocked_server"]
+        peer.program = [sys.executable, "-m", "tests.system.support.clocked_server"]
 
     def jump(self, offset_s: float, *, uptime_s: float = 0) -> None:
         """Set the wall clock `offset_s` seconds ahead of the real time, and the uptime `uptime_s` seconds."""

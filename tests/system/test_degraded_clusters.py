@@ -8,10 +8,10 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.client.typescript_package import install_package
-from tests.system.fleet import Fleet
-from tests.system.load_balancer import LoadBalancer
-from tests.system.peers import FaultyCluster, info_of
-from tests.system.releases import LAST, run_source, source_of
+from tests.system.support.fleet import Fleet
+from tests.system.support.load_balancer import LoadBalancer
+from tests.system.support.peers import FaultyCluster, info_of
+from tests.system.support.releases import LAST, run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Overloaded
 

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.samples import first_seed
-from tests.system.acknowledged import Ledger, Writer
-from tests.system.disks import LoopDisk, SmallDisk, newest_wal, truncate
-from tests.system.peers import SYNCS, FaultyCluster, info_of, injected, needs_root
+from tests.system.support.acknowledged import Ledger, Writer
+from tests.system.support.disks import LoopDisk, SmallDisk, newest_wal, truncate
+from tests.system.support.peers import SYNCS, FaultyCluster, info_of, injected, needs_root
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.system

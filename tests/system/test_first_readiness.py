@@ -13,7 +13,7 @@ from raftcore import Host, HostConfig
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.registry import Registry
 from tests.ports import free_address
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of
+from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import Client
 from z4sql.cluster.peer_state import PeerState

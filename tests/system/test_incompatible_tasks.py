@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.app.test_deploys import PATIENCE, working
+from tests.app.workers import PATIENCE, working
 from tests.metrics import read_metrics
-from tests.system.peers import FaultyCluster, FaultyPeer
+from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.waiting import until
 from z4sql.app import App
 from z4sql.client import Snooze, current_attempt

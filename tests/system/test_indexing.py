@@ -15,8 +15,8 @@ import pytest
 
 from raftcore import Batch, Store
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of
-from tests.system.releases import LAST, ROOT, restart_with, run_source, source_of
+from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
+from tests.system.support.releases import LAST, ROOT, restart_with, run_source, source_of
 from tests.tasks.search_index import audit_search_index
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check

@@ -10,7 +10,7 @@ import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
-from tests.system.peers import readiness
+from tests.system.support.peers import readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports

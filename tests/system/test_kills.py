@@ -16,10 +16,10 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.samples import first_seed
-from tests.system.acknowledged import Writer
-from tests.system.idle_process import IdleProcess
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of
-from tests.system.syncs import CountedSyncs
+from tests.system.support.acknowledged import Writer
+from tests.system.support.idle_process import IdleProcess
+from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
+from tests.system.support.syncs import CountedSyncs
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from tests.system.ledger import (
+from tests.system.support.ledger import (
     Canceled,
     Created,
     Delivered,
@@ -25,7 +25,7 @@ from tests.system.ledger import (
     Skips,
     Step,
 )
-from tests.system.ledger_checks import DISCONNECT_DETAIL, TIMED_OUT, Limits, violations
+from tests.system.support.ledger_checks import DISCONNECT_DETAIL, TIMED_OUT, Limits, violations
 from z4sql.tasks.formats.events import MAX_EVENTS
 
 S = 1_000_000

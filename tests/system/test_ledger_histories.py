@@ -1,7 +1,7 @@
 """Tests that no task is lost, delivered early or leased twice at a time while peers fail.
 
 Producers retry by request ID. Consumers ack, nack, extend, overrun their leases, abandon them or disconnect.
-Peers are killed, suspended, drained and partitioned. `tests.system.ledger_checks` checks the recorded
+Peers are killed, suspended, drained and partitioned. `tests.system.support.ledger_checks` checks the recorded
 history.
 
 A failure prints its seed and saves the history. To replay it, run
@@ -19,21 +19,18 @@ from pathlib import Path
 import pytest
 
 from tests.samples import first_seed
-from tests.system.ledger import History
-from tests.system.ledger_checks import violations
-from tests.system.ledger_planted import PLANTED
-from tests.system.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, observe
-from tests.system.peers import FaultyCluster, needs_root
+from tests.system.support.ledger import History
+from tests.system.support.ledger_checks import violations
+from tests.system.support.ledger_planted import PLANTED
+from tests.system.support.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, observe
+from tests.system.support.peers import FaultyCluster, needs_root
+from tests.system.support.seeds import chosen_seed
 
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"
 LONG_SEEDS = range(first_seed(), first_seed() + 4)
-
-
-def chosen_seed() -> int:
-    return int(os.environ.get("LEDGER_SEED", first_seed()))
 
 
 def seeds() -> list[int]:
@@ -79,7 +76,7 @@ def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rul
         print(f"seed {seed}; replay: LEDGER_SEED={seed} pytest {HERE} -m '' -k {defect}")
         with FaultyCluster(tmp_path / str(seed), sql=True) as cluster:
             for peer in cluster.members:
-                peer.program = [sys.executable, "-m", "tests.system.ledger_planted", defect]
+                peer.program = [sys.executable, "-m", "tests.system.support.ledger_planted", defect]
             cluster.form()
             found = violations(*observe(cluster, seed, [], calm_s=3.0, min_deliveries=150), LIMITS)
         print("\n".join(found[:20]))
@@ -104,7 +101,14 @@ def test_invariants_hold_under_partitions(tmp_path: Path, seed: int) -> None:
             pytest.skip(f"{error.filename} is not installed")
         if probe.returncode:
             pytest.skip(f"no network namespaces with bridges here: {probe.stderr.strip()}")
-    actions = [sys.executable, "-m", "tests.system.ledger_run", str(seed), ",".join(names), str(tmp_path)]
+    actions = [
+        sys.executable,
+        "-m",
+        "tests.system.support.ledger_run",
+        str(seed),
+        ",".join(names),
+        str(tmp_path),
+    ]
     done = subprocess.run([*fresh, *actions], cwd=ROOT, capture_output=True, text=True, check=False)
     print(done.stdout, f"replay: {' '.join([*fresh, *actions])}", sep="\n")
     assert done.returncode == 0, done.stdout + done.stderr

@@ -18,9 +18,9 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.client.typescript_package import install_package
 from tests.metrics import read_metrics
-from tests.system.fleet import Fleet
-from tests.system.load_balancer import HIDDEN_HOST, LoadBalancer
-from tests.system.peers import FaultyCluster, FaultyPeer, readiness
+from tests.system.support.fleet import Fleet
+from tests.system.support.load_balancer import HIDDEN_HOST, LoadBalancer
+from tests.system.support.peers import FaultyCluster, FaultyPeer, readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import AsyncClient, Client, Outcome, TaskFailed
 from z4sql.client.access import Access

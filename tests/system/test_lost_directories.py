@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.peers import FaultyCluster, info_of
+from tests.system.support.peers import FaultyCluster, info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.client import Client, OutcomeUnknown, Unavailable

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import (
+from tests.system.support.backups import restored
+from tests.system.support.peers import FaultyCluster, FaultyPeer
+from tests.system.support.releases import (
     LAST,
     ROOT,
     UNSUPPORTED,
@@ -22,7 +23,6 @@ from tests.system.releases import (
     source_of,
     versions_of,
 )
-from tests.system.test_backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from tests.system.peers import FaultyCluster
-from tests.system.releases import ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.support.peers import FaultyCluster
+from tests.system.support.releases import ROOT, restart_with, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome
 from z4sql.delivery.sessions import LONG_RECONNECT_TIMEOUT_S

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.partitions import SCENARIOS
-from tests.system.peers import needs_root
+from tests.system.support.partitions import SCENARIOS
+from tests.system.support.peers import needs_root
 
 pytestmark = pytest.mark.system
 
@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def run(names: list[str], directory: Path, timeout_s: float) -> None:
     """Run the named scenarios sequentially on one cluster, in a temporary network namespace."""
-    words = [sys.executable, "-m", "tests.system.partitions", ",".join(names), str(directory)]
+    words = [sys.executable, "-m", "tests.system.support.partitions", ",".join(names), str(directory)]
     # The PID namespace ensures that the peers exit with the scenario, even if it crashes.
     fresh = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"]
     try:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import wait_for
 from z4sql.cli.dev.local_cluster import find_busy_ports, free_ports, is_serving_sql
 from z4sql.client import Client

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pymysql
 import pytest
 
-from tests.proto.test_fields import cluster, query  # noqa: F401 - a fixture
+from tests.sql_cluster import cluster, query  # noqa: F401 - a fixture
 from z4sql.client import NewTask
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster

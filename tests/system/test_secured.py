@@ -22,7 +22,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.delivery.streams import Stream
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash

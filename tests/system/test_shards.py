@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.system.peers import FaultyCluster, info_of
+from tests.system.support.peers import FaultyCluster, info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.peers import needs_root
+from tests.system.support.peers import needs_root
 
 pytestmark = pytest.mark.system
 
@@ -23,6 +23,6 @@ def test_cluster_forms_and_fails_over_with_200_ms_of_network_delay(tmp_path: Pat
     probe = subprocess.run([*isolated, "ip", "tuntap", "add", "mode", "tun"], capture_output=True, text=True)
     if probe.returncode:
         pytest.skip(f"no network namespaces with TUN devices here: {probe.stderr.strip()}")
-    scenario = [sys.executable, "-m", "tests.system.slow_network", str(tmp_path)]
+    scenario = [sys.executable, "-m", "tests.system.support.slow_network", str(tmp_path)]
     done = subprocess.run([*isolated, *scenario], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -20,9 +20,9 @@ import pytest
 
 from raftcore.storage.kv import Batch, Store, StoreOptions
 from tests.api_errors import raises_api_error
-from tests.system.acknowledged import Ledger, Writer, create
-from tests.system.disks import SmallDisk
-from tests.system.peers import FaultyCluster, FaultyPeer, needs_root
+from tests.system.support.acknowledged import Ledger, Writer, create
+from tests.system.support.disks import SmallDisk
+from tests.system.support.peers import FaultyCluster, FaultyPeer, needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, NewTask, Overloaded, Z4Error

@@ -28,8 +28,8 @@ import pytest
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
-from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.standby_app import remind
+from tests.system.support.peers import FaultyCluster, FaultyPeer
+from tests.system.support.standby_app import remind
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.backup.restore import create_single_peer_cluster
@@ -121,7 +121,7 @@ class Regions(FaultyCluster):
 
 @contextmanager
 def run_worker(endpoints: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-m", "z4sql.app", "tests.system.standby_app:app"]
+    command = [sys.executable, "-m", "z4sql.app", "tests.system.support.standby_app:app"]
     environment = os.environ | {"Z4_ENDPOINT": endpoints}
     with (
         output.open("ab") as stdout,

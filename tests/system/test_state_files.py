@@ -17,9 +17,9 @@ import pymysql
 import pytest
 
 from tests.metrics import read_metrics, sample_metrics
-from tests.system.acknowledged import NAMESPACE, Writer
-from tests.system.disks import flip_byte
-from tests.system.peers import FaultyCluster, FaultyPeer, info_of, readiness
+from tests.system.support.acknowledged import NAMESPACE, Writer
+from tests.system.support.disks import flip_byte
+from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of, readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t

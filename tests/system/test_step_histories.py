@@ -1,6 +1,7 @@
 """Checks the steps and sleeps of typed tasks while workers freeze and die, and the leader is killed.
 
-`tests.system.ledger_checks` checks the same two rules for consumers that call `AsyncDelivery.store_step`.
+`tests.system.support.ledger_checks` checks the same two rules for consumers that call
+`AsyncDelivery.store_step`.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.peers import FaultyCluster
-from tests.system.step_jobs import SLEEP_S, Event, build_app
+from tests.system.support.peers import FaultyCluster
+from tests.system.support.step_jobs import SLEEP_S, Event, build_app
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Task
 
@@ -90,7 +91,7 @@ def observe(cluster: FaultyCluster, directory: Path) -> list[str]:
     with ExitStack() as stack:
 
         def start_worker() -> subprocess.Popen[bytes]:
-            command = [sys.executable, "-m", "z4sql.app", "tests.system.step_jobs:app", "--lease=3"]
+            command = [sys.executable, "-m", "z4sql.app", "tests.system.support.step_jobs:app", "--lease=3"]
             variables = {"Z4_ENDPOINT": ",".join(addresses), "PYTHONPATH": str(Path(__file__).parents[2])}
             variables["STEP_JOBS_WORKER"] = name = f"worker{len(names)}"
             worker = stack.enter_context(subprocess.Popen(command, cwd=directory, env=os.environ | variables))
@@ -143,6 +144,6 @@ def test_stored_steps_never_run_again_and_lost_leases_store_none(tmp_path: Path)
 def test_checker_detects_an_injected_server_bug(tmp_path: Path, defect: str, rule: str) -> None:
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
-            peer.program = [sys.executable, "-m", "tests.system.ledger_planted", defect]
+            peer.program = [sys.executable, "-m", "tests.system.support.ledger_planted", defect]
         cluster.form()
         assert any(violation.endswith(rule) for violation in observe(cluster, tmp_path))

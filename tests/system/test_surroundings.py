@@ -15,7 +15,7 @@ import grpc
 import pymysql
 import pytest
 
-from tests.system.peers import children_of
+from tests.system.support.peers import children_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli import z4t

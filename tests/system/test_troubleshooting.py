@@ -25,10 +25,10 @@ from kombu import pools
 from opentelemetry import trace
 
 from tests.cli.runner import run_cli
-from tests.contrib.test_failures import run_worker
+from tests.contrib.shop_workers import run_worker
 from tests.diagnostics.brevity import check_brevity
-from tests.system.releases import ROOT
-from tests.system.test_backups import restored
+from tests.documents.troubleshooting import SEARCH, STATEMENTS
+from tests.system.support.backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
@@ -37,15 +37,6 @@ from z4sql.diagnostics.alerts import MIN_FAILING_TASKS
 
 pytestmark = pytest.mark.system
 
-GUIDE = (ROOT / "docs/how-to/troubleshoot-tasks.md").read_text()
-STATEMENTS = {
-    int(section.partition(".")[0]): re.findall(r"```sql\n(.*?)```", section, re.DOTALL)
-    for section in re.split(r"^## (?=\d+\.)", GUIDE, flags=re.MULTILINE)[1:]
-}
-"""The statements of the guide, by the number of their question. The search at its top counts as 1."""
-SEARCH = re.search(r"```sql\n(.*?)```", GUIDE, re.DOTALL)[1].replace("Ada@Example", "ada@example")
-# The staged applications share their customers.
-STATEMENTS[1] = [SEARCH.replace("WHERE", "WHERE namespace LIKE 'shop.%' AND")]
 TOKEN, PASSWORD = new_token(), "secret"
 CUSTOMERS = [f"customer{number}@example.com" for number in range(MIN_FAILING_TASKS + 1)]
 TRACE_ID = 0x4BF92F3577B34DA6A3CE929D0E0E4736

@@ -11,11 +11,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.ledger_run import FAULTS, judge
-from tests.system.peers import FaultyCluster, FaultyPeer
-from tests.system.releases import LAST, ROOT, UNSUPPORTED, restart_with, run_source, source_of, versions_of
-from tests.system.retries import NAMESPACE, Retries
-from tests.system.test_ledger_histories import chosen_seed
+from tests.system.support.ledger_run import FAULTS, judge
+from tests.system.support.peers import FaultyCluster, FaultyPeer
+from tests.system.support.releases import (
+    LAST,
+    ROOT,
+    UNSUPPORTED,
+    restart_with,
+    run_source,
+    source_of,
+    versions_of,
+)
+from tests.system.support.retries import NAMESPACE, Retries
+from tests.system.support.seeds import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.check import EQUAL, check

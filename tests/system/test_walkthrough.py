@@ -18,8 +18,8 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.metrics import sample_metrics
-from tests.system.idle_process import within
-from tests.system.peers import info_of
+from tests.system.support.idle_process import within
+from tests.system.support.peers import info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import read_backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.releases import ROOT
+from tests.system.support.releases import ROOT
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.testing import TestCluster

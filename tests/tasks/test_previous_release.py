@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 
 from raftcore.core.codec import decode_group
 from raftcore.core.types import EntryKind
-from tests.system.releases import LAST, source_of
+from tests.system.support.releases import LAST, source_of
 from tests.tasks.random_log import RandomLog
 from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb

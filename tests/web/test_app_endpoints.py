@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import http.client
 import json
 import re
 import resource
@@ -31,8 +30,9 @@ from raftcore.host.config import HostConfig
 from raftcore.host.host import Host
 from raftcore.replica import ReplicaStatus
 from tests.rpc.plain_calls import call
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.web.http_requests import send_http
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.cluster.peer_state import PeerState
@@ -43,48 +43,8 @@ from z4sql.rpc.health import Health
 
 pytestmark = pytest.mark.system
 
-JSON = {"content-type": "application/json"}
 CREATE = "/z4.Collection/CreateTask"
 READER, PRODUCER, PARTIAL = (new_token() for _ in range(3))
-
-
-class HttpResponse:
-    def __init__(self, response: http.client.HTTPResponse) -> None:
-        self.status = response.status
-        self.headers = response.headers
-        self.text = response.read().decode()
-
-    @property
-    def content(self) -> dict[str, object]:
-        found = json.loads(self.text)
-        assert isinstance(found, dict)
-        return found
-
-
-def send_http(
-    port: int,
-    path: str,
-    body: object = None,
-    headers: dict[str, str] | None = None,
-    method: str = "",
-) -> HttpResponse:
-    """Send an HTTP request and return the response.
-
-    ``body`` is bytes, an iterable of chunks, or a dict to send as JSON. The method defaults to GET without a
-    body and to POST with one.
-    """
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)
-    try:
-        sent = json.dumps(body).encode() if isinstance(body, dict) else body
-        connection.request(
-            method or ("GET" if body is None else "POST"),
-            path,
-            sent,  # type: ignore[arg-type]
-            {**(JSON if body is not None else {}), **(headers or {})},
-        )
-        return HttpResponse(connection.getresponse())
-    finally:
-        connection.close()
 
 
 @pytest.fixture(scope="module")

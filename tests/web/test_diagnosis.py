@@ -20,6 +20,7 @@ import pytest
 
 from tests.diagnostics.brevity import check_brevity
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.web.sql_queries import query
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
 from z4sql.app.policies import PolicyReconciler
@@ -37,13 +38,6 @@ pytestmark = pytest.mark.system
 ROLES = {"root": 'roles = ["admin"]', "ada": 'roles = ["operate"]\nnamespaces = ["a.*"]'}
 TOKENS = {name: new_token() for name in ROLES}
 HOUR = timedelta(hours=1)
-
-
-def query(port: int, sql: str, user: str = "root", password: str = "") -> list[tuple[Any, ...]]:
-    with pymysql.connect(host="127.0.0.1", port=port, user=user, password=password, database="z4") as link:
-        cursor = link.cursor()
-        cursor.execute(sql)
-        return list(cursor.fetchall())
 
 
 def explain(port: int, namespace: str, task_id: str, user: str = "root", password: str = "") -> str:

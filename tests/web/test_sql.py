@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from tests.system.idle_process import within
-from tests.system.peers import children_of, info_of
+from tests.system.support.idle_process import within
+from tests.system.support.peers import children_of, info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.test_app_endpoints import send_http
+from tests.web.http_requests import send_http
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask, Outcome

@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 
 from h2rpc.listener import ALPN
 from tests.cli.runner import run_cli
-from tests.raftcore.transport.test_grpc import heartbeat, station
+from tests.raftcore.transport.endpoints import heartbeat, station
 from tests.waiting import until
 from z4sql.access import certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cli.cluster.test_members import responding
-from tests.system.idle_process import within
+from tests.cli.cluster.stub_peer import responding
+from tests.system.support.idle_process import within
 from z4sql.cli.cluster.check import (
     DIFFERENT,
     EQUAL,

@@ -32,7 +32,7 @@ from tests.contrib.celery.application import (
     run_worker,
     total,
 )
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash

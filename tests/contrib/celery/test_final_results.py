@@ -18,6 +18,7 @@ from celery.result import AsyncResult
 
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import Shop, add, echo, read_lines, run_worker
+from tests.contrib.celery.results import describe
 from tests.servers import run_redis
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Conflict, PreconditionFailed
@@ -49,12 +50,6 @@ def shop(cluster: TestCluster, backend: str) -> Iterator[Shop]:
 
 def start_worker(shop: Shop, log: Path, *options: str, **settings: Any) -> Any:
     return run_worker(shop.url, log, *options, backend=shop.backend, **settings)
-
-
-def describe(result: AsyncResult) -> str:
-    """Return the stored state and the class of its value. `AsyncResult` would cache a final state."""
-    meta = result.backend.get_task_meta(result.id, cache=False)
-    return f"{meta['status']} {type(meta['result']).__name__}"
 
 
 def wait_until(result: AsyncResult, expected: str) -> None:

@@ -16,9 +16,9 @@ from celery.exceptions import BackendError, ChordError, NotRegistered, TaskError
 
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import create_app, echo, read_lines, run_worker
-from tests.contrib.celery.test_final_results import describe
+from tests.contrib.celery.results import describe
 from tests.servers import run_redis
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports

@@ -15,7 +15,7 @@ import pytest
 from kombu.exceptions import OperationalError
 
 from tests.contrib.celery.application import Shop, add, create_app
-from tests.system.peers import FaultyCluster
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Client
 from z4sql.client.errors import OutcomeUnknown, Unavailable

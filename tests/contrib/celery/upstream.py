@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from benchmarks.processes import connect_when_listening
+from tests.ports import connect_when_listening
 from z4sql.testing import TestCluster
 from z4sql.testing.ports import free_ports
 

@@ -35,15 +35,17 @@ from raftcore.cluster.placement import (
     plan,
 )
 from raftcore.core.types import Member, Membership, NodeId, ShardId
+from tests.raftcore.cluster.planted_bugs import (
+    FIRST,
+    KEYS,
+    SESSIONS,
+    move_copies_for_the_least_gain,
+    spread_votes_for_the_least_gain,
+)
 
 pytestmark = pytest.mark.fast
 
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
-FIRST, KEYS, SESSIONS = ShardId(1), ShardId(3), ShardId(4)
-"""The IDs of the three test shards.
-
-Every host has a replica of the first two, but only some hosts have a replica of `SESSIONS`.
-"""
 ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e", "zone=3"))
 MAX_STEPS = 100
 
@@ -323,21 +325,6 @@ def take_a_vote_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(placement._VoterPlanner, "__init__", init)
 
 
-def spread_votes_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Inject a bug that keeps changing the voters for a negligible gain (CockroachDB #104292).
-
-    With this bug, the planner never runs out of steps.
-    """
-    original = placement._VoterPlanner.steps
-
-    def steps(self: placement._VoterPlanner) -> object:
-        yield from original(self)
-        for name in sorted(self._spare):
-            yield PromoteReplica(FIRST, name)
-
-    patch.setattr(placement._VoterPlanner, "steps", steps)
-
-
 def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None:
     """Inject a bug that removes a replica before its replacement exists (NATS #4420)."""
     original = placement._ReplicaPlanner.steps
@@ -346,22 +333,6 @@ def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None
         for name in sorted(self._voting - self._eligible - {self._leader}):
             yield RemoveReplica(self._shard, name)
         yield from original(self)
-
-    patch.setattr(placement._ReplicaPlanner, "steps", steps)
-
-
-def move_copies_for_the_least_gain(patch: pytest.MonkeyPatch) -> None:
-    """Inject a bug that makes replicas move back and forth between hosts (CockroachDB #51867).
-
-    The buggy planner keeps adding replicas to any host that has fewer than the others.
-    """
-    original = placement._ReplicaPlanner.steps
-
-    def steps(self: placement._ReplicaPlanner) -> object:
-        yield from original(self)
-        others = self._hosts.in_use & self._hosts.present - self._voting - self._learners
-        for name in sorted(others):
-            yield AddReplica(self._shard, self._hosts.members[name], voter=False)
 
     patch.setattr(placement._ReplicaPlanner, "steps", steps)
 

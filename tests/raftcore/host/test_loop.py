@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import threading
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -16,6 +15,7 @@ from raftcore.core.types import Entry, EntryKind, Role
 from raftcore.host.host import Host
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.transport.base import Invitation, PeerRejected
+from tests.raftcore.host.commands import command
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 from tests.waiting import HANG_TIMEOUT_S
@@ -27,15 +27,6 @@ async def host(tmp_path: Path) -> AsyncIterator[Host]:
     await host.start(bootstrap=True)
     yield await led(host)
     await host.stop()
-
-
-async def command(host: Host, *words) -> object:
-    future = asyncio.get_running_loop().create_future()
-    host.propose(json.dumps(words).encode(), future.set_result)
-    outcome = await asyncio.wait_for(future, HANG_TIMEOUT_S)
-    if isinstance(outcome, Exception):
-        raise outcome
-    return json.loads(outcome)
 
 
 async def test_proposed_command_returns_its_result(host: Host) -> None:

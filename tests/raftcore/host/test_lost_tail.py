@@ -13,7 +13,7 @@ import json
 import pytest
 
 from tests.raftcore.host.peers import Peer, form, leader_of
-from tests.system.disks import newest_wal, truncate
+from tests.system.support.disks import newest_wal, truncate
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system

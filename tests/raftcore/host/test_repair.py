@@ -26,7 +26,7 @@ from raftcore.storage.tables import RocksTable
 from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_of, is_leader
 from tests.raftcore.host.parent_shard import Parent, add_up_to, hand_over, join, total
-from tests.system.disks import flip_byte, newest_wal, truncate
+from tests.system.support.disks import flip_byte, newest_wal, truncate
 from tests.waiting import until
 
 ROWS = {b"row%03d" % number: Random(number).randbytes(1000) for number in range(100)}

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
-from tests.system.idle_process import IdleProcess
+from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system

@@ -9,8 +9,9 @@ from pathlib import Path
 import structlog
 
 from raftcore.host.host import Host
+from tests.raftcore.host.commands import command
 from tests.raftcore.host.dict_machine import DictMachine
-from tests.raftcore.host.test_loop import command, config_of, led
+from tests.raftcore.host.led_host import config_of, led
 from tests.waiting import HANG_TIMEOUT_S
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftcore.kv import machine, quotas
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.storage.tables import RocksTable
-from tests.raftcore.kv.test_machine import Batch, Command, Delete, Driver, EndLease, Lease, Set, Sweep
+from tests.raftcore.kv.driver import Batch, Command, Delete, Driver, EndLease, Lease, Set, Sweep
 
 pytestmark = pytest.mark.system
 

@@ -23,8 +23,8 @@ from rocksdict import Cache
 
 from raftcore.core.errors import Corrupt, DataLost, DiskFull, Stalled, StorageError
 from raftcore.storage.kv import Batch, Store, StoreOptions, storage_error
-from tests.system.disks import SmallDisk, flip_byte, newest_wal
-from tests.system.peers import needs_root
+from tests.system.support.disks import SmallDisk, flip_byte, newest_wal
+from tests.system.support.peers import needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.system

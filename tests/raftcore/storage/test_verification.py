@@ -14,7 +14,7 @@ from raftcore.core.errors import Corrupt, StorageError
 from raftcore.storage.kv import Batch, Store, StoreOptions
 from raftcore.storage.verification import verify_checkpoint, verify_in_background
 from tests.samples import first_seed
-from tests.system.disks import flip_byte
+from tests.system.support.disks import flip_byte
 
 
 def create_checkpoint(directory: Path, random: Random, value_bytes: int) -> dict[bytes, bytes]:

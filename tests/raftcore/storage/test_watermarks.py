@@ -24,7 +24,7 @@ from raftcore.storage.watermark import ReplicaId, Watermarks
 from raftcore.storage.watermark_file import DAMAGED, WatermarkFile, open_log_store
 from tests.raftcore.storage.conformance import NODE, entries_in, membership_of, write_of
 from tests.samples import first_seed, repeats
-from tests.system.disks import newest_wal
+from tests.system.support.disks import newest_wal
 
 pytestmark = pytest.mark.system
 

@@ -16,7 +16,7 @@ from h2rpc.grpc_messages import CallEnded
 from raftcore.transport.base import PeerRejected, Unreachable
 from raftcore.transport.frames import encode_frame
 from raftcore.transport.grpc_transport import SERVICE, GrpcTransport
-from tests.raftcore.transport.test_grpc import heartbeat, station
+from tests.raftcore.transport.endpoints import heartbeat, station
 from tests.waiting import until
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context

@@ -11,7 +11,7 @@ from raftcore.core.errors import BadFrame
 from raftcore.core.types import NodeId
 from raftcore.transport import snapshot_stream
 from raftcore.transport.base import PeerRejected, Unreachable
-from tests.raftcore.transport.test_grpc import append, heartbeat, station
+from tests.raftcore.transport.endpoints import append, heartbeat, station
 from tests.waiting import until
 
 CONTENT = bytes(range(256)) * 8_000

@@ -17,7 +17,7 @@ import pytest
 
 from raftcore.transport.base import HostInfo, MembershipClaim
 from raftcore.transport.grpc_transport import SERVICE
-from tests.raftcore.transport.test_grpc import append, heartbeat, station
+from tests.raftcore.transport.endpoints import append, heartbeat, station
 from tests.waiting import HANG_TIMEOUT_S, until
 
 LARGE = 150 << 20

@@ -20,13 +20,12 @@ from pathlib import Path
 import pymysql
 import pytest
 
+from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
 from tests.sql.clients.matrix_peer import EVERY_BYTE, MANY, USERS, MatrixPeer, matrix_peer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.client
 
-PROGRAMS = Path(__file__).with_name("programs")
-JDBC_JAR = Path("/usr/share/java/mariadb-java-client.jar")
 GO_LIBRARY = Path("/usr/share/gocode/src/github.com/go-sql-driver/mysql")
 _PARAMETER = "it's \\ ?"
 ProgramOutput = dict[str, list[str]]

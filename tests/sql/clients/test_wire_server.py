@@ -21,7 +21,7 @@ import pytest
 import uvloop
 
 from tests.sql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
-from tests.system.idle_process import within
+from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.sql.wire.stream import WireSettings
 

@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 
 from tests.sql.front_driver import FrontDriver
-from tests.sql.statements.test_client_statements import STATEMENTS
+from tests.sql.statements.client_statements import STATEMENTS
 from z4sql.sql.errors import SqlError
 from z4sql.sql.parser.grammar import MAX_NESTING, parse
 from z4sql.sql.parser.tokens import MAX_TEXT_BYTES

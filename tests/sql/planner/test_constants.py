@@ -17,8 +17,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
-from tests.sql.planner.test_results import NAMES, World
 from tests.sql.planner.time_functions import times
+from tests.sql.planner.world import NAMES, World
 from tests.sql.planner_tables import us
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import InvalidTemporal, SqlError, Unbounded

@@ -21,7 +21,7 @@ from pymysql.cursors import Cursor
 
 from tests.samples import sampled
 from tests.sql.corpus import TASKS
-from tests.sql.planner.test_results import HOUR, World
+from tests.sql.planner.world import HOUR, World
 from tests.sql.reference.comparison import CorpusCatalog, Z4Runner, rows_of_corpus
 from tests.sql.reference.reference_server import ReferenceServer
 from tests.waiting import HANG_TIMEOUT_S

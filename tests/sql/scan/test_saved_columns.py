@@ -17,7 +17,14 @@ import pytest
 from raftcore.core.errors import Stalled, StorageError
 from raftcore.storage.kv import Batch, Store
 from tests.samples import more_seeds
-from tests.sql.scan.test_cache import Pending, begin, finish, observed, random_request, set_clock
+from tests.sql.scan.cached_scans import (
+    Pending,
+    begin,
+    finish,
+    random_request,
+    set_clock,
+    start_process,
+)
 from tests.sql.service import DirectCopy
 from tests.tasks.life_history import SECOND_US, History
 from tests.tasks.stores import add_tasks
@@ -40,7 +47,6 @@ from z4sql.tasks.machine import TaskMachine
 
 pytestmark = pytest.mark.system
 
-SMALL = SegmentSettings(1 << 20, max_rows=16, small_rows=3, min_cached_rows=1, max_selected_rows=4)
 WHOLE = ScanRequest((TimeRange("n", MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),), ("state", member_column("k")))
 
 
@@ -49,14 +55,6 @@ def engine() -> Iterator[Engine]:
     created = Engine()
     yield created
     created.close()
-
-
-def start_process(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:
-    """Open the store in ``directory`` and restore its saved columns, as a starting process does."""
-    cache = SegmentCache(settings)
-    machine = observed(directory, cache)
-    cache.restore(machine.store)
-    return machine, cache
 
 
 def copy_after_crash(machine: TaskMachine, directory: Path) -> None:

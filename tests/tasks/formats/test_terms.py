@@ -10,8 +10,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.stalls.payloads import build_hostile_payloads
 from tests.celery_payloads import celery_payload
+from tests.tasks.hostile_payloads import build_hostile_payloads
 from z4sql.arguments import read_arguments
 from z4sql.tasks.formats import terms
 from z4sql.tasks.formats.model import NewTask

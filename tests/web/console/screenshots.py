@@ -20,7 +20,7 @@ from pathlib import Path
 from playwright.sync_api import Page, sync_playwright
 
 from tests.waiting import wait_for
-from tests.web.console.test_scenarios import CHROMIUM
+from tests.web.console.browser import CHROMIUM
 from z4sql.app import App
 from z4sql.testing import TestCluster
 

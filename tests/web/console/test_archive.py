@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from tests.system.test_archived_tasks import NAMESPACE, archive_three_tasks, query, start_peer
-from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS, explanation, find, title
+from tests.system.support.archives import NAMESPACE, archive_three_tasks, query, start_peer
+from tests.web.console.browser import CHROMIUM, TIMEOUT_MS, explanation, find, title
 from z4sql.client import Client
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]

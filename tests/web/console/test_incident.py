@@ -18,14 +18,14 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.waiting import wait_for
-from tests.web.console.test_scenarios import (
+from tests.web.console.browser import (
     AXE,
     CHROMIUM,
     MARKUP,
-    TIMEOUT_MS,
     find,
     find_violations,
     fits_window,
+    open_console,
     open_view,
     press,
     rows,
@@ -101,18 +101,6 @@ def incident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Incident]:
 def browser(incident: Incident) -> Iterator[Browser]:
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=CHROMIUM)
-
-
-@contextmanager
-def open_console(browser: Browser, cluster: TestCluster) -> Iterator[Page]:
-    problems: list[object] = []
-    with browser.new_page(viewport={"width": 1360, "height": 800}) as page:
-        page.set_default_timeout(TIMEOUT_MS)
-        page.on("pageerror", lambda error: problems.append(error))
-        page.goto(f"http://{cluster.address}/#/keys")
-        expect(title(page)).to_be_visible()
-        yield page
-    assert problems == []
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.documents.quickstart import MODULE, TRACEBACK, Quickstart
-from tests.web.console.test_scenarios import CHROMIUM, TIMEOUT_MS
+from tests.web.console.browser import CHROMIUM, TIMEOUT_MS
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 

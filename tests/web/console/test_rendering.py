@@ -13,8 +13,16 @@ import pytest
 from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
 
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.console.test_incident import open_console
-from tests.web.console.test_scenarios import CHROMIUM, MARKUP, explanation, open_view, press, rows, title
+from tests.web.console.browser import (
+    CHROMIUM,
+    MARKUP,
+    explanation,
+    open_console,
+    open_view,
+    press,
+    rows,
+    title,
+)
 from z4sql.client import NewTask
 from z4sql.testing import TestCluster
 

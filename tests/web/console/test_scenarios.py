@@ -12,7 +12,6 @@ import math
 import os
 import random
 import re
-import shutil
 import subprocess
 import sys
 import threading
@@ -31,7 +30,6 @@ from playwright.sync_api import (
     Browser,
     BrowserContext,
     ConsoleMessage,
-    Locator,
     Page,
     Response,
     Route,
@@ -40,14 +38,27 @@ from playwright.sync_api import (
 )
 
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.test_app_endpoints import HttpResponse, send_http
+from tests.web.console.browser import (
+    AXE,
+    CHROMIUM,
+    MARKUP,
+    TIMEOUT_MS,
+    explanation,
+    find,
+    find_violations,
+    fits_window,
+    open_view,
+    press,
+    rows,
+    title,
+)
+from tests.web.http_requests import HttpResponse, send_http
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app.policies import SCHEDULE_OPTIONS, TaskPolicy
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 from z4sql.proto.fields import HOLD_KEY
 
-CHROMIUM = shutil.which("chromium")
 pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
@@ -60,12 +71,7 @@ USERS = {
 PASSWORD = "correct horse: battery"
 LONG_NAME = "notifications_for_customers_" + "x" * 200
 ERROR = "connection to smtp.example.com:587 refused"
-MARKUP = "<img src=x onerror=alert(1)>"
 HOUR = timedelta(hours=1)
-AXE = Path(__file__).parents[3] / ".axe" / "node_modules" / "axe-core" / "axe.min.js"
-TIMEOUT_MS = HANG_TIMEOUT_S * 1000
-"""The guard against a hang. On a busy machine, the overview keeps its charts for up to a minute."""
-expect.set_options(timeout=TIMEOUT_MS)
 
 
 class ConsoleCluster:
@@ -225,46 +231,8 @@ def console(chromium: Browser, env: ConsoleCluster) -> Iterator[ConsoleBrowser]:
     assert console.problems == []
 
 
-def title(page: Page) -> Locator:
-    return page.locator("main h1").first
-
-
-def explanation(page: Page) -> Locator:
-    return page.locator(".explanation h2")
-
-
-def rows(page: Page) -> Locator:
-    return page.locator("main tbody tr")
-
-
-def fits_window(page: Page) -> bool:
-    """Return whether the page fits the width of its window."""
-    width = "document.documentElement.scrollWidth <= document.documentElement.clientWidth"
-    return bool(page.evaluate(width))
-
-
-def find_violations(page: Page) -> object:
-    """Return the accessibility rules that the page violates, with the offending elements."""
-    page.evaluate(AXE.read_text())
-    return page.evaluate(
-        """axe.run().then(({ violations }) => violations.map(({ id, nodes }) =>
-          [id, nodes.map(({ html }) => html.slice(0, 200))]))"""
-    )
-
-
 def read_clipboard(page: Page) -> str:
     return str(page.evaluate("navigator.clipboard.readText()"))
-
-
-def press(page: Page, name: str) -> None:
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def find(page: Page, text: str) -> None:
-    page.keyboard.press("/")
-    page.keyboard.type(text)
-    page.keyboard.press("Enter")
-    expect(title(page)).to_have_text("Tasks")
 
 
 def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
@@ -285,13 +253,6 @@ def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
         ),
         *(f"#/namespaces/{name}", f"#/tasks/{name}/{task.id}", f"#/tasks?ns={name}"),
     ]
-
-
-def open_view(page: Page, address: str) -> None:
-    """Navigate to a view and wait until it has rendered."""
-    page.evaluate("document.querySelector('main').replaceChildren()")
-    page.evaluate("address => { location.hash = address; dispatchEvent(new Event('hashchange')); }", address)
-    expect(page.locator("main:not([aria-busy])").locator("h1").first).to_be_visible()
 
 
 @pytest.mark.end_to_end

@@ -1,0 +1,1 @@
+"""The servers, load clients, workloads and reports that the benchmarks share."""

@@ -1,0 +1,48 @@
+"""A stub peer for the tests of administrative commands."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+from z4sql.proto import z4_pb2 as pb
+
+
+@contextmanager
+def responding(info: pb.ClusterInfo, **methods: bytes | str) -> Iterator[str]:
+    """Run a stub peer that reports `info`, and yield its address.
+
+    A method responds with its bytes, or with an internal error that has its text. Any other call closes the
+    connection, after which the stub fails every call, like a peer that has crashed.
+    """
+    crashed = threading.Event()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["content-length"]))
+            body = {
+                "GetClusterId": pb.ClusterId(cluster_id=info.cluster_id).SerializeToString(),
+                "GetClusterInfo": info.SerializeToString(),
+                **methods,
+            }.get(self.path.rpartition("/")[2])
+            if body is None or crashed.is_set():
+                crashed.set()
+                return
+            self.send_response(200 if isinstance(body, bytes) else 500)
+            self.end_headers()
+            if isinstance(body, str):
+                body = json.dumps({"code": "internal", "reason": "INTERNAL", "message": body}).encode()
+            self.wfile.write(body)
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}"
+        finally:
+            server.shutdown()

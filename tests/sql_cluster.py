@@ -1,0 +1,41 @@
+"""A `cluster` fixture that serves SQL, with helpers that run queries and z4t against it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pymysql
+import pytest
+
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.z4t import main
+from z4sql.testing import TestCluster
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
+        wait_for(lambda: is_serving_sql(started), "the SQL port")
+        yield started
+
+
+def is_serving_sql(cluster: TestCluster) -> bool:
+    with suppress(pymysql.OperationalError):
+        return bool(query(cluster, "SELECT COUNT(*) FROM namespaces"))
+    return False
+
+
+def query(cluster: TestCluster, sql: str, *arguments: object) -> list[dict[str, Any]]:
+    with (
+        pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
+        connection.cursor(pymysql.cursors.DictCursor) as cursor,
+    ):
+        cursor.execute("SET z4_consistency = 'linearizable'")
+        cursor.execute(sql, arguments)
+        return list(cursor.fetchall())
+
+
+def run_z4t(cluster: TestCluster, *arguments: object) -> None:
+    assert main(["-t", cluster.address, *map(str, arguments)]) == 0

@@ -1,0 +1,14 @@
+"""Restores a backup into the data directory of a peer."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+from tests.cli.runner import run_cli
+from z4sql.cli.dev.local_cluster import PeerProcess
+
+
+def restored(file: Path, peer: PeerProcess, *flags: str) -> subprocess.CompletedProcess[str]:
+    directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+    return run_cli("z4", "restore", file, *directories, *flags)

@@ -1,0 +1,61 @@
+"""Extracts earlier releases of z4 from the Git history and runs peers with them."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.git_history import COMMITS, extract_commit
+from tests.system.support.peers import FaultyCluster, info_of
+from tests.waiting import wait_for
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
+from z4sql.versions import RELEASES
+
+ROOT = Path(__file__).resolve().parents[3]
+LAST = RELEASES[-2].name
+"""The release from which this one can be upgraded."""
+UNSUPPORTED = RELEASES[-3].name
+"""The newest release whose data and peers this one rejects."""
+
+
+def source_of(release: str, directory: Path) -> Path:
+    """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
+    source_directory = directory / f"z4 {release}"
+    if not source_directory.exists():
+        try:
+            extract_commit(COMMITS[release], source_directory)
+        except (OSError, subprocess.CalledProcessError):
+            pytest.skip(f"this clone has no commit {COMMITS[release]}")
+    return source_directory
+
+
+def run_source(peer: PeerProcess, source: Path) -> None:
+    """Make the peer run the code in `source` from its next start, with the installed dependencies."""
+    peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+
+
+def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:
+    """Restart the named peer with the code in `source`."""
+    (peer,) = (peer for peer in cluster.members if peer.name == name)
+    peer.stop()
+    run_source(peer, source)
+    cluster.revive()
+
+
+def drop_older_entries(cluster: LocalCluster) -> None:
+    """Restart each peer, and wait until it has removed the applied entries from its log."""
+    for peer in cluster.peers:
+        peer.stop()
+        start, settings = peer.log.stat().st_size, peer.environment
+        peer.environment = settings | {"Z4_REWRITE_INTERVAL": "2s"}
+        peer.start()
+        has_rewritten = lambda log=peer.log, start=start: b"files_rewritten" in log.read_bytes()[start:]  # noqa: E731
+        wait_for(has_rewritten, f"{peer.name} to rewrite its files")
+        peer.environment = settings
+
+
+def versions_of(cluster: FaultyCluster) -> set[int]:
+    """Return the cluster versions that the peers report. An unreachable peer counts as 0."""
+    return {info.cluster_version if (info := info_of(peer)) else 0 for peer in cluster.members}

@@ -30,8 +30,7 @@ class SqlError(Exception):
     def __init__(self, *arguments: object, code: int | None = None, state: str | None = None) -> None:
         self.message = self.text.format(*arguments)
         super().__init__(self.message)
-        if code is not None:
-            self.code = code
+        self.code = int(self.code if code is None else code)
         self.state = ErrorCode(self.code).state if state is None else state
 
     @property

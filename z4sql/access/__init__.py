@@ -5,5 +5,5 @@
 `LoginThrottle` delays password guessing, `Shares` divides a peer's limits among users, and `AccessLog` writes
 audit events. SECURITY.md describes the threat model.
 
-The package imports no other package of this project.
+Of this project, the package imports only `z4sql.patterns`.
 """

@@ -29,6 +29,7 @@ from z4sql.delivery.due_queue import DueQueues
 from z4sql.delivery.leases import LeaseTable
 from z4sql.delivery.levels import Level
 from z4sql.delivery.sweep_list import SweepList
+from z4sql.patterns import WILDCARD_BYTES
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
@@ -434,7 +435,7 @@ class Retention:
         """Delete the obsolete batches that are stored under a scope instead of a namespace."""
         owner = b""
         while owner := find_next_lane_owner(self._context.store, owner):
-            after = b"" if owner.endswith(b"*") else None
+            after = b"" if owner.endswith(WILDCARD_BYTES) else None
             while after is not None:
                 after = await self._check_lanes(owner, NamespaceSettings(), after)
             await asyncio.sleep(0)

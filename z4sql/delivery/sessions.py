@@ -27,8 +27,8 @@ from z4sql.delivery.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
 from z4sql.delivery.jobs import CHANGE, Job
 from z4sql.delivery.leases import LeaseTable, TaskLease
+from z4sql.patterns import WILDCARD, matches_pattern
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.tables.namespaces import ANY
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""
@@ -180,9 +180,9 @@ class Sessions:
             yield namespaces.scope
         mismatches = 0
         for name in namespaces.matches:
-            for at in range(bisect_left(scopes, (name.removesuffix(ANY),)), len(scopes)):
+            for at in range(bisect_left(scopes, (name.removesuffix(WILDCARD),)), len(scopes)):
                 first, scope = scopes[at][0], frozenset(scopes[at])
-                if not (first.startswith(name[:-1]) if name.endswith(ANY) else first == name):
+                if not matches_pattern(first, name):
                     break
                 # A newer stream with a narrower scope causes no error, since it may be of another tenant.
                 if sessions[scope].stream < claim.stream and all(other in namespaces for other in scope):

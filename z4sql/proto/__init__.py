@@ -1,4 +1,4 @@
 """The public API: the code that `make proto` generates from ``proto/z4.proto``, and the RPC declarations.
 
-The client and the server both use it. It imports nothing else from this project.
+The client and the server both use it. Of this project, it imports only `z4sql.patterns`.
 """

@@ -17,6 +17,7 @@ from typing import Final
 from z4sql.access.users import Grant
 from z4sql.client.model import Task
 from z4sql.diagnostics.evidence import Evidence, OpenLease, SameCause
+from z4sql.patterns import matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import Extra
 from z4sql.rpc.errors import CallError
@@ -187,7 +188,9 @@ class EvidenceReader:
 
     def _list_scope(self, task: Task) -> list[str]:
         """Return the readable namespaces that share the task's group and batches, starting with its own."""
-        shared = (name for name in self._namespaces if name.startswith(task.scope[:-1])) if task.scope else ()
+        shared = (
+            (name for name in self._namespaces if matches_pattern(name, task.scope)) if task.scope else ()
+        )
         return list(dict.fromkeys([task.namespace, *shared]))[:_MAX_NAMESPACES]
 
     def _read_leased(self, names: Sequence[str]) -> list[_Row]:

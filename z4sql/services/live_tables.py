@@ -22,6 +22,7 @@ from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.delivery.leases import TaskLease
+from z4sql.patterns import WILDCARD, compile_patterns, is_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
@@ -32,7 +33,6 @@ from z4sql.services.context import ServiceContext
 from z4sql.services.quotas import Quotas
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
 from z4sql.tasks.formats.record import State
-from z4sql.tasks.tables.namespaces import ANY, compile_patterns
 
 Row = dict[str, Any]
 _TIMEOUT_S: Final = 2.0
@@ -82,7 +82,7 @@ class LiveTables:
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
-        matches = compile_patterns(request.namespaces or (ANY,))
+        matches = compile_patterns(request.namespaces or (WILDCARD,))
         rows, is_truncated = await self._own_rows(
             request.table, lambda name: request.namespace in ("", name) and matches(name)
         )
@@ -131,7 +131,7 @@ class LiveTables:
         rows: list[Row] = []
         deadline_s = time.monotonic() + MAX_WAIT_S
         async for name in TimeSliced(self._state.scan_namespaces()):
-            if is_wanted(name) and not name.endswith(ANY) and (reader := self._state.reader()):
+            if is_wanted(name) and not is_pattern(name) and (reader := self._state.reader()):
                 running_tasks = reader.counts(name)[State.LEASED]
                 now_us = self._clock.now_us() - self._state.offset_us()
                 due_tasks = await self._due_counter.count(name, now_us, deadline_s)

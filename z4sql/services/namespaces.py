@@ -11,6 +11,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
+from z4sql.patterns import is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS
 from z4sql.proto.rpcs import Rpc
@@ -31,7 +32,7 @@ from z4sql.tasks.formats.model import validate_name
 from z4sql.tasks.formats.results import raise_rejection
 from z4sql.tasks.ordering.lanes import group_lane, limit_key_lane
 from z4sql.tasks.tables.archives import position_us
-from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, SettingsChange
+from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.transitions.configuration import settings_outcome
 from z4sql.times import format_rate, parse_rate
 
@@ -92,7 +93,7 @@ class Namespaces:
         _convert_rate_text(request, "rate_limit")
         _convert_rate_text(request, "rate_limit_per_key")
         name, change = request.namespace, _change(request)
-        needs_steps = name.endswith(ANY) and len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
+        needs_steps = is_pattern(name) and len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
         # The pattern goes first, so that namespaces created during the steps inherit the new settings.
         settings = await self._set(name, change, context, request.request_id, [name] if needs_steps else [])
         if needs_steps:
@@ -103,7 +104,7 @@ class Namespaces:
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
     ) -> NamespaceSettings:
         command = partial(self._builder.set_namespace, name, change, request_id, targets)
-        async with self._turns.take(name) if name.endswith(ANY) else nullcontext():
+        async with self._turns.take(name) if is_pattern(name) else nullcontext():
             return settings_outcome(await self._forwarding.execute_change(command, context))
 
     async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
@@ -122,7 +123,7 @@ class Namespaces:
                 ) from None
 
     async def _find_matches(self, pattern: str) -> list[str]:
-        return await self._find_names(lambda name: name.startswith(pattern[: -len(ANY)]))
+        return await self._find_names(lambda name: matches_pattern(name, pattern))
 
     async def _find_names(self, is_wanted: Callable[[str], bool]) -> list[str]:
         """Return the names of the namespaces and patterns for which `is_wanted` returns True."""

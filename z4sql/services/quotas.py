@@ -16,6 +16,7 @@ from raftcore.cluster.bus import Bus
 from raftcore.kv._pb import kv_pb2 as kv
 from z4sql.cluster.kv_stores import KvStores
 from z4sql.cluster.shards import KEYS
+from z4sql.patterns import WILDCARD, is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.authors import read_author
@@ -27,7 +28,6 @@ from z4sql.services.context import ServiceContext
 from z4sql.tasks.formats.model import validate_namespace, validate_new_namespace
 from z4sql.tasks.formats.results import QUOTA_MEASURING
 from z4sql.tasks.tables.history import compare
-from z4sql.tasks.tables.namespaces import ANY, compile_patterns
 from z4sql.tasks.tables.quotas import NO_LIMIT, Quota
 
 _MEASURING_S: Final = 1.0
@@ -67,7 +67,7 @@ class Quotas:
             found[name] = pb.Quota(namespace=name, measuring=quota.is_measuring)
             _copy_limits(quota, found[name], _TASK_LIMITS)
         for keys in self._stores.of(KEYS).state().quotas if self._stores.has_replica(KEYS) else ():
-            name = keys.prefix.decode(errors="replace") + ANY
+            name = keys.prefix.decode(errors="replace") + WILDCARD
             message = found.setdefault(name, pb.Quota(namespace=name))
             message.measuring |= bool(keys.cursor)
             _copy_limits(keys, message, _KEY_LIMITS)
@@ -81,10 +81,12 @@ class Quotas:
         if not (task_limits or key_limits):
             raise invalid("max_tasks", "is required unless another limit is set")
         for field, limit in key_limits.items():
-            if limit != NO_LIMIT and not name.endswith(ANY):
-                raise invalid(field, f"applies to a prefix of keys; use a pattern such as {name + ANY!r}")
+            if limit != NO_LIMIT and not is_pattern(name):
+                raise invalid(
+                    field, f"applies to a prefix of keys; use a pattern such as {name + WILDCARD!r}"
+                )
         deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
-        if key_limits and name.endswith(ANY):
+        if key_limits and is_pattern(name):
             await self._set_key_limits(name, key_limits, context, deadline_s)
         if task_limits:
             await self._set_task_limits(name, task_limits, context, deadline_s)
@@ -106,7 +108,9 @@ class Quotas:
         self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
     ) -> None:
         async def execute(**changed: int) -> bool:
-            command = kv.Command(set_quota=kv.SetQuota(prefix=name.removesuffix(ANY).encode(), **changed))
+            command = kv.Command(
+                set_quota=kv.SetQuota(prefix=name.removesuffix(WILDCARD).encode(), **changed)
+            )
             result = await self._bus.propose(KEYS, command.SerializeToString(), time_left_s(context))
             return kv.WriteResult.FromString(result).done
 
@@ -141,8 +145,8 @@ class Quotas:
             covering = {
                 one.name.decode() for one in require_open(self._state.reader()).quotas_covering(wanted)
             }
-            names = [name for name in quotas if name in covering or compile_patterns([name])(wanted)]
-            names.sort(key=lambda name: (not name.endswith(ANY), len(name)))
+            names = [name for name in quotas if name in covering or matches_pattern(wanted, name)]
+            names.sort(key=lambda name: (not is_pattern(name), len(name)))
             return pb.ListQuotasResponse(quotas=[quotas[name] for name in names])
         names = [name for name in quotas if name > request.page_token and can_access(context, name)]
         page, token = await build_page(names, limit, quotas.get, str)

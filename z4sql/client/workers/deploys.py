@@ -12,6 +12,7 @@ from z4sql.client.client import Client
 from z4sql.client.errors import AccessDenied, PublicText, Snooze, Z4Error
 from z4sql.client.model import Task
 from z4sql.client.runtime.worker_log import log
+from z4sql.patterns import is_pattern
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 
 _MIN_SNOOZE_S: Final = 1.0
@@ -50,7 +51,7 @@ def report_unserved(client: Client, prefix: str, served: Collection[str]) -> Non
     """
     for namespace in client.namespaces.list(page_size=1_000):
         name = namespace.name
-        if not name.startswith(prefix) or name in served or name.endswith("*"):
+        if not name.startswith(prefix) or name in served or is_pattern(name):
             continue
         tasks = namespace.tasks.get("scheduled", 0)
         schedules = sum(bool(schedule.next_times) for schedule in client.schedules.list(name))

@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import Final
 
 from raftcore import Batch, Store
+from z4sql.patterns import WILDCARD_BYTES
 from z4sql.proto.fields import SETTINGS
 from z4sql.proto.hooks import find_hook_problem
 from z4sql.tasks.errors import InvalidTask
@@ -168,24 +169,13 @@ def merge_settings(
     return after
 
 
-ANY: Final = "*"
-"""The wildcard that ends a pattern. ``mail.*`` matches all namespaces that start with ``mail.``"""
-_ANY_BYTES: Final = ANY.encode()
-
-
-def compile_patterns(patterns: Collection[str]) -> Callable[[str], bool]:
-    """Return a function that tests whether a name is one of ``patterns``, or matches a wildcard in them."""
-    names, prefixes = frozenset(patterns), tuple(one[:-1] for one in patterns if one.endswith(ANY))
-    return lambda name: name in names or name.startswith(prefixes)
-
-
 def match_namespaces(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
     """Return the members of ``namespaces`` that match ``name``, which may end with a wildcard.
 
     All names, including ``name``, start with a length byte.
     """
     found = [name] if name in namespaces else []
-    if name.endswith(_ANY_BYTES):
+    if name.endswith(WILDCARD_BYTES):
         prefix = name[1:-1]
         found += sorted(
             [namespace for namespace in namespaces if namespace.startswith(prefix, 1) and namespace != name]
@@ -393,7 +383,7 @@ class NamespaceTable:
 
     def _add_name(self, name: bytes) -> None:
         self._known.add(name)
-        if name.endswith(_ANY_BYTES):
+        if name.endswith(WILDCARD_BYTES):
             self._pattern_sizes.add(name[0])
 
     def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings, encoded: bytes = b"") -> None:

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcore import Batch, Store
+from z4sql.patterns import WILDCARD_BYTES
 from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.tasks.errors import QuotaExceeded
 from z4sql.tasks.formats.keys import QUOTA, SUFFIX_BYTES, namespace_prefix
@@ -37,7 +38,6 @@ from z4sql.tasks.formats.record import (
 )
 
 NO_LIMIT: Final = -1
-_ANY: Final = b"*"
 _END: Final = bytes([QUOTA[0] + 1])
 _VALUE: Final = struct.Struct("<qqQQQ")
 _RECORDS: Final = struct.Struct("<8sqQH")
@@ -106,7 +106,7 @@ class Quota:
 
     def covers(self, namespace: bytes) -> bool:
         """Return True if the quota applies to ``namespace``, which has no length prefix."""
-        if self.name.endswith(_ANY):
+        if self.name.endswith(WILDCARD_BYTES):
             return namespace.startswith(self.name[:-1])
         return namespace == self.name or (self.covers_hook and namespace == self.name + _HOOK_SUFFIX)
 
@@ -133,8 +133,8 @@ class Quota:
         if self.covers_hook:
             return [namespace_prefix(self.name), namespace_prefix(self.name + _HOOK_SUFFIX)]
         # Keys start with the length of the namespace, so a pattern has one prefix for each length.
-        prefix = self.name.removesuffix(_ANY)
-        longest = MAX_NAMESPACE_BYTES if self.name.endswith(_ANY) else len(prefix)
+        prefix = self.name.removesuffix(WILDCARD_BYTES)
+        longest = MAX_NAMESPACE_BYTES if self.name.endswith(WILDCARD_BYTES) else len(prefix)
         return [bytes((length,)) + prefix for length in range(len(prefix), longest + 1)]
 
 
@@ -185,7 +185,9 @@ def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
 
 
 def _covering_names(namespace: bytes) -> list[bytes]:
-    patterns = [namespace[:end] + _ANY for end in range(len(namespace.removesuffix(_ANY)) + 1)]
+    patterns = [
+        namespace[:end] + WILDCARD_BYTES for end in range(len(namespace.removesuffix(WILDCARD_BYTES)) + 1)
+    ]
     return list(dict.fromkeys((*patterns, namespace.removesuffix(_HOOK_SUFFIX), namespace)))
 
 
@@ -241,7 +243,9 @@ class QuotaTable:
             if len(self._covering) >= _MAX_CACHED_NAMESPACES:
                 self._covering.clear()
             patterns = (
-                ns_prefix[1:length] + _ANY for length in self._pattern_lengths if length <= len(ns_prefix)
+                ns_prefix[1:length] + WILDCARD_BYTES
+                for length in self._pattern_lengths
+                if length <= len(ns_prefix)
             )
             name = ns_prefix[1:]
             quotas = map(self.by_name.get, dict.fromkeys((*patterns, name.removesuffix(_HOOK_SUFFIX), name)))
@@ -301,4 +305,4 @@ class QuotaTable:
 
     def _reindex(self) -> None:
         self._covering.clear()
-        self._pattern_lengths = sorted({len(name) for name in self.by_name if name.endswith(_ANY)})
+        self._pattern_lengths = sorted({len(name) for name in self.by_name if name.endswith(WILDCARD_BYTES)})

@@ -12,6 +12,7 @@ from typing import Final
 import pyarrow as pa
 
 from raftcore import Store
+from z4sql.patterns import WILDCARD, compile_patterns
 from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES, SCHEDULES
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.commands.schedules import format_next_times
@@ -23,7 +24,7 @@ from z4sql.tasks.ordering.limits import UNLIMITED
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.archives import archives_in, position_us
-from z4sql.tasks.tables.namespaces import ANY, NamespaceSettings, compile_patterns
+from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_rate
 
 MAX_LANES: Final = 100_000
@@ -45,7 +46,7 @@ class TableRequest:
 
     store: Store
     now_us: int
-    patterns: Sequence[str] = (ANY,)
+    patterns: Sequence[str] = (WILDCARD,)
 
 
 def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
@@ -82,7 +83,7 @@ def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
 
 def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
     """Yield the groups, limit keys and batches of the namespaces that match `patterns`."""
-    if ANY in patterns:
+    if WILDCARD in patterns:
         yield from all_lanes(store)
         return
     matches, owner = compile_patterns(patterns), b""

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
+from z4sql.fairness.time_slices import SLICE_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.paging import build_page
-from z4sql.rpc.time_slices import SLICE_S
 from z4sql.tasks.reading.reader import PAGE_BYTES
 
 pytestmark = pytest.mark.fast

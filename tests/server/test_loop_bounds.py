@@ -43,11 +43,11 @@ from tests.tasks.task_log import TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.delivery import due_queue, leases
 from z4sql.delivery.consumer import Consumer, Delivery
+from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall
 from z4sql.services import settler
-from z4sql.services.bulk_turns import BulkTurns
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.consume import ConsumeStream, StreamEnd
 from z4sql.services.leasing import apply_settlements

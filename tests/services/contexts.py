@@ -6,7 +6,7 @@ from dataclasses import fields
 from types import SimpleNamespace
 from typing import Any
 
-from z4sql.services.bulk_turns import BulkTurns
+from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.services.context import ServiceContext
 
 

@@ -5,5 +5,5 @@
 `LoginThrottle` delays password guessing, `Shares` divides a peer's limits among users, and `AccessLog` writes
 audit events. SECURITY.md describes the threat model.
 
-Of this project, the package imports only `z4sql.patterns`.
+Of this project, the package imports only `z4sql.fairness` and `z4sql.patterns`.
 """

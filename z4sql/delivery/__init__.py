@@ -11,5 +11,6 @@ deletes old tasks.
 Leases, attempts and due times are part of the replicated state, from which `Takeover` loads a new leader's
 leases.
 
-This package may import only the public API of `raftcore`, `z4sql.proto` and `z4sql.tasks`.
+This package may import only the public API of `raftcore`, `z4sql.fairness`, `z4sql.patterns`, `z4sql.proto`
+and `z4sql.tasks`.
 """

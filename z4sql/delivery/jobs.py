@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from z4sql.delivery.fair_queue import FairQueue
+from z4sql.fairness.fair_queue import FairQueue
 
 Job = Iterator[int]
 """A generator that yields the cost of each step. Anything can change while it is suspended."""

@@ -21,10 +21,10 @@ from z4sql.delivery.context import (
     DeliveryContext,
     decode_namespace,
 )
-from z4sql.delivery.fair_queue import FairQueue
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.delivery.revocations import Revocations
 from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
+from z4sql.fairness.fair_queue import FairQueue
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS

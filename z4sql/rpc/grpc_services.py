@@ -16,8 +16,9 @@ from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
 from h2rpc.grpc_direct import UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, status_fields
 from h2rpc.listener import ListenerConfig
-from z4sql.access.shares import Shares, is_exempt
+from z4sql.access.shares import is_exempt
 from z4sql.access.users import PEER, User
+from z4sql.fairness.shares import Shares
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.auth import Guard, Metadata, token_required
 from z4sql.rpc.clients import CLIENT_HEADER

@@ -7,8 +7,8 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.rpc.errors import invalid
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.tasks.reading.reader import PAGE_BYTES
 
 T = TypeVar("T")

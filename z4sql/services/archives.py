@@ -11,6 +11,7 @@ from grpc import StatusCode
 
 from z4sql.archive.paths import format_folder_name, is_partial_file
 from z4sql.delivery.consumer import Delivery
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid, namespace_not_found
@@ -18,7 +19,6 @@ from z4sql.rpc.forwarding import time_left_s
 from z4sql.rpc.messages import encode_history, encode_task, varint
 from z4sql.rpc.methods import Context, Methods, require_open
 from z4sql.rpc.paging import MAX_PAGE_SIZE, page_limit
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

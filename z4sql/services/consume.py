@@ -22,13 +22,13 @@ from z4sql.delivery.consumer import (
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
 from z4sql.delivery.leases import TaskLease
 from z4sql.delivery.sessions import SessionTakenOver, get_long_reconnect_s
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import leadership_moved
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.settler import Settler
 from z4sql.tasks.errors import InvalidTask

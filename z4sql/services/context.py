@@ -8,9 +8,9 @@ from raftcore import Host
 from raftcore.cluster.registry import Registry
 from z4sql.cluster.member_reports import MemberReports
 from z4sql.cluster.peer_state import ClusterClock, PeerState
+from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.rpc.forwarding import Forwarding, Leadership
 from z4sql.runtime.metrics import Metrics
-from z4sql.services.bulk_turns import BulkTurns
 from z4sql.tasks.commands.builder import CommandBuilder
 
 

@@ -15,13 +15,13 @@ from grpc import StatusCode
 
 from z4sql.delivery.consumer import NO_SESSION, Consumer, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
 from z4sql.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
 from z4sql.rpc.messages import encode_deliveries, encode_revocations, parse
 from z4sql.rpc.methods import Context, Methods
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.consume import (
     MAX_DELIVERIES_PER_MESSAGE,
     MESSAGE_BYTES,

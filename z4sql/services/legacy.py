@@ -26,6 +26,7 @@ from z4sql.delivery.consumer import (
 )
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
 from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.auth import NAMESPACE_KEYS
@@ -33,7 +34,6 @@ from z4sql.rpc.errors import CallError, invalid
 from z4sql.rpc.forwarding import is_printable_ascii, leadership_moved
 from z4sql.rpc.messages import encode_task, parse, parse_subscription
 from z4sql.rpc.methods import CallHeaders, Context, Methods, ResponseCallback
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.services.consume import MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES, StreamEnd
 from z4sql.services.context import ServiceContext

@@ -22,13 +22,13 @@ from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.delivery.leases import TaskLease
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.patterns import WILDCARD, compile_patterns, is_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.limits import MAX_ROW_PATTERNS
 from z4sql.rpc.methods import Context, LocalCall, Methods
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.quotas import Quotas
 from z4sql.tasks.formats.keys import SUFFIX_BYTES

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
+from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.rpc.methods import require_open
-from z4sql.services.bulk_turns import BulkTurns
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.reading.reader import Candidates
 

@@ -11,6 +11,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.patterns import is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS
@@ -24,7 +25,6 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.messages import namespace_message, set_timestamp, timestamp_us
 from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.rpc.paging import build_page, page_limit
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.errors import InvalidTask

@@ -11,6 +11,7 @@ from typing import Final
 from grpc import StatusCode
 
 from z4sql.diagnostics.wording import format_time
+from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import FINGERPRINT
 from z4sql.proto.rpcs import Rpc
@@ -22,7 +23,6 @@ from z4sql.rpc.errors import (
 from z4sql.rpc.messages import task_message, timestamp_us
 from z4sql.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.rpc.paging import page_limit
-from z4sql.rpc.time_slices import TimeSliced
 from z4sql.services.context import ServiceContext
 from z4sql.services.metadata_search import MetadataSearch
 from z4sql.tasks.errors import InvalidTask

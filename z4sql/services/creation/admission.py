@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from z4sql.access.shares import Shares
-from z4sql.delivery.fair_queue import FairQueue
+from z4sql.fairness.fair_queue import FairQueue
+from z4sql.fairness.shares import Shares
 from z4sql.rpc.clients import get_tenant
 from z4sql.rpc.errors import buffer_full
 

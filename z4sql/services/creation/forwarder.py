@@ -11,7 +11,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.access.shares import Shares
+from z4sql.fairness.shares import Shares
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.clients import encode_client, get_tenant

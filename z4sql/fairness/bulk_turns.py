@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from z4sql.delivery.fair_queue import FairQueue
+from z4sql.fairness.fair_queue import FairQueue
 
 
 class BulkTurns:

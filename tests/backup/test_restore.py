@@ -10,7 +10,7 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from z4sql.backup import restore
-from z4sql.delivery.consumer import MAX_LEASE_MS, SessionClaim
+from z4sql.delivery.consumers.consumer import MAX_LEASE_MS, SessionClaim
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.transitions.changes import ChangeKind
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import Delivery, SessionClaim
-from z4sql.delivery.leases import SettleRequest
+from z4sql.delivery.consumers.consumer import Delivery, SessionClaim
+from z4sql.delivery.leases.leases import SettleRequest
 from z4sql.proto.failures import FailureReport
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, Task, task_key_range
 from z4sql.tasks.formats.record import State

@@ -12,8 +12,8 @@ from typing import Any
 
 import z4sql
 from tests.delivery.world import Listener, World
-from z4sql.delivery.consumer import Delivery, SessionClaim
-from z4sql.delivery.leases import SUSPECT_LOSSES
+from z4sql.delivery.consumers.consumer import Delivery, SessionClaim
+from z4sql.delivery.leases.leases import SUSPECT_LOSSES
 from z4sql.tasks.formats.model import NewTask
 
 HOUR_MS = 3_600_000

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.delivery.world import Listener, World
-from z4sql.delivery.consumer import Consumer
+from z4sql.delivery.consumers.consumer import Consumer
 
 
 class SteadyConsumer:

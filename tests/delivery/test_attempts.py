@@ -10,8 +10,8 @@ import pytest
 from tests.delivery.attempts import LEASE_S, Stream, play, read, revoke
 from tests.delivery.world import World
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import Delivery
-from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES
+from z4sql.delivery.consumers.consumer import Delivery
+from z4sql.delivery.leases.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES
 from z4sql.proto.failures import FailureReport
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State

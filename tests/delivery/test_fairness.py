@@ -13,8 +13,8 @@ import pytest
 from raftcore.storage.kv import Store
 from tests.delivery.steady_consumer import SteadyConsumer
 from tests.delivery.world import Listener, World, run
-from z4sql.delivery import due_queue
-from z4sql.delivery.consumer import SessionClaim
+from z4sql.delivery.consumers.consumer import SessionClaim
+from z4sql.delivery.queues import due_queue
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in

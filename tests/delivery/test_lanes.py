@@ -11,8 +11,8 @@ import pytest
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.delivery.leases import SettleRequest
+from z4sql.delivery.consumers.consumer import Consumer, Delivery
+from z4sql.delivery.leases.leases import SettleRequest
 from z4sql.proto.fields import Extra
 from z4sql.tasks.formats.model import BatchResult, NewTask
 from z4sql.tasks.formats.record import Record

@@ -14,8 +14,8 @@ from unittest.mock import patch
 import pytest
 
 from tests.delivery.world import World, run
-from z4sql.delivery import due_counter
-from z4sql.delivery.due_counter import DueCounter
+from z4sql.delivery.maintenance import due_counter
+from z4sql.delivery.maintenance.due_counter import DueCounter
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import DueReader

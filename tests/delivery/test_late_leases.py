@@ -11,8 +11,8 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from tests.waiting import until
-from z4sql.delivery.consumer import Consumer, Delivery
-from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
+from z4sql.delivery.consumers.consumer import Consumer, Delivery
+from z4sql.delivery.leases.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.tasks.formats.events import EventKind
 from z4sql.tasks.formats.model import NewTask, Task
 from z4sql.tasks.formats.record import State, read_header

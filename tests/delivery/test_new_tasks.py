@@ -10,8 +10,8 @@ import pytest
 
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
-from z4sql.delivery.consumer import NO_SESSION, Consumer, SessionClaim
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
+from z4sql.delivery.consumers.consumer import NO_SESSION, Consumer, SessionClaim
+from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
 

@@ -16,10 +16,11 @@ import pytest
 
 from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines, create_suspects
 from tests.delivery.world import World, run
-from z4sql.delivery import due_queue, retention
-from z4sql.delivery.consumer import Delivery
-from z4sql.delivery.leases import SettleRequest
-from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
+from z4sql.delivery.consumers.consumer import Delivery
+from z4sql.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
+from z4sql.delivery.leases.leases import SettleRequest
+from z4sql.delivery.maintenance import retention
+from z4sql.delivery.queues import due_queue
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange

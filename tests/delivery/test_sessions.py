@@ -14,9 +14,9 @@ import pytest
 from tests.delivery.world import Listener, World, run
 from tests.tasks.audit import audit
 from tests.waiting import until
-from z4sql.delivery.consumer import CloseReason, Consumer, SessionClaim
-from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
-from z4sql.delivery.sessions import (
+from z4sql.delivery.consumers.consumer import CloseReason, Consumer, SessionClaim
+from z4sql.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
+from z4sql.delivery.consumers.sessions import (
     FAILOVER_RECONNECT_TIMEOUT_S,
     RECONNECT_TIMEOUT_S,
     SessionTakenOver,

@@ -12,7 +12,7 @@ import pytest
 from raftcore.core.errors import Busy, NotAccepted, NotLeader, RaftError, TransferInProgress
 from tests.delivery.world import RecordingObserver
 from z4sql.delivery.batching import BatchGate
-from z4sql.delivery.settlements import COST_PER_COMMAND, SettlementBatcher
+from z4sql.delivery.leases.settlements import COST_PER_COMMAND, SettlementBatcher
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

@@ -10,7 +10,7 @@ import pytest
 
 from tests.delivery.attempts import LEASE_S, Stream, fail, play, read, revoke
 from tests.delivery.world import World, run
-from z4sql.delivery.consumer import Delivery
+from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS
 from z4sql.rpc.messages import encode_task, task_message

@@ -14,10 +14,11 @@ from structlog.testing import capture_logs
 from tests.delivery.world import Listener, World, run
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
-from z4sql.delivery import attempts, revocations, takeover
-from z4sql.delivery.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
-from z4sql.delivery.leases import SettleRequest, TaskLease
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S
+from z4sql.delivery.consumers import takeover
+from z4sql.delivery.consumers.consumer import MAX_LEASE_MS, Consumer, Delivery, SessionClaim
+from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S
+from z4sql.delivery.leases import attempts, revocations
+from z4sql.delivery.leases.leases import SettleRequest, TaskLease
 from z4sql.tasks.formats.keys import ENDED_GRANT, SEQUENCE_BITS
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.formats.record import State

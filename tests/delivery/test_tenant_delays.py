@@ -23,8 +23,12 @@ from raftcore import Store
 from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines
 from tests.delivery.world import Listener, World, run
 from tests.services.contexts import build_context
-from z4sql.delivery import attempts, dispatcher, due_queue, jobs, leases, retention, settlements, takeover
-from z4sql.delivery.leases import SettleRequest
+from z4sql.delivery import dispatcher, jobs
+from z4sql.delivery.consumers import takeover
+from z4sql.delivery.leases import attempts, leases, settlements
+from z4sql.delivery.leases.leases import SettleRequest
+from z4sql.delivery.maintenance import retention
+from z4sql.delivery.queues import due_queue
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.methods import LocalCall
 from z4sql.services import change_tasks

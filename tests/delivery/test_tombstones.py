@@ -15,7 +15,7 @@ import pytest
 
 from raftcore.storage import kv
 from tests.delivery.world import Listener, World, run
-from z4sql.delivery.due_counter import DueCounter
+from z4sql.delivery.maintenance.due_counter import DueCounter
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range

@@ -13,8 +13,9 @@ from structlog.testing import capture_logs
 from tests.delivery.world import LEASE_MS, Caller, Worker, World, run
 from tests.samples import more_seeds
 from tests.tasks.audit import audit
-from z4sql.delivery import jobs, settlements
-from z4sql.delivery.renewal import MAX_AUTO_RENEWAL_S
+from z4sql.delivery import jobs
+from z4sql.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
+from z4sql.delivery.leases import settlements
 from z4sql.tasks.formats import weights
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import FINISHED, HEADER_BYTES, State

@@ -24,9 +24,9 @@ from raftcore.core.codec import encode_group
 from raftcore.core.errors import Busy, NotLeader, OutcomeUnknown, PayloadTooLarge, RaftError
 from raftcore.core.types import Entry, EntryKind, Index, Term
 from raftcore.replica import ReplicaLimits
-from z4sql.delivery.consumer import CloseReason, Consumer, Delivery, SessionClaim
+from z4sql.delivery.consumers.consumer import CloseReason, Consumer, Delivery, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
+from z4sql.delivery.leases.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tasks.records import TIMESTAMPS, TOKENS, records
-from z4sql.delivery.consumer import Delivery
+from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.messages import encode_deliveries, encode_repeated, encode_success, encode_task, task_message
 from z4sql.tasks.formats.keys import encode_suffix, namespace_prefix

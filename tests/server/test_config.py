@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from z4sql.delivery.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
+from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
 from z4sql.rpc import forwarding
 from z4sql.server.config import (
     ConfigError,

@@ -41,8 +41,9 @@ from tests.raftcore.replica.driver import Calls, Cluster
 from tests.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.delivery import due_queue, leases
-from z4sql.delivery.consumer import Consumer, Delivery
+from z4sql.delivery.consumers.consumer import Consumer, Delivery
+from z4sql.delivery.leases import leases
+from z4sql.delivery.queues import due_queue
 from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError

@@ -18,7 +18,7 @@ from tests.system.support.peers import FaultyCluster
 from tests.system.support.releases import ROOT, restart_with, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome
-from z4sql.delivery.sessions import LONG_RECONNECT_TIMEOUT_S
+from z4sql.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout, pytest.mark.real_follower_delay]
 

@@ -1,15 +1,15 @@
 """Delivers due tasks to consumers. It runs only on the leader.
 
-`Dispatcher` is the entry point. It starts the other components when this peer becomes the leader, and
-`context` defines the protocols that the peer must provide. The `DueQueue` of each namespace finds due tasks
-and proposes leases for them. A `Consumer` holds the leased tasks until its stream sends them, and
-`LeaseTable` proposes acks, nacks and extensions. A consumer's `Renewer` extends leases while it is silent,
-and its `Isolation` separates the tasks that crash workers. `Sessions` preserves leases across reconnections,
-`AttemptMonitor` enforces timeouts, `Scheduler` creates the tasks of schedules, and `Retention` expires and
-deletes old tasks.
+`Dispatcher` is the entry point. It starts the other components when this peer becomes the leader. Each part
+imports only those that precede it in this list:
 
-Leases, attempts and due times are part of the replicated state, from which `Takeover` loads a new leader's
-leases.
+- `batching`, `jobs` and `context` are shared. `context` defines the protocols that the peer must provide.
+- `leases` tracks the open leases, and proposes acks, nacks and extensions.
+- `consumers` holds the state of each client that receives tasks, and preserves it across reconnections.
+- `queues` finds due tasks, and leases them to consumers.
+- `maintenance` runs schedules, and expires and deletes old tasks.
+
+Leases, attempts and due times are part of the replicated state, so they survive a leader change.
 
 This package may import only the public API of `raftcore`, `z4sql.fairness`, `z4sql.patterns`, `z4sql.proto`
 and `z4sql.tasks`.

@@ -19,7 +19,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from z4sql.delivery.consumer import Delivery
+from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
 from z4sql.rpc.errors import CallError, invalid, malformed

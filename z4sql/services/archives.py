@@ -10,7 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from z4sql.archive.paths import format_folder_name, is_partial_file
-from z4sql.delivery.consumer import Delivery
+from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

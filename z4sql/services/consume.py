@@ -11,7 +11,7 @@ from typing import Final, assert_never
 from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
-from z4sql.delivery.consumer import (
+from z4sql.delivery.consumers.consumer import (
     MAX_LEASE_MS,
     MAX_NAMESPACES,
     MIN_LEASE_MS,
@@ -19,9 +19,9 @@ from z4sql.delivery.consumer import (
     Consumer,
     SessionClaim,
 )
+from z4sql.delivery.consumers.sessions import SessionTakenOver, get_long_reconnect_s
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
-from z4sql.delivery.leases import TaskLease
-from z4sql.delivery.sessions import SessionTakenOver, get_long_reconnect_s
+from z4sql.delivery.leases.leases import TaskLease
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

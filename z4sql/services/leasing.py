@@ -13,7 +13,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.delivery.consumer import NO_SESSION, Consumer, SessionClaim
+from z4sql.delivery.consumers.consumer import NO_SESSION, Consumer, SessionClaim
 from z4sql.delivery.dispatcher import Dispatcher
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb

@@ -19,13 +19,13 @@ from google.protobuf.empty_pb2 import Empty
 from grpc import StatusCode
 
 from h2rpc.read_scheduler import call_task
-from z4sql.delivery.consumer import (
+from z4sql.delivery.consumers.consumer import (
     CloseReason,
     Consumer,
     Delivery,
 )
 from z4sql.delivery.dispatcher import DeliveryNotRunning, Dispatcher
-from z4sql.delivery.leases import SettleRequest, SettleResult, TaskLease
+from z4sql.delivery.leases.leases import SettleRequest, SettleResult, TaskLease
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc

@@ -20,8 +20,8 @@ from prometheus_client import REGISTRY
 from raftcore import RaftError, Role
 from z4sql.cluster.upgrade import Upgrade
 from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
-from z4sql.delivery.leases import TaskLease
+from z4sql.delivery.leases.leases import TaskLease
+from z4sql.delivery.maintenance.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.patterns import WILDCARD, compile_patterns, is_pattern
 from z4sql.proto import z4_pb2 as pb

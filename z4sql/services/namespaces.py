@@ -10,7 +10,7 @@ from typing import Final
 
 from grpc import StatusCode
 
-from z4sql.delivery.due_counter import MAX_WAIT_S, DueCounter
+from z4sql.delivery.maintenance.due_counter import MAX_WAIT_S, DueCounter
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.patterns import is_pattern, matches_pattern
 from z4sql.proto import z4_pb2 as pb

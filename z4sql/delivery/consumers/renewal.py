@@ -14,7 +14,7 @@ from typing import Final
 
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
-from z4sql.delivery.leases import LeaseTable, SettleRequest, SettleResult, TaskLease
+from z4sql.delivery.leases.leases import LeaseTable, SettleRequest, SettleResult, TaskLease
 from z4sql.tasks.transitions.settlement import SettleKind
 
 MAX_AUTO_RENEWAL_S: Final = 600.0

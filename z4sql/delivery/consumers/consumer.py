@@ -14,18 +14,18 @@ from enum import IntEnum
 from itertools import chain, islice
 from typing import Final, NamedTuple, Protocol
 
+from z4sql.delivery.consumers.isolation import Isolation
+from z4sql.delivery.consumers.processes import WorkerProcess
+from z4sql.delivery.consumers.renewal import Renewer
 from z4sql.delivery.context import DeliveryContext, decode_namespace
-from z4sql.delivery.isolation import Isolation
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
-from z4sql.delivery.leases import (
+from z4sql.delivery.leases.leases import (
     LeaseTable,
     SettleRequest,
     SettleResult,
     TaskLease,
     choose_timeout_ms,
 )
-from z4sql.delivery.processes import WorkerProcess
-from z4sql.delivery.renewal import Renewer
 from z4sql.patterns import extract_prefixes
 from z4sql.proto.failures import ReasonKind, classify
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
@@ -94,7 +94,7 @@ class SessionClaim(NamedTuple):
     process_id: bytes = b""
     """The ID of the client process in which the consumer runs, or empty if it is unknown."""
     long_reconnect: bool = False
-    """True if the consumer requests `z4sql.delivery.sessions.LONG_RECONNECT_TIMEOUT_S`."""
+    """True if the consumer requests `z4sql.delivery.consumers.sessions.LONG_RECONNECT_TIMEOUT_S`."""
 
 
 NO_SESSION: Final = SessionClaim()
@@ -514,7 +514,7 @@ class Consumer:
         """Record that the consumer has started working on the tasks with these lease tokens.
 
         This enables automatic renewal of the leases. If the consumer is too busy to renew them, the leader
-        does so on its behalf. See `z4sql.delivery.renewal`.
+        does so on its behalf. See `z4sql.delivery.consumers.renewal`.
         """
         self._renewer.record_contact()
         now_us = self._context.builder.stamp_us()

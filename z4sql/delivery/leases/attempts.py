@@ -10,7 +10,7 @@ from itertools import chain, count, islice
 from typing import Final
 
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
+from z4sql.delivery.leases.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
 
 _PAUSE_S: Final = 0.25

@@ -22,7 +22,7 @@ import structlog
 
 from raftcore import NotAccepted, PayloadTooLarge, RaftError
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.new_tasks import NewTaskLeases
+from z4sql.delivery.queues.new_tasks import NewTaskLeases
 from z4sql.tasks.commands.schedules import ON_TIME_US, SET_BACK_US, ScheduleCommands, find_due_occurrences
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.keys import BIAS

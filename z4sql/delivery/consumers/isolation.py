@@ -1,17 +1,17 @@
-"""Applies the rules of `z4sql.delivery.processes` for tasks that crash workers to one consumer."""
+"""Applies the rules of `z4sql.delivery.consumers.processes` for tasks that crash workers to one consumer."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Protocol
 
+from z4sql.delivery.consumers.processes import WorkerProcess
 from z4sql.delivery.jobs import VISIT, Job
-from z4sql.delivery.leases import TaskLease
-from z4sql.delivery.processes import WorkerProcess
+from z4sql.delivery.leases.leases import TaskLease
 
 
 class SendQueue(Protocol):
-    """The leases that wait to be sent to a consumer. `z4sql.delivery.consumer.Consumer` implements it."""
+    """The leases that wait to be sent to a consumer. `Consumer` implements it."""
 
     def requeue(self, lease: TaskLease) -> bool:
         """Move a withheld lease back to the send queue, and return False if the lease has ended."""

@@ -11,11 +11,11 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Protocol
 
-from z4sql.delivery.consumer import Consumer
+from z4sql.delivery.consumers.consumer import Consumer
 
 
 class Queue(Protocol):
-    """The delivery queue of a namespace. `z4sql.delivery.due_queue.DueQueue` implements it."""
+    """The delivery queue of a namespace. `z4sql.delivery.queues.due_queue.DueQueue` implements it."""
 
     latest_round: int
 

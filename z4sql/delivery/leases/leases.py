@@ -1,7 +1,7 @@
 """Tracks task leases on the leader, and writes their acks, nacks, extensions and expiry to the log.
 
 The replicated state is authoritative, and the in-memory table adds only what the leader knows about its
-consumers. A new leader fills the table from the state (`z4sql.delivery.takeover`).
+consumers. A new leader fills the table from the state (`z4sql.delivery.consumers.takeover`).
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from z4sql.delivery.context import (
     decode_namespace,
 )
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
-from z4sql.delivery.revocations import Revocations
-from z4sql.delivery.settlements import NO_TASK, SettleCallback, SettlementBatcher
+from z4sql.delivery.leases.revocations import Revocations
+from z4sql.delivery.leases.settlements import NO_TASK, SettleCallback, SettlementBatcher
 from z4sql.fairness.fair_queue import FairQueue
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.tasks._pb import command_pb2 as pb
@@ -78,7 +78,7 @@ _ACK: Final = SettleKind.ACK
 class LeaseHolder(Protocol):
     """The interface through which the lease table notifies a consumer.
 
-    `z4sql.delivery.consumer.Consumer` implements it.
+    `z4sql.delivery.consumers.consumer.Consumer` implements it.
     """
 
     closed: bool
@@ -103,7 +103,7 @@ class LeaseHolder(Protocol):
 
 
 class LeaseProcess(Protocol):
-    """The client process that holds a lease. `z4sql.delivery.processes.WorkerProcess` implements it."""
+    """The client process that holds a lease. `consumers.processes.WorkerProcess` implements it."""
 
     def has_companion(self, lease: TaskLease) -> bool:
         """Return True if a task other than that of ``lease`` could have crashed the process."""

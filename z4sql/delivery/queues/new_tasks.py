@@ -13,8 +13,8 @@ from typing import Final
 
 from raftcore import RaftError
 from z4sql.delivery.context import Applied, DeliveryContext
-from z4sql.delivery.due_queue import MAX_TASKS_PER_ROUND, DueQueues
-from z4sql.delivery.levels import build_due
+from z4sql.delivery.queues.due_queue import MAX_TASKS_PER_ROUND, DueQueues
+from z4sql.delivery.queues.levels import build_due
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import LANE, TIME_BYTES

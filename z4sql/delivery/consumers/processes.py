@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Collection
 from typing import Final, Protocol
 
-from z4sql.delivery.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, TaskLease
+from z4sql.delivery.leases.leases import MAX_FREE_LOSSES, SUSPECT_LOSSES, TaskLease
 
 ISOLATION_S: Final = 60.0
 """How long a running suspect keeps other suspects from its process, in seconds.
@@ -26,7 +26,7 @@ _MAX_DROPPED: Final = 512
 
 
 class SuspectHolder(Protocol):
-    """The holder of withheld suspects. `z4sql.delivery.isolation.Isolation` implements it."""
+    """The holder of withheld suspects. `z4sql.delivery.consumers.isolation.Isolation` implements it."""
 
     def requeue(self, token: int) -> bool:
         """Move a withheld lease back to the send queue, and return False if the lease has ended."""

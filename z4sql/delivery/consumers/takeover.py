@@ -9,10 +9,10 @@ import asyncio
 from collections import defaultdict
 from typing import Final
 
+from z4sql.delivery.consumers.sessions import Sessions
 from z4sql.delivery.context import DeliveryContext
 from z4sql.delivery.jobs import CHANGE, VISIT, Job
-from z4sql.delivery.leases import LeaseTable
-from z4sql.delivery.sessions import Sessions
+from z4sql.delivery.leases.leases import LeaseTable
 from z4sql.tasks.formats.weights import ITEM_BYTES
 from z4sql.tasks.tables.grants import Grant
 

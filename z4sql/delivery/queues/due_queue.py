@@ -15,11 +15,11 @@ from typing import Final
 
 from raftcore import NotAccepted, Pacer, RaftError
 from z4sql.delivery.batching import PIPELINED_ITEMS
-from z4sql.delivery.consumer import Consumer
+from z4sql.delivery.consumers.consumer import Consumer
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.leases import LeaseTable, TaskLease, choose_timeout_ms
-from z4sql.delivery.levels import NEVER_US, Levels
-from z4sql.delivery.pools import Pool, Queue
+from z4sql.delivery.leases.leases import LeaseTable, TaskLease, choose_timeout_ms
+from z4sql.delivery.queues.levels import NEVER_US, Levels
+from z4sql.delivery.queues.pools import Pool, Queue
 from z4sql.fairness.fair_queue import FairQueue
 from z4sql.patterns import WILDCARD, is_pattern
 from z4sql.proto.hooks import HOOK_SUFFIX

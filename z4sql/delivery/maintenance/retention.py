@@ -22,13 +22,13 @@ from zlib import crc32
 import structlog
 
 from raftcore import NotAccepted, RaftError
-from z4sql.delivery.attempts import AttemptMonitor
 from z4sql.delivery.context import DeliveryContext
-from z4sql.delivery.due_counter import DueCounter
-from z4sql.delivery.due_queue import DueQueues
-from z4sql.delivery.leases import LeaseTable
-from z4sql.delivery.levels import Level
-from z4sql.delivery.sweep_list import SweepList
+from z4sql.delivery.leases.attempts import AttemptMonitor
+from z4sql.delivery.leases.leases import LeaseTable
+from z4sql.delivery.maintenance.due_counter import DueCounter
+from z4sql.delivery.maintenance.sweep_list import SweepList
+from z4sql.delivery.queues.due_queue import DueQueues
+from z4sql.delivery.queues.levels import Level
 from z4sql.patterns import WILDCARD_BYTES
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment

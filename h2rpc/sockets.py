@@ -15,7 +15,7 @@ from typing import Final
 
 BACKLOG: Final = 1_024
 """Maximum number of connections waiting to be accepted."""
-_WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104 - where it is asked for
+_WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104 - only if configured
 _BOTH_FAMILIES: Final = dict.fromkeys(_WILDCARD_HOSTS, _WILDCARD_HOSTS) | {"localhost": ("127.0.0.1", "::1")}
 _MAX_SOCKET_NAME_BYTES: Final = 100
 _MAX_OPEN_FILES: Final = 1 << 20

@@ -223,7 +223,7 @@ def test_local_clock_skew_is_reported() -> None:
     assert "is 1 h behind the cluster's" in describe_clock_skew(now, now + hour)
     assert "is 1 h ahead of the cluster's" in describe_clock_skew(now, now - hour)
     assert not describe_clock_skew(now, now) and not describe_clock_skew(now - hour, now - hour / 2), (
-        "a slow answer"
+        "a slow response"
     )
 
 

@@ -239,7 +239,7 @@ def started(channel: grpc.Channel, namespace: str, *, credit: int = 10, lease_ms
         grpc.RpcError: If the stream fails.
     """
     consumer = ConsumeCall(channel, namespace, credit=credit, lease_ms=lease_ms)
-    wait_for(lambda: consumer.started or consumer.error, "an answer")
+    wait_for(lambda: consumer.started or consumer.error, "a response")
     if consumer.error is not None:
         raise consumer.error
     return consumer

@@ -78,7 +78,7 @@ def test_burst_of_due_tasks_is_delivered_without_an_election(cluster: LocalClust
         request.deliver_at.FromNanoseconds(due_ns)
         create_many(channel, [request] * number)
         consumers = [ConsumeCall(channel, namespace, credit=1_000, auto_ack=True) for _ in range(2)]
-        wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= number, "all came")
+        wait_for(lambda: sum(len(item.deliveries) for item in consumers) >= number, "all deliveries")
         got = [item.task.id for consumer in consumers for item in consumer.deliveries]
         assert len(set(got)) == len(got) == number
         assert min(arrival for consumer in consumers for arrival in consumer.arrivals_s) >= due_ns / 1e9
@@ -123,7 +123,7 @@ def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
         held = f'z4_tasks{{state="leased",task_namespace="{namespace}"}}'
         wait_for(
             lambda: read_metrics(cluster.peers[0].ports.metrics).get(held, 0) >= 150,
-            "it holds what it asked for",
+            "the consumer has used its credit",
         )
         with ConsumeCall(channel, namespace, credit=20, auto_ack=True) as consumer:
             consumer.wait(50)
@@ -161,7 +161,7 @@ def test_metrics_count_events_under_current_and_legacy_names(
         consumer.wait(10)
         wait_for(
             lambda: read_metrics(peer.ports.metrics)["z4_consumer_credits"] == 100,
-            "what the consumer still takes",
+            "the remaining deliveries",
         )
         key = f'z4_removed_task_total{{method="ack",task_namespace="{namespace}"}}'
         wait_for(lambda: read_metrics(peer.ports.metrics).get(key) == 10, "ten acks")

@@ -164,7 +164,7 @@ def test_acked_stream_completes_task_only_on_valid_ack(
         other = create(channel, namespace)
         stream.wait(2)
         assert state_of(channel, created) == "leased"
-        # f17: invalid acks are ignored, and the stream stays open.
+        # Invalid acks are ignored, and the stream stays open.
         ack("no such id")
         ack(created.id, queue="elsewhere")
         ack(created.id)

@@ -392,7 +392,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
         writer.write(b"1\r\nx\r\n")
     writer.write(b"0\r\n\r\n")
     assert b"xxxxxxxx" in await reader.readuntil(b"xxxxxxxx"), (
-        "a slow body that somebody reads may take longer"
+        "a slow body may take longer while it is being read"
     )
     writer.close()
     keeper.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -858,7 +858,7 @@ async def test_expect_100_continue_gets_an_interim_response() -> None:
         assert b"the body" in (await client.until(DATA))[1]
         client.send(header(3) + frame(DATA, 0, 3, b"begun, ") + frame(DATA, END_STREAM, 3, b"ended"))
         await client.until(HEADERS)
-        assert b"begun, ended" in (await client.until(DATA))[1], "who asks for nothing hears of nothing else"
+        assert b"begun, ended" in (await client.until(DATA))[1], "no unrequested response is sent"
     await listener.stop(0)
 
 

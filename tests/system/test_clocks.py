@@ -173,14 +173,14 @@ def jumps(directory: Path, offsets_s: list[float]) -> None:
     with FaultyCluster(directory) as cluster:
         clocks = form(cluster, directory)
         leader = cluster.leader()
-        before = wait_for(lambda: info_of(leader), "an answer").term
+        before = wait_for(lambda: info_of(leader), "a response").term
         with Writer(ledger, cluster.members, attempt_s=1) as writer:
             writer.wait_acknowledged(10)
             for offset_s in offsets_s:
                 clocks[leader.name].jump(offset_s)
                 writer.wait_acknowledged(30)
             wait_for(lambda: differing(cluster.members) == {leader.name}, "all peers name the wrong one")
-            assert wait_for(lambda: info_of(leader), "an answer").term == before
+            assert wait_for(lambda: info_of(leader), "a response").term == before
             clocks[leader.name].jump(max(offsets_s))
             writer.wait_acknowledged(10)
             leader.kill()

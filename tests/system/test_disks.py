@@ -150,12 +150,12 @@ def slow_disk(cluster: FaultyCluster, *, leader: bool, slow_s: float) -> None:
         victim = cluster.others(victim)[0]
     with Writer(ledger, cluster.members, attempt_s=3) as writer:
         writer.wait_acknowledged(20)
-        before = wait_for(lambda: info_of(cluster.members[0]), "an answer").term
+        before = wait_for(lambda: info_of(cluster.members[0]), "a response").term
         with injected(victim.server_pid, f"{SYNCS}:delay_enter=300000"):
             until = time.monotonic() + slow_s
             while time.monotonic() < until:
                 writer.wait_acknowledged(1)
-        after = wait_for(lambda: info_of(cluster.members[0]), "an answer").term
+        after = wait_for(lambda: info_of(cluster.members[0]), "a response").term
         assert after <= before + 1, f"terms went from {before} to {after}"
         writer.wait_acknowledged(20)
     ledger.verify_cluster(cluster.members)
@@ -184,7 +184,7 @@ def freeze(process: int) -> None:
         lambda: all(
             (one / "stat").read_text().rpartition(")")[2].split()[0] == "T" for one in threads.iterdir()
         ),
-        "every thread stands still",
+        "all threads are stopped",
     )
 
 

@@ -39,22 +39,22 @@ def test_removed_peer_rejects_requests_and_rejoins_with_empty_directories(
         first, second, third = cluster.peers
         cluster.start_joining(first, second)
         wait_for(lambda: readiness(first).startswith("joining: "), "the first waits")
-        wait_for(lambda: third.peer_address in readiness(first), "it says for whom")
+        wait_for(lambda: third.peer_address in readiness(first), "readiness names the missing peer")
         cluster.start_joining(third)
         for peer in cluster.peers:
             wait_for(lambda peer=peer: readiness(peer) == "ok\n", f"{peer.name} is ready")
         with Client(first.service_address) as client:
             id = client.create("kept")
         cluster.wait_sql(third)
-        wait_for(lambda: tasks(third) == 1, "SQL tells the task")
+        wait_for(lambda: tasks(third) == 1, "SQL returns the task")
 
         assert z4t.main(["-t", first.service_address, "-id", third.name, "remove-peer"]) == 0
-        wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), "it says so")
+        wait_for(lambda: readiness(third).startswith("removed: peer3 was removed"), "the removal")
         with grpc.insecure_channel(third.service_address) as channel:
             for method in ("Admin/ListNamespaces", "Admin/GetClusterInfo", "Collection/CreateTask"):
                 with raises_api_error(grpc.RpcError, "REMOVED", match="peer3"):
                     channel.unary_unary(f"/z4.{method}")(b"", timeout=HANG_TIMEOUT_S)
-        wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), "SQL says so")
+        wait_for(lambda: "peer3 was removed from cluster" in str(tasks(third)), "SQL reports the removal")
 
         third.stop()
         shutil.rmtree(third.directory)

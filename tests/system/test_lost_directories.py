@@ -41,7 +41,7 @@ def test_wiped_bootstrap_peer_accepts_no_writes_and_rejoins_after_remove_and_add
         leader = cluster.leader(others)
         shutil.rmtree(wiped.directory)
         wiped.start()
-        wait_for(lambda: "name_claimed" in wiped.log_text(), "an error that says what to do")
+        wait_for(lambda: "name_claimed" in wiped.log_text(), "an error with a remedy")
         with (
             Client(wiped.service_address, rpc_timeout=EXPIRING_TIMEOUT_S) as client,
             pytest.raises((Unavailable, OutcomeUnknown)),

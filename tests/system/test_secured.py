@@ -220,11 +220,11 @@ def test_each_change_is_audited_once_on_every_request_path(secured: Secured) -> 
             (each["action"], each["user"], each["namespace"], each["count"]) for each in read_audit_events()
         )
 
-    wait_for(lambda: acts().total() >= expected.total(), description="all is told")
+    wait_for(lambda: acts().total() >= expected.total(), description="all audit events")
     assert acts() == expected
     wait_for(
         lambda: sum(event["count"] for event in read_audit_events("mail_streamed")) == 3 * 7,
-        description="streams are told",
+        description="the audit events of streams",
     )
     assert all(re.fullmatch(r"127\.0\.0\.1:\d+", str(event["address"])) for event in read_audit_events()), (
         read_audit_events()
@@ -266,7 +266,7 @@ def test_every_peer_authorizes_streams_by_namespace(secured: Secured) -> None:
                 secured.call(peer, path, _create("mail_in"), ADMIN)
             ).task
             stream.send(pb.PullRequest(start_req=pb.StreamTasksRequest(namespace="mail_in")))
-            wait_for(lambda stream=stream: len(stream.received) == 1, description="the task comes")  # type: ignore[misc]
+            wait_for(lambda stream=stream: len(stream.received) == 1, description="the delivery")  # type: ignore[misc]
             stream.send(pb.PullRequest(ack=pb.AckReference(namespace="mail_in", task_id=created.id)))
             request = pb.GetTaskRequest(namespace="mail_in", task_id=created.id, linearizable=True)
             get_task = partial(
@@ -307,7 +307,7 @@ def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> No
             _access(secured.access, leaver="")
             with within(4, "the end of all streams"):
                 for description, stream in streams:
-                    assert stream.ended.wait(HANG_TIMEOUT_S), f"{description} goes on"
+                    assert stream.ended.wait(HANG_TIMEOUT_S), f"{description} is still open"
             for description, stream in streams:
                 assert stream.error is not None, description
                 assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED, description
@@ -557,7 +557,7 @@ def test_status_reports_disk_space_and_certificate_expiry_of_each_member(
         return found
 
     wait_for(
-        lambda: all(one["disk_free_bytes"] for one in members()), description="every member told of its disk"
+        lambda: all(one["disk_free_bytes"] for one in members()), description="every member reports its disk"
     )
     ends = {
         datetime.fromisoformat(str(one["certificate_expires_at"])) - datetime.now(UTC) for one in members()

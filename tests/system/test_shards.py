@@ -69,7 +69,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     block = "".join(page.read_text().partition("```console\n")[2].partition("```")[0] for page in pages)
     displayed = re.findall(r"^\$ z4t (.*?)(?: +#.*)?\n((?:(?!\$).*\n)*)", block, re.MULTILINE)
     assert len(displayed) > 5
-    wait_for(lambda: run_z4t(cluster, "info").count("zone=") == len(ZONES), "every peer has said what it is")
+    wait_for(lambda: run_z4t(cluster, "info").count("zone=") == len(ZONES), "all peers report their tags")
     for command, response in displayed:
         assert without_indexes(run_z4t(cluster, *shlex.split(command))) == without_indexes(response)
     run_z4t(cluster, "replica", "delete", "sessions", "--on", "peer4")
@@ -82,7 +82,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     lost.kill()
     wait_for(
         lambda: "peer3 is unreachable and will be replaced as a voter" in run_z4t(cluster, "plan"),
-        "it is told",
+        "the change is reported",
     )
     wait_for(
         lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer4"],
@@ -118,7 +118,7 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     retained_name, lost_name = list_replicas(cluster, "fourth")
     next(peer for peer in cluster.peers if peer.name == lost_name).kill()
     scan = ("bus", "query", "fourth", '{"scan": {}}')
-    wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), "what the other copy has is read")
+    wait_for(lambda: '"lovelace"' in run_z4t(cluster, *scan), "a read from the other replica")
     assert run_z4t(cluster, "shard", "delete", "fourth", "--yes") == "deleted shard fourth\n"
     # The killed peer may not be detected as down yet, so place the only replica on a live peer.
     (zone,) = (zone for peer, zone in zip(cluster.peers, ZONES, strict=True) if peer.name == retained_name)

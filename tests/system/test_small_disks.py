@@ -130,7 +130,7 @@ def test_creates_are_rejected_until_a_purge_when_a_majority_is_low_on_disk(clust
                 low.enter_context(cluster.disks[peer.name].shared(left_bytes=RESERVE - MIB))
             wait_for(
                 lambda: cluster.leader() is third and "DISK_LOW" in collect_rejections(third)["CreateTask"],
-                "who has room leads, and refuses creates",
+                "the peer with free space leads, and rejects creates",
             )
             for peer in (first, third):
                 for way, (code, reason, text) in collect_rejections(peer).items():
@@ -200,7 +200,7 @@ def test_single_peer_restarts_and_can_purge_when_its_disk_is_full(cluster: Small
         assert "ballast_released" in peer.log_text()
         # The recovery may have freed enough space for creates.
         with disk.shared(left_bytes=RESERVE - MIB):
-            wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "it refuses creates")
+            wait_for(lambda: "DISK_LOW" in collect_rejections(peer)["CreateTask"], "creates are rejected")
         assert z4t.main(["-t", peer.service_address, "namespace", "purge", "large", "--yes"]) == 0
         wait_for(lambda: accepts(cluster, client), "creates are accepted again")
     cluster.ledger.verify(cluster.members)
@@ -257,7 +257,7 @@ def test_peer_with_a_full_disk_yields_leadership_restarts_and_catches_up(cluster
     with Writer(ledger, others, attempt_s=1) as writer:
         writer.wait_acknowledged(50)
         disk.fill()
-        wait_for(lambda: cluster.leader(others) in others or None, "somebody with room leads")
+        wait_for(lambda: cluster.leader(others) in others or None, "a leader with free space")
         writer.wait_acknowledged(100)
         victim.kill()
         disk.fill()

@@ -121,11 +121,11 @@ def test_sql_process_does_not_depend_on_the_temporary_directory(peer: PeerProces
             return None
 
     assert not list((peer.directory.parent / "temporary").iterdir())
-    assert wait_for(count, "an answer of SQL") == 1
+    assert wait_for(count, "a SQL result") == 1
     (sql_process,) = children_of(peer.pid or 0)
     os.kill(sql_process, signal.SIGKILL)
     wait_for(lambda: sql_process not in children_of(peer.pid or 0), "the end of the SQL process")
-    assert wait_for(count, "an answer of SQL after its restart") == 1
+    assert wait_for(count, "a SQL result after the restart") == 1
     request = urllib.request.Request(  # noqa: S310 - our own address
         f"http://{peer.service_address}/v1/sql",
         b'{"query": "SELECT 5 AS five"}',
@@ -153,7 +153,7 @@ def test_sql_process_has_a_higher_oom_score_than_its_peer(peer: PeerProcess) -> 
         scores = [int(Path(f"/proc/{one}/oom_score_adj").read_text()) for one in processes]
         return len(scores) == 2 and scores[1] == min(scores[0] + 300, 1000)
 
-    wait_for(is_offered, "SQL says that it may be ended")
+    wait_for(is_offered, "the SQL process is marked as killable")
 
 
 def test_data_directory_is_accessible_only_to_its_owner(peer: PeerProcess) -> None:

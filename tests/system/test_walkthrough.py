@@ -260,7 +260,7 @@ def test_shard_on_a_subset_of_peers_is_reachable_through_every_peer(
     assert len(having) == 2 and having < names
     assert z4t_output(first, "shard", "create", "sessions", "--replicas", "2") == created
     (without,) = (peer for peer in cluster.peers if peer.name not in having)
-    wait_for(lambda: read_placement(without)[1] == having, "who has no copy knows who does")
+    wait_for(lambda: read_placement(without)[1] == having, "the placement propagates")
     z4t_output(without, "kv", "--shard", "sessions", "set", "ada", "7")
     for peer in cluster.peers:
         assert z4t_output(peer, "kv", "--shard", "sessions", "get", "ada") == "7\n"

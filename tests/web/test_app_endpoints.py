@@ -235,7 +235,7 @@ def test_total_memory_of_request_bodies_is_bounded(port: int) -> None:
         )
     wait_for(
         lambda: send_http(port, CREATE, {"namespace": "json", "payload_text": "x" * (1 << 20)}).status == 200,
-        "room again",
+        "free capacity",
     )
 
 

@@ -87,7 +87,7 @@ class StateCheck:
         timeout_s = _APPLIED_WAIT_S if left_s is None else min(_APPLIED_WAIT_S, left_s / 2)
         try:
             async with asyncio.timeout(timeout_s):
-                while self._state.applied_index() < index:  # noqa: ASYNC110 - nobody calls this often
+                while self._state.applied_index() < index:  # noqa: ASYNC110 - this call is rare
                     await asyncio.sleep(_APPLIED_POLL_S)
         except TimeoutError:
             raise _unavailable(

@@ -49,7 +49,7 @@ def test_gathered_uses_the_newest_leader_and_finds_stray_and_lost_replicas() -> 
     }
     found = merge_reports(reports, [CREATED], (), FIRST)
     assert found.leaders == {SHARD: "b"}
-    assert found.strays == {SHARD: {"a": NodeId(1)}}, "d was added behind what b knows"
+    assert found.strays == {SHARD: {"a": NodeId(1)}}, "d was added after b's last entry"
     assert found.lost == {SHARD: {"d"}}, "c is about to create its replica"
     absent = merge_reports(reports, [CREATED], (), members(a=1, b=2, c=30, d=4))
     assert absent.lost == {SHARD: {"c", "d"}}, "c came back as another host, and was never to create one"

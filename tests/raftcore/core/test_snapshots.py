@@ -159,7 +159,7 @@ def test_installing_replica_replies_to_heartbeats_and_ignores_pre_votes() -> Non
     assert core.state.commit == 0 and core.ready() is None
     core.observe(Instant(core.state.now + CONFIG.election_timeout_us - 1))
     core.step(PreVote(core.state.shard, NodeId(2), core.state.node, Term(3), Index(9), Term(2)))
-    assert not drain(core).messages, "it has heard its leader"
+    assert not drain(core).messages, "it has contact with its leader"
 
 
 def test_installing_replica_does_not_reply_in_an_unpersisted_term() -> None:

@@ -46,7 +46,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
         class Selector(selectors.SelectSelector):
             def select(self, timeout: float | None = None) -> list[object]:
-                assert timeout is not None, "nobody will ever wake this loop"
+                assert timeout is not None, "the loop is deadlocked"
                 loop.now_s += max(timeout, 0.0)
                 return super().select(0)
 
@@ -384,7 +384,7 @@ class World:
                 break
         leaders = [cluster.id for cluster in self.clusters if self.leader(cluster)]
         assert len(leaders) <= 1, f"two clusters: {leaders}"
-        assert self.is_whole() or not expects_one, "the hosts did not come together"
+        assert self.is_whole() or not expects_one, "the hosts did not form one cluster"
         for host in self.hosts:
             host.crash()
 

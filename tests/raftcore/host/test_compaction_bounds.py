@@ -94,9 +94,9 @@ def test_compaction_retains_entries_not_yet_durable_or_needed_by_reachable_peers
     ]
     for match in present:
         if trailing_bytes + max_held_bytes >= (LAST - match) * entry_bytes:
-            assert first <= match + 1, "a present peer is kept what it lacks"
+            assert first <= match + 1, "entries are retained for a connected peer"
     for index, worth_bytes in offered:
         if trailing_bytes + max(max_held_bytes, worth_bytes) >= (LAST - index) * entry_bytes:
-            assert first <= index + 1, "who pulls a snapshot finds what follows it"
+            assert first <= index + 1, "entries after a snapshot in transfer are retained"
     if not present and not offered and trailing_bytes >= LAST * entry_bytes:
         assert first == max(1, durable - trailing_entries + 1), "a reader keeps nothing, however far behind"

@@ -110,7 +110,7 @@ async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
         waiting.append(asyncio.create_task(add(host, 1)))
         await asyncio.sleep(0.01)
     if "sync_wal" in failing:
-        assert not any(one.done() for one in waiting), "answered what is on no disk"
+        assert not any(one.done() for one in waiting), "a write was confirmed before it was durable"
     if failing & {"write", "sync_wal"}:
         assert host.is_disk_full
     assert not host.fatal.done()

@@ -95,7 +95,7 @@ def test_only_one_of_two_clusters_on_a_join_list_continues() -> None:
         replace(host, cluster_id=host.name, members=(1,), commit=commit) for host, commit in ((A, 7), (C, 3))
     )
     assert conflict(alone, many) and not conflict(many, alone)
-    assert not conflict(alone, many, is_listed=False), "who has its former address is no concern of its"
+    assert not conflict(alone, many, is_listed=False), "a host at its former address is no conflict"
     assert conflict(less, alone) and not conflict(alone, less)
     recovered = replace(alone, former_cluster_ids=("w", "x"), replaced_cluster_ids=("x",))
     assert conflict(many, recovered) and not conflict(recovered, many)

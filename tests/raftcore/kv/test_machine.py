@@ -229,7 +229,7 @@ def test_machine_matches_the_model_for_every_table_and_log_batching(log, data, t
             at += size
             if data.draw(st.booleans(), "restart"):
                 durable = machine.sync()
-                assert not any(expected[durable:at]), "what has commands is kept"
+                assert not any(expected[durable:at]), "entries with commands are durable"
                 machine.close()
                 machine = KvMachine(kind(directory), BOUNDS)
                 at = machine.open()

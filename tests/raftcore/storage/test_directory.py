@@ -54,7 +54,7 @@ def test_interrupted_replacement_leaves_the_old_or_the_new_directory(
     recover_directory(target)
     content = (target / "file").read_text()
     assert content == "new" if ended or not source.exists() else content == "old"
-    assert source.exists() == (content == "old"), "what is to be installed is kept until it is"
+    assert source.exists() == (content == "old"), "the source remains until it is installed"
     if source.exists():
         replace_directory(source, target)
     assert (target / "file").read_text() == "new"

@@ -208,7 +208,7 @@ def test_every_notation_of_a_bound_matches_a_full_scan(world: World) -> None:
     st.sampled_from(ZONES),
     st.sampled_from(["<", ">=", "BETWEEN"]),
 )
-def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - what a statement is made of
+def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - the parts of a statement
     world: World, name: str, one: datetime, other: datetime, zone: tzinfo, operator: str
 ) -> None:
     condition = "BETWEEN ? AND ?" if operator == "BETWEEN" else f"{operator} ? AND deliver_at <> ?"

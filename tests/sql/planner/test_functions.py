@@ -56,7 +56,7 @@ def timestamps() -> list[int]:
     ]
     found = {at + step + tick for at in near for step in steps for tick in (0, 1, -1, 1_800_000_000)}
     found |= {_instant(2022, 1, 1) + day * DAY_US + 12 * HOUR_US for day in range(1100)}
-    some = random.Random(1)  # noqa: S311 - the same each time
+    some = random.Random(1)  # noqa: S311 - reproducible
     found |= {some.randrange(0, _instant(2100, 1, 1)) for _ in range(300)}
     found |= {some.randrange(0, _instant(9999, 12, 31)) for _ in range(100)}
     return sorted(at for at in found if 0 <= at <= _instant(9999, 12, 31, 23, 59, 59))

@@ -151,7 +151,7 @@ def test_first_query_after_restart_uses_saved_columns(tmp_path: Path, engine: En
     add_tasks(machine, [NewTask("n", {"k": "4"}, b"", START_US)])
     machine.close()
     machine, cache = start_process(tmp_path, SegmentSettings())
-    assert 0 < scanned(machine, cache, engine) < 40_000, "only where a task came are they read again"
+    assert 0 < scanned(machine, cache, engine) < 40_000, "only the ranges with a new task are read again"
     machine.close()
 
 

@@ -72,7 +72,7 @@ class Ledger:
             double = {one for one, times in requests.items() if times > 1}
             assert not lost, f"{peer.name} lost {len(lost)} acknowledged tasks: {sorted(lost)[:5]}"
             assert not double, f"{peer.name} holds twice: {sorted(double)[:5]}"
-            assert requests.keys() <= self.tried, f"{peer.name} holds what nobody wrote"
+            assert requests.keys() <= self.tried, f"{peer.name} has a task that was never created"
 
     def verify_cluster(self, peers: Sequence[PeerProcess], timeout_s: float = HANG_TIMEOUT_S) -> None:
         """Wait until all peers have the same state, then check their tasks with `verify`."""

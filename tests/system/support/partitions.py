@@ -25,7 +25,7 @@ REJECTION_CODES = {StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusC
 
 
 def term_of(peer: FaultyPeer) -> int:
-    return wait_for(lambda: info_of(peer), f"an answer of {peer.name}").term
+    return wait_for(lambda: info_of(peer), f"a response from {peer.name}").term
 
 
 def symmetric(cluster: NetworkCluster, ledger: Ledger) -> None:

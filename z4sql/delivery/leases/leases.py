@@ -550,7 +550,7 @@ class LeaseTable:
         at_us = self._due_again_us(lease) if kind is SettleKind.RELEASE else 0
         if kind in (SettleKind.NACK, SettleKind.SNOOZE):
             if delay_ms is None:
-                share = random.random()  # noqa: S311 - spreads retries, hides nothing
+                share = random.random()  # noqa: S311 - jitter, not a secret
                 delay_ms = backoff_ms(settings, lease.attempts if kind is SettleKind.NACK else 1, share)
             at_us = self._context.builder.stamp_us() + delay_ms * 1000
         return item._replace(kind=kind, at_us=at_us, error=error, end=end)

@@ -626,7 +626,7 @@ class DueQueue:
         """
         reader = self._context.reader
         if self._items_per_task == 1 and len(selected) > _SAMPLED_TASKS:
-            sample = random.choices(selected, k=_SAMPLED_TASKS)  # noqa: S311 - hides nothing
+            sample = random.choices(selected, k=_SAMPLED_TASKS)  # noqa: S311 - not a secret
             if max(reader.fill_step([due.task_key for due in sample], MAX_TASKS_PER_ROUND)) == 1:
                 return [1] * len(selected)
         return reader.fill_step([due.task_key for due in selected], MAX_TASKS_PER_ROUND)

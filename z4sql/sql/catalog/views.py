@@ -55,7 +55,7 @@ class View(TableDefinition):
         """The view's defining query, in the format in which MySQL displays view definitions."""
         table = f"`{DATABASE}`.`{self.base.name}`"
         columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
-        select = f"select {columns} from {table}"  # noqa: S608 - shown
+        select = f"select {columns} from {table}"  # noqa: S608 - displayed
         is_recent = f"(`finished_at` is null or `finished_at` >= (now() - interval {self.window_hours} hour))"
         if self.base is TASK_FAILURES:
             terms = [f"`task_id` in (select `id` from `z4`.`recent_tasks` where {is_recent})"]  # noqa: S608

@@ -63,7 +63,7 @@ class Values:
         found = self._collect_values(node, within, at, self._read_names, self._texts, _text)
         return frozenset(found) if found else None
 
-    def _collect_values(  # noqa: PLR0917 - three questions, of the same three kinds for all that asks
+    def _collect_values(  # noqa: PLR0917 - every caller passes all of them
         self,
         node: exp.Expression,
         within: _Within,

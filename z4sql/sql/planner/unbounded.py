@@ -132,7 +132,7 @@ def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str
             alias = "" if table.alias else f" {table.this.sql('mysql')}"
             after = f" WHERE {reference.addition(inside=True)}){alias}"
             columns = ", ".join(["*", *_list_hidden_columns(reference.table)])
-            edits += [(start, start, f"(SELECT {columns} FROM "), (end, end, after)]  # noqa: S608 - shown
+            edits += [(start, start, f"(SELECT {columns} FROM "), (end, end, after)]  # noqa: S608 - displayed
         else:
             condition = owner.args.get("on") or owner.args.get("where")
             missing_bounds.setdefault(owner.meta[SOURCE_SPAN], (condition, []))[1].append(

@@ -284,7 +284,7 @@ class Show:
         headers = [quoted(pair.partition("=")[0]) for pair in listing.columns]
         headers[0] = quoted(first_header) if first_header else headers[0]
         select_list = ", ".join(f"{header} AS {header}" for header in headers)
-        return f"SELECT {select_list} FROM ({listed}) AS listed WHERE ({self._condition()})"  # noqa: S608 - a query of the client's own
+        return f"SELECT {select_list} FROM ({listed}) AS listed WHERE ({self._condition()})"  # noqa: S608 - the client's own query
 
     def _condition(self) -> str:
         """Return the rest of the statement as a condition, quoting ``charset``, which is also a keyword."""

@@ -167,7 +167,7 @@ def _sha256(data: bytes) -> bytes:
 
 
 def _sha1(data: bytes) -> bytes:
-    return hashlib.sha1(data).digest()  # noqa: S324 - what mysql_native_password is made of
+    return hashlib.sha1(data).digest()  # noqa: S324 - required by mysql_native_password
 
 
 def _xor(response: bytes, mask: bytes, length: int) -> bytes:

@@ -156,7 +156,7 @@ def regexp_like(text: str, pattern: str, mode: str) -> bool:
 
 
 @in_python("my_regexp_instr", memory_factor=8)
-def regexp_instr(  # noqa: PLR0917 - as MySQL has them
+def regexp_instr(  # noqa: PLR0917 - MySQL's parameters
     text: str, pattern: str, position: int, occurrence: int, return_option: int, mode: str
 ) -> int:
     """Implement REGEXP_INSTR: return the 1-based position of a match, or 0 if there is none.
@@ -180,7 +180,7 @@ def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode:
 
 
 @in_python("my_regexp_replace", memory_factor=8)
-def regexp_replace(  # noqa: PLR0917 - as MySQL has them
+def regexp_replace(  # noqa: PLR0917 - MySQL's parameters
     text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
 ) -> str:
     """Implement REGEXP_REPLACE: replace one match with ``new``, or all matches if ``occurrence`` is 0."""

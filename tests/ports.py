@@ -7,6 +7,8 @@ import time
 
 from z4sql.testing.ports import free_ports
 
+_START_TIMEOUT_S = 10
+
 
 def free_address() -> str:
     """Return the address of a newly reserved port, as ``127.0.0.1:PORT``."""
@@ -16,7 +18,7 @@ def free_address() -> str:
 
 def connect_when_listening(port: int) -> socket.socket:
     """Connect to a loopback port, retrying for ten seconds while its server starts."""
-    deadline_s = time.monotonic() + 10
+    deadline_s = time.monotonic() + _START_TIMEOUT_S
     while True:
         try:
             connection = socket.create_connection(("127.0.0.1", port))

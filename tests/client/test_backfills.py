@@ -34,6 +34,7 @@ Dispatcher.propose_create = propose_slowly
 del sys.argv[0]
 runpy.run_module(sys.argv[0], run_name="__main__")
 """
+CALL_TIMEOUT_S = 10
 BATCHES = 14
 
 
@@ -64,7 +65,7 @@ async def connect(
 async def test_backfill_slows_down_and_each_batch_is_proposed_once(slow: FaultyCluster, kind: str) -> None:
     (peer,) = slow.members
     before = peer.log_text().count("proposed a batch")
-    async with connect(kind, peer.service_address, timeout_s=10) as create_many:
+    async with connect(kind, peer.service_address, timeout_s=CALL_TIMEOUT_S) as create_many:
         results = await asyncio.gather(*(create_many([NewTask(kind)] * 500) for _ in range(BATCHES)))
     assert len({one for result in results for one in result if isinstance(one, str)}) == BATCHES * 500
     assert peer.log_text().count("proposed a batch") - before == BATCHES

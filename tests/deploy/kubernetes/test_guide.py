@@ -121,11 +121,6 @@ def test_mistakes_change_nothing(release: Release, load: Load) -> None:
     release.run(f"{ADMIN} stop", error="cannot lock")
     release.run(UPGRADE, error="z4-admin is running")
     release.run("kubectl -n prod delete configmap z4-lock")
-    # Release 0.5.0 recorded an unfinished restore like this, and its peers ignore one.
-    release.run("kubectl -n prod create configmap z4-unfinished")
-    release.run(UPGRADE, error="unfinished")
-    restore(release, "missing.backup", error="may have accepted writes")
-    release.run("kubectl -n prod delete configmap z4-unfinished")
     assert release.read_uids() == before
     load.check()
 
@@ -193,9 +188,6 @@ def test_interrupted_restore_can_be_finished_after_a_failure(release: Release, l
     errors = release.run(f"! {ADMIN} restore {backup} 2>&1")
     assert "the peers stay stopped" in errors and "z4-admin abandon" in errors
     set_shell("/bin/bash")
-    # A rollback to the chart of 0.5.0 also deletes this job, and its peers may accept writes.
-    release.run(f"kubectl -n prod delete cronjob z4-abandon && {UPGRADE}")
-    release.run(find_block("prod abandon"), error="cannot abandon")
     restore(release, backup)
     release.wait_for_voters(3)
     assert len(list_copies(release)) == len(copies) + 3

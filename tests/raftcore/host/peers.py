@@ -128,4 +128,4 @@ async def assert_same_state(peers: list[Peer]) -> None:
     for peer in peers:
         await peer.until(lambda status: status["applied"] >= applied)
         states.append(await peer.call("values"))
-    assert states.count(states[0]) == len(states)
+    assert states[0] and states.count(states[0]) == len(states)

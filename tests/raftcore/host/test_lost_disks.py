@@ -89,6 +89,7 @@ async def test_bootstrapping_host_accepts_an_invitation_instead_of_forming_a_clu
     waiting = {"HOST_CONFIG": json.dumps({"formation_wait_s": 30.0})}
     await two.start(bootstrap=True, **waiting)
     await one.call("add", "peer2", two.address, 20)
+    await propose(one, 0, 1)
     await assert_same_state([one, two])
     assert "name_claimed" not in two.log_text()
 

@@ -7,7 +7,7 @@ import os
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from tests.samples import examples
+from tests.samples import repeats
 from tests.sql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from tests.sql.reference.expressions import queries
 
@@ -43,17 +43,22 @@ def _rows_difference(ours: Z4Runner, sql: str, found: QueryResult, expected: Que
     return None
 
 
-@examples(100, *CHECKS)
-@given(queries())
-def test_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
-    assert difference(ours, theirs, sql) is None, sql
+@pytest.mark.randomized
+@pytest.mark.parametrize(
+    "count", [repeats(100), pytest.param(5_000, marks=pytest.mark.long)], ids=["few", "many"]
+)
+def test_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, count: int) -> None:
+    has_rows = False
 
+    @settings(max_examples=count, suppress_health_check=CHECKS)
+    @given(queries())
+    def compare(sql: str) -> None:
+        nonlocal has_rows
+        assert difference(ours, theirs, sql) is None, sql
+        has_rows = has_rows or (isinstance(rows := ours.run_query(sql), list) and len(rows) > 1)
 
-@pytest.mark.long
-@settings(max_examples=5_000, suppress_health_check=CHECKS)
-@given(queries())
-def test_many_generated_queries_match_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
-    assert difference(ours, theirs, sql) is None, sql
+    compare()
+    assert has_rows, "only errors and empty results were compared"
 
 
 @pytest.mark.parametrize(
@@ -65,7 +70,7 @@ def test_unsigned_argument_above_the_signed_range_matches_mysql(
 ) -> None:
     for number in (2**63, 2**63 + 65, 2**64 - 1, "~190"):
         sql = f"SELECT {call.format(number)}"
-        assert difference(ours, theirs, sql) is None, sql
+        assert difference(ours, theirs, sql) is None and ours.error is None, sql
 
 
 @pytest.mark.skipif("Z4_SQL" not in os.environ, reason="Z4_SQL names no query to replay")

@@ -50,6 +50,7 @@ OVER_ROWS = (
 )
 
 OF_ITS_OWN = frozenset({"1 DIV {}", "COALESCE({}, 1) + 1"})
+FAILED = "the query failed"
 DEPRECATED = frozenset({4095, 4096})
 
 
@@ -61,11 +62,11 @@ def ours(ours: Z4Runner) -> Z4Runner:
 
 
 def difference(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> str | None:
-    """Describe how the warnings of ``sql`` differ, or return None if they match or either side fails."""
+    """Describe how the warnings of ``sql`` differ. Return None if they match, or FAILED for an error."""
     found = ours.run_query(sql)
     expected = theirs.run_query(sql)
     if found == "error" or isinstance(expected, str):
-        return None
+        return FAILED
     actual, wanted = (
         sorted(one[:2] for one in ours.warnings.conditions),
         sorted(one for one in theirs.warnings() if one[0] not in DEPRECATED),
@@ -81,7 +82,7 @@ def test_invalid_constant_warnings_match_mysql(ours: Z4Runner, theirs: MySqlRunn
     if form in OF_ITS_OWN:
         pytest.skip("MySQL divides texts as decimals here, or works a constant out in silence")
     differences = [difference(ours, theirs, "SELECT " + form.format(value)) for value in VALUES]
-    assert [one for one in differences if one is not None] == []
+    assert set(differences) - {FAILED} == {None}
 
 
 @pytest.mark.parametrize("sql", OVER_ROWS)

@@ -19,6 +19,7 @@ from z4sql.access.users import (
     UserStore,
     password_hashes,
     read_directory,
+    token_hash,
 )
 from z4sql.cli import z4
 
@@ -114,6 +115,15 @@ def test_peers_authenticate_each_other_during_token_rotation(tmp_path: Path) -> 
     path.write_text("peer_token = [1]\n")
     with pytest.raises(AccessFileError, match="peer_token"):
         read_directory(path)
+
+
+def test_only_the_exact_password_or_token_is_accepted(file: Path) -> None:
+    users = UserStore(file)
+    assert users.token_for("grafana", "Secret") is None
+    for token, name in ((TOKEN, "mailer"), (users.token_for("grafana", "secret"), "grafana")):
+        assert users.by_token(token).name == name
+        for wrong in ("", token[:-1], f"{token}x", token_hash(token).hex()):
+            assert users.by_token(wrong) is None
 
 
 def test_prefix_grant_allows_only_matching_namespaces() -> None:

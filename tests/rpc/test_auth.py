@@ -438,6 +438,8 @@ async def test_login_token_is_invalidated_by_password_change_or_expiry(
     bearer = [("authorization", f"Bearer {token}")]
     assert guard.authenticate(bearer, _CLIENT) == user
     assert await guard.sign_in(bearer, _CLIENT) == (user, None)
+    assert guard.has_valid_token([(b"authorization", f"Bearer {token}".encode())])
+    assert not guard.has_valid_token([(b"authorization", b"Bearer guess")])
     for headers in (
         *(basic("grafana", "Secret"), basic("grafana", ""), basic("mailer", ""), basic("nobody", "secret")),
         *([("authorization", "Basic ?")], [("authorization", "Basic")], []),

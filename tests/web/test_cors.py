@@ -88,6 +88,11 @@ def test_post_is_allowed_only_from_same_or_configured_origin(headers: dict[str, 
         assert send_request("POST", {"host": "localhost:6355", **headers}, guarded=guarded)[0] == status
 
 
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_other_cross_site_writes_are_rejected(method: str) -> None:
+    assert send_request(method, {"host": "localhost:6355", "sec-fetch-site": "cross-site"})[0] == 403
+
+
 def test_cross_site_get_is_allowed() -> None:
     assert send_request("GET", {"host": "localhost:6355", "sec-fetch-site": "cross-site"})[0] == 200
 

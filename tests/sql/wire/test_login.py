@@ -72,8 +72,9 @@ async def test_unknown_user_and_wrong_password_get_identical_responses() -> None
             async with raw(port) as client:
                 greeting = await client.greeting()
                 client.send(login(user, answer=sha2_response(b"wrong", greeting.nonce)), 1)
-                responses.append((await client.reader.read()).replace(user, b"???"))
-    assert responses[0] == responses[1]
+                received = await asyncio.wait_for(client.reader.read(), HANG_TIMEOUT_S)
+                responses.append(received.replace(user, b"???"))
+    assert responses[0] == responses[1] and b"Access denied" in responses[0]
 
 
 @pytest.mark.parametrize("password", [b"old", b"new"])
@@ -114,6 +115,13 @@ async def test_invalid_auth_response_of_any_length_is_rejected(response: bytes) 
     async with serving(users=USERS) as (port, _), raw(port) as client:
         await client.greeting()
         client.send(login(b"ann", answer=response), 1)
+        assert error_code(await client.payload()) == 1045
+
+
+async def test_wrong_native_password_is_rejected() -> None:
+    async with serving(users=USERS) as (port, _), raw(port) as client:
+        response = native_response(b"wrong", (await client.greeting()).nonce)
+        client.send(login(b"ann", capabilities=PROTOCOL_41 | SECURE, answer=response), 1)
         assert error_code(await client.payload()) == 1045
 
 

@@ -23,10 +23,10 @@ from z4sql.tasks.commands import indexing
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats import keys, runs
 from z4sql.tasks.formats.model import NewTask, id_key, task_key_range
-from z4sql.tasks.formats.record import Record
+from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.formats.terms import FAILED, UNREAD_ARGUMENTS, compute_digests
 from z4sql.tasks.machine import TaskMachine
-from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.reading.reader import TaskFilter, TaskReader
 from z4sql.tasks.reading.search import count_pending, open_lookup
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange
 from z4sql.versions import NEWEST, OLDEST
@@ -146,6 +146,13 @@ def test_tasks_of_one_tenant_add_no_candidates_for_another(
         log.create(machine, [NewTask(f"attacker.{number}", payload=payload) for payload in payloads * 20])
     assert sum(count_pending(machine.store).values()) == 601
     assert len(_find(machine.store, "victim", "ana", max_slots=3) or ()) == 3
+
+
+def test_selection_by_metadata_omits_the_neighboring_namespaces(machine: TaskMachine, log: TaskLog) -> None:
+    reader, wanted = TaskReader(machine.store), TaskFilter(metadata={"k": "ana"})
+    _, own, _ = log.create(machine, [NewTask(name, wanted.metadata) for name in "abc"]).ids
+    assert reader.search_metadata("b", wanted.metadata).find_keys(3) == [reader.get("b", own).task_key]
+    assert reader.search_ids("b", "", frozenset(State), wanted) == ([own], "")
 
 
 def test_values_that_collide_under_one_secret_do_not_collide_under_another() -> None:

@@ -120,7 +120,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
 
     for cancel in (guide.close_account, cancel_in_shell):
         guide.prepare_reminder(guide.Visit(1, "nora@example.com", starts_at)).enqueue()
-        assert query(cluster, *search)[0][::2] == ("clinic.send_reminder", "scheduled")
+        assert ("clinic.send_reminder", "scheduled") in [row[::2] for row in query(cluster, *search)]
         guide.invite_to_checkup("nora@example.com", starts_at.year)
         assert [cancel("nora@example.com") for _ in range(2)] == [2, 0]
         assert list(list_waiting(cluster)) == ["visit-2"]
@@ -128,7 +128,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
 
 
 def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
-    cluster: TestCluster, guide: Any
+    cluster: TestCluster, guide: Any, tmp_path: Path
 ) -> None:
     now, client, namespace = cluster.clock.now(), cluster.client, guide.send_reminder.namespace
     for number in (1, 2):
@@ -136,20 +136,42 @@ def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
         guide.cancel_reminder(visit)
     for number, days in ((1, 30), (3, 90), (4, 0.2)):
         guide.prepare_reminder(guide.Visit(number, "ada", now + days * DAY)).enqueue()
-    sql = list(GUIDE.find_examples("sql"))[-1].code
+    guide.prepare_reminder(guide.Visit(5, "bob", now + 10 * DAY)).enqueue()
+    sql = list(GUIDE.find_examples("sql"))[-1].code.replace("nora@example.com", "ada")
     sql = sql.replace("2027-03-01 14:05:00", f"{cluster.clock.advance(0.1 * DAY):%F %T}")
-    assert client.change_tasks(namespace, "cancel") == 3
+    assert client.change_tasks(namespace, "cancel") == 4
     sql = sql.replace("2027-03-01 14:06:00", f"{cluster.clock.advance(0.2 * DAY):%F %T}")
     sql = sql.replace("NOW()", f"'{cluster.clock.now():%F %T}'")  # SQL uses the machine's clock.
     assert client.change_tasks(namespace, "redrive") == 0
-    assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 6
-    references = "\n".join(reference for (reference,) in query(cluster, *sql.split(";")))
+    assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 7
+    rows = query(cluster, *sql.split(";"))
+    assert sorted(row[1] for row in rows) == ["visit-1", "visit-3"]
+    (tmp_path / "mistake.tsv").write_text("".join("\t".join(map(str, row)) + "\n" for row in rows))
     explain = sql.replace("CONCAT(namespace, '/', id)", "explanation")
-    assert ["when it is due" in text for (text,) in query(cluster, *explain.split(";"))] == [True, True]
-    command = ["xargs", sys.executable, "-m", "z4sql.cli.z4t", "task", "redrive"]
-    subprocess.run(command, input=references, text=True, check=True, timeout=HANG_TIMEOUT_S)
+    assert ["when it is due" in text for text, *_ in query(cluster, *explain.split(";"))] == [True, True]
+    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
+    command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=HANG_TIMEOUT_S)
     waiting = {task.unique_key: task.next_attempt_at for task in client.list(namespace, states=["scheduled"])}
     assert waiting == {"visit-1": now + 29 * DAY, "visit-3": now + 89 * DAY}
+
+
+def test_bulk_redrive_explains_its_default_and_warns_about_cancellations(
+    cluster: TestCluster, guide: Any
+) -> None:
+    for days in (10, 60):
+        guide.prepare_reminder(guide.Visit(1, "ada", cluster.clock.now() + days * DAY)).enqueue()
+        guide.close_account("ada")
+    redrive = partial(run_cli, "z4t", "task", "redrive", "clinic.*", "-m", "customer=ada")
+    hint = redrive("--yes").stderr
+    assert "only dead tasks by default" in hint and "deliberately" not in hint
+    for flags, output in (
+        ([], ""),
+        (["--dry-run"], "2 tasks would be redriven\n"),
+        (["--yes"], "1 task was redriven\n"),
+    ):
+        result = redrive("-s", "canceled", *flags)
+        assert result.stdout == output and "#undo-a-cancellation" in result.stderr
 
 
 def test_renamed_function_warns_once_and_the_recipe_reaches_both_names(

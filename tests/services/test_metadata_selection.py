@@ -95,6 +95,15 @@ def test_z4t_changes_the_matching_tasks_of_a_pattern(cluster: TestCluster) -> No
     assert [len(list(client.list(name))) for name in ("gym.a", "gym.b", "gyms")] == [1, 1, 2]
 
 
+def test_client_warns_only_if_a_pattern_matches_no_namespace(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster.client.create("spa.a")
+    for pattern, warnings in (("spa.*", 0), ("sap.*", 1)):
+        assert cluster.client.change_tasks(pattern, "cancel", metadata=ADA) == 0
+        assert caplog.text.count("pattern_unmatched") == warnings
+
+
 def test_client_rejects_a_selection_that_could_be_widened(cluster: TestCluster) -> None:
     cluster.client.create("safe", metadata=ADA)
     mistakes: list[Any] = [

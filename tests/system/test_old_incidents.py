@@ -75,7 +75,7 @@ def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_task
     wait_for(lambda: not list(client.list("brief")), "retention")
     for name in retentions:
         (alert,) = list_alerts(cluster, name, "expired")
-        assert "3 tasks expire" in alert
+        assert "3 tasks expire" in alert and f"`z4t task list {name} --state expired`" in alert
     cluster.clock.advance(hours=2)
     assert not query(cluster, "SELECT message FROM alerts WHERE kind = 'expired'")
     assert re.search("(?s)Retention may have removed it.*It had expired", explain(cluster, "brief", ids[0]))

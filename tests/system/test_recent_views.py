@@ -54,7 +54,7 @@ def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: 
 def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluster: TestCluster) -> None:  # noqa: F811
     client, metadata = cluster.client, {"user": "bob"}
     client.create_many([NewTask("remind", delay=timedelta(days=60), metadata=metadata)] * 10)
-    client.create("refund", metadata=metadata)
+    client.create("refund", payload=b"{}", metadata=metadata)
     with client.consume("refund", limit=1) as deliveries:
         for delivery in deliveries:
             delivery.dead("account closed")

@@ -257,7 +257,11 @@ def suggest_resuming_key(namespace: str, key: str) -> str:
 
 def create_expiry_alert(namespace: str, tasks: int, since: datetime) -> Alert:
     """Return the alert for tasks that have reached their ``expire_at``."""
-    text = f"has had {format_count(tasks, 'task')} expire since {format_time(since)}"
+    text = (
+        f"has had {format_count(tasks, 'task')} expire since {format_time(since)}. Check for a pause or "
+        f"missing workers. To run such tasks anyway, find them with `z4t task list {shlex.quote(namespace)} "
+        "--state expired`, and redrive them"
+    )
     return _create_loss_alert("expired", namespace, text, tasks)
 
 

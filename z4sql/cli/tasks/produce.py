@@ -440,7 +440,8 @@ class _Producer:
                 self._skipped += 1
                 outcome = {"id": result.task_id, "skipped": True}
             elif isinstance(result, Z4Error):
-                self._fail(number, str(result))
+                key = f" (key {task.unique_key!r})" if isinstance(result, UniqueKeyHeld) else ""
+                self._fail(number, f"{result}{key}")
                 continue
             else:
                 self._created += 1

@@ -21,7 +21,8 @@ class HelpTopic(NamedTuple):
 
 
 FIND_TASKS: Final = """\
-SELECT task_name, IFNULL(arguments, metadata) AS input, state, explanation FROM recent_tasks
+SELECT task_name, IFNULL(NULLIF(arguments, ''), metadata) AS input, state, explanation
+FROM recent_tasks
 WHERE LOWER('{value}') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at"""
 """The statement that finds tasks by an argument or a metadata value. Completed tasks come last.
 

@@ -18,7 +18,7 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
     """Yield a warning for each constant that a bound query compares with a column that cannot have it."""
     nodes = query.find_all(*COMPARISONS, exp.In, exp.Between, exp.JSONArrayContains, exp.Anonymous)
     if any(map(_mistypes_metadata, nodes)):
-        yield "Metadata values are strings. Quote the constant, or compare numbers with metadata->>'$.KEY'"
+        yield "Metadata values are strings. To compare one with a number, extract it with metadata->>'$.KEY'"
     for node in query.find_all(exp.EQ, exp.NEQ, exp.NullSafeEQ, exp.In, exp.JSONArrayContains):
         others = node.expressions if isinstance(node, exp.In) else [node.expression]
         operands = [strip_parentheses(one) for one in (node.this, *others)]

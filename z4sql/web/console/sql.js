@@ -10,7 +10,7 @@ const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERV
 const exampleQueries = (name) => [
   [
     "Find a user's tasks",
-    `SELECT task_name, IFNULL(arguments, metadata) AS input, state, explanation FROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at`,
+    `SELECT task_name, IFNULL(NULLIF(arguments, ''), metadata) AS input, state, explanation\nFROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at`,
   ],
   [
     "List overdue tasks",

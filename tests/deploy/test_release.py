@@ -49,7 +49,7 @@ def test_workflow_runs_existing_targets_and_cannot_publish() -> None:
     assert workflow["permissions"] == {"contents": "read"}
     assert text.count("permissions:") == 1 and "secrets." not in text
     targets = {build["target"] for build in workflow["jobs"]["build"]["strategy"]["matrix"]["include"]}
-    assert targets <= {line.split()[0] for line in make(ROOT, "help").stdout.splitlines()}
+    assert targets <= {line.split()[0] for line in make(ROOT, "help").stdout.splitlines() if line}
 
 
 def test_audit_covers_every_extra_that_users_install() -> None:

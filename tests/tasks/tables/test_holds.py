@@ -18,8 +18,8 @@ pytestmark = pytest.mark.fast
 
 
 class Queue:
-    def __init__(self, path: Path, version: int, metadata: dict[str, str]) -> None:
-        self.log, self.machine = TaskLog(version), opened(path)
+    def __init__(self, path: Path, metadata: dict[str, str]) -> None:
+        self.log, self.machine = TaskLog(), opened(path)
         self._id = self.log.create(self.machine, [NewTask("n", metadata), NewTask("other")]).ids[0]
 
     def change(self, kind: ChangeKind, request_id: str = "") -> None:
@@ -33,7 +33,7 @@ class Queue:
 
 
 def test_confirmation_releases_neither_later_endings_nor_other_namespaces(tmp_path: Path) -> None:
-    queue = Queue(tmp_path / "a", 7, {"a": "", HOLD_KEY: ""})
+    queue = Queue(tmp_path / "a", {"a": "", HOLD_KEY: ""})
     for kind in (ChangeKind.CANCEL, ChangeKind.REDRIVE, ChangeKind.CANCEL):
         queue.change(kind)
         queue.confirm_everything("other")
@@ -49,4 +49,4 @@ def test_confirmation_releases_neither_later_endings_nor_other_namespaces(tmp_pa
 
 def test_text_that_resembles_the_key_holds_no_task(tmp_path: Path) -> None:
     metadata = {f' "{HOLD_KEY}': HOLD_KEY, "a": f'{{"{HOLD_KEY}": ""}}'}
-    Queue(tmp_path, 7, metadata).change(ChangeKind.REMOVE)
+    Queue(tmp_path, metadata).change(ChangeKind.REMOVE)

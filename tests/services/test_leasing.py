@@ -19,8 +19,11 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_call_returns_every_task_that_was_leased_for_it(tmp_path: Path, seed: int) -> None:
+def test_call_returns_every_task_that_was_leased_for_it(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A task whose lease commits after the response would be released, and leased again by the next call."""
+    monkeypatch.setattr("z4sql.fairness.time_slices.SLICE_S", 0)
 
     async def scenario() -> None:
         world = World(tmp_path / "state", seed)

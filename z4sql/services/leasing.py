@@ -139,10 +139,14 @@ class Leasing:
         while True:
             end.wake.clear()
             end.check_open()
-            if consumer.has_ready and consumer.leasing:
-                await _wait_for_leases_in_flight(consumer, end)
-            if consumer.has_ready and (deliveries := await self._take_ready(consumer)):
-                return deliveries
+            if consumer.has_ready:
+                # Both steps can yield to the dispatcher, whose new leases would miss the response.
+                consumer.drain()
+                if consumer.leasing:
+                    await _wait_for_leases_in_flight(consumer, end)
+                if deliveries := await self._take_ready(consumer):
+                    return deliveries
+                consumer.resume()
             left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:
                 return []
@@ -181,20 +185,18 @@ class Leasing:
 
 
 async def _wait_for_leases_in_flight(consumer: Consumer, end: StreamEnd) -> None:
-    """Wait for up to `_POLL_S` until the lease commands of `consumer` are applied, and start no others.
+    """Wait for up to `_POLL_S` until the lease commands of `consumer` are applied.
 
     A task that misses the response must be released and leased again, which takes two more commits.
 
     Raises:
         CallError: If the dispatcher closes the consumer.
     """
-    consumer.drain()
     with suppress(TimeoutError):
         async with asyncio.timeout(_POLL_S):
             while consumer.leasing and not consumer.closed:
                 await end.wake.wait()
                 end.wake.clear()
-    consumer.resume()
     end.check_open()
 
 

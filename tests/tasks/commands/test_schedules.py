@@ -380,11 +380,8 @@ def test_every_occurrence_is_either_created_or_counted_by_cause(
     machine.close()
 
 
-@pytest.mark.parametrize(("cluster_version", "state"), [(7, State.CANCELED), (8, State.SCHEDULED)])
-def test_occurrence_is_skipped_while_the_previous_task_sleeps(
-    tmp_path: Path, cluster_version: int, state: State
-) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog(cluster_version)
+def test_occurrence_is_skipped_while_the_previous_task_sleeps(tmp_path: Path) -> None:
+    machine, log = opened(tmp_path / "state"), TaskLog()
     commands, reader = ScheduleCommands(log.builder), TaskReader(machine.store)
     plan = validate_plan(pb.Schedule(every_ms=60_000), None, log.now_us)
     log.execute_command(machine, commands.set("n", "s", plan))
@@ -405,13 +402,12 @@ def test_occurrence_is_skipped_while_the_previous_task_sleeps(
     task_key = namespace_prefix(b"n") + encode_suffix(*parse_id(task_id))
     run(SettleKind.SNOOZE, pb.Step(name="pause"))
     advance()
-    assert reader.get("n", task_id).state is state
-    if state is State.SCHEDULED:
-        # A failure after the sleep is superseded like any other.
-        while log.now_us < reader.get("n", task_id).next_attempt_at_us:
-            advance()
-        run(SettleKind.NACK, None)
-        assert advance().skipped["superseded"] == 1
+    assert reader.get("n", task_id).state is State.SCHEDULED
+    # A failure after the sleep is superseded like any other.
+    while log.now_us < reader.get("n", task_id).next_attempt_at_us:
+        advance()
+    run(SettleKind.NACK, None)
+    assert advance().skipped["superseded"] == 1
     assert audit(machine.store) == []
     machine.close()
 

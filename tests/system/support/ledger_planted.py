@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partialmethod
 from itertools import count
@@ -105,8 +105,10 @@ def new_consumer_releases_other_leases() -> None:
 def order_is_reversed() -> None:
     original = DueQueue._propose
 
-    def propose(self: DueQueue, eligible: list[Consumer], selected: list[Due]) -> bool:
-        return original(self, eligible, selected[::-1])
+    def propose(
+        self: DueQueue, eligible: Mapping[Consumer, int], selected: list[Due], **options: bool
+    ) -> int:
+        return original(self, eligible, selected[::-1], **options)
 
     DueQueue._propose = propose  # type: ignore[method-assign]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import shutil
 import signal
 import sys
@@ -208,9 +209,10 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
     print("mysql>", statement.replace("\n", "\n       "))
     output = run_statement(cursor, statement)
-    # The demo must fit on two screens, so it shows only the first task that a statement explains.
-    first, _, others = output.partition(_ROW_HEADING.format(2))
-    for line in (*first.splitlines(), *["..."] * bool(others)):
+    # The demo must fit on two screens, so it shows only one of the tasks that a statement explains.
+    rows = re.split(r"\n(?=\*+ \d+\. row)", output)
+    shown = next((row for row in rows if expected in row), output)
+    for line in (*shown.splitlines(), *["..."] * (shown != output)):
         print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False))
     if expected not in output:
         raise DemoFailed(f"the result of the last statement lacks {expected!r}")

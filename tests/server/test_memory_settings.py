@@ -53,11 +53,14 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
             client.create_many([NewTask("n", payload=bytes(2_000), metadata={"a": "b"})] * 1_000)
     for _ in range(3):
         assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
+    # A search alone does not fill the column cache.
+    assert query(peer, f"SELECT SUM(attempts + 1) {TASKS}") == 10_000
     with Client(peer.service_address) as client:
         # An eviction can leave the log's cache empty, and the SQL process reports once per second.
+        # A task in the queried namespace would invalidate its cached segment.
         caches = (("peer", "raft_log"), ("sql", "column_cache"))
         uses = wait_for(
-            lambda: client.create("n") and all(map((found := read_memory(peer)).get, caches)) and found,
+            lambda: client.create("m") and all(map((found := read_memory(peer)).get, caches)) and found,
             "entries in both caches",
         )
     assert 0 < uses["peer", "raft_log"] < 10e6

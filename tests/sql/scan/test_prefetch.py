@@ -19,6 +19,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.sql.service import DirectCopy, create_service
+from tests.tasks.search_index import catch_up
 from tests.tasks.stores import add_tasks
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.sql.context import StatementContext
@@ -109,18 +110,19 @@ def test_first_query_is_served_from_prefetched_segments(tmp_path: Path, engine: 
     machine.close()
 
 
-async def test_first_troubleshooting_queries_read_only_the_cache(tmp_path: Path, engine: Engine) -> None:
+async def test_first_troubleshooting_queries_scan_no_tasks(tmp_path: Path, engine: Engine) -> None:
     machine = filled(tmp_path, SegmentCache())
+    catch_up(machine)
     built(builder_over(machine, engine))
     service, _ = create_service(machine)
-    for sql in (
+    for sql, path in {
         "SELECT fingerprint, task_name, state, worker, MAX(error), MIN(first_at) FROM recent_failures"
-        " GROUP BY 1, 2, 3, 4",
+        " GROUP BY 1, 2, 3, 4": "failure summaries",
         "SELECT task_name, SUM(attempts), COUNT(error_fingerprint), MEDIAN(duration_ms) FROM recent_tasks"
-        " GROUP BY 1",
-    ):
+        " GROUP BY 1": "column cache",
+    }.items():
         steps = dict(await service.explain(parse(sql), sql, StatementContext(10**15), True))
-        assert steps["used"] == "column cache", sql
+        assert steps["used"] == path, sql
     service.close()
     machine.close()
 

@@ -240,10 +240,10 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
     with raises_api_error(InvalidArgument, "INVALID_FIELD", "expire_at"):
         client.reschedule(namespace, deliver_at=now + 40 * DAY, unique_key="visit-1")
     assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
-    settings = cluster.client.namespaces.get("clinic.send_reminder")
-    assert settings.retention == settings.dead_retention == 90 * DAY
     cluster.clock.advance(36 * DAY)
     async with run_worker(guide):
+        await until(lambda: client.namespaces.get(namespace).retention == 90 * DAY, "the worker's policy")
+        assert client.namespaces.get(namespace).dead_retention == 90 * DAY
         await until(lambda: client.get(namespace, unique_key="visit-1").state == "done", "the reminder")
         assert guide.lines == ["Reminding nora@example.com of visit 1"]
         year = cluster.clock.now().year
@@ -341,7 +341,8 @@ async def test_scheduled_task_finishes_its_steps_after_a_sleep_that_outlasts_the
 
     async def advance_a_day() -> None:
         now = cluster.clock.advance(DAY)
-        await until(lambda: list_schedules()[0].next_times[0] > now, "the next run of the schedule")
+        # The list is a local read, which is empty until a crashed peer has replayed its log.
+        await until(lambda: any(one.next_times[0] > now for one in list_schedules()), "the next run")
 
     with closing(module.app.client):
         async with run_worker(module):

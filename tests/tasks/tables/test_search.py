@@ -7,6 +7,7 @@ import random
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from zlib import crc32
 
@@ -133,6 +134,17 @@ def test_digests_of_an_earlier_update_do_not_replace_a_later_one(machine: TaskMa
     log.execute_command(machine, log.builder.encode(outdated))
     catch_up(machine, log)
     assert (_find(machine.store, "n", "first"), _find(machine.store, "n", "second")) == ([], [key])
+
+
+def test_follower_indexes_a_pending_task_in_the_batch_that_creates_it(
+    machine: TaskMachine, log: TaskLog, tmp_path: Path
+) -> None:
+    log.create(machine, [NewTask("n", payload=json.dumps([0] * 2_000).encode())])
+    assert count_pending(machine.store)
+    catch_up(machine, log)
+    with closing(opened(tmp_path / "follower")) as follower:
+        follower.apply(log.entries)
+        assert TaskReader(follower.store).state_hash() == TaskReader(machine.store).state_hash()
 
 
 def test_tasks_of_one_tenant_add_no_candidates_for_another(

@@ -5,9 +5,9 @@ Start two in separate shells, with the service addresses of a cluster's peers:
     python examples/balancer.py a 127.0.0.1:6355,127.0.0.1:6365
     python examples/balancer.py b 127.0.0.1:6355,127.0.0.1:6365
 
-Each balancer accepts 500 new flows per second, assigns a server to each, and mirrors the other's flows. Once
+Each balancer accepts 100 new flows per second, assigns a server to each, and mirrors the other's flows. Once
 per second, it prints how long the other's flows took to reach it. If you kill the leader, no flow is lost. If
-you kill a balancer, its flows expire with its lease a few seconds later.
+you kill a balancer, its flows expire with its lease about ten seconds later.
 """
 
 import asyncio
@@ -15,13 +15,12 @@ import sys
 import time
 from collections import deque
 from contextlib import suppress
-from datetime import timedelta
 from itertools import count
 
 from z4sql.client import AsyncClient, PreconditionFailed
 
 SERVERS = [f"10.1.0.{number}:80" for number in range(1, 9)]
-FLOWS_PER_SECOND = 500
+FLOWS_PER_SECOND = 100
 FLOW_LIFETIME_S = 5.0
 """The lifetime of a flow, in seconds."""
 BATCH_SIZE = 400
@@ -64,7 +63,7 @@ class Balancer:
 
     async def publish(self, client: AsyncClient) -> None:
         """Publish this balancer's flows under a lease, in consecutive batches of pending changes."""
-        async with client.keys.lease(f"balancer/{self.name}", ttl=timedelta(seconds=3)) as lease:
+        async with client.keys.lease(f"balancer/{self.name}") as lease:
             while True:
                 if lease.lost.is_set():  # The lease may have expired, and this balancer's flows with it.
                     lease.lost.clear()

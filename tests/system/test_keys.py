@@ -11,17 +11,32 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
+from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client import Client
 
 pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).resolve().parents[2]
-LINE = re.compile(r"(\w): (\d+) flows, (\d+) local, (\d+) lost; (?:(\d+) new .* latency (\d+) ms)?")
+LINE = re.compile(r"(\d+) flows, \d+ local, (\d+) lost; (\d*)")
+ACTIVE_FLOWS = 500
+"""The number of flows that one balancer has at a time."""
+LEASE_END_S = 15
+"""A time after a failover by which a lease that is no longer renewed has expired, in seconds."""
+
+
+class Report(NamedTuple):
+    """The numbers of flows that a balancer prints once per second."""
+
+    mirrored: int
+    lost: int
+    received: int
+    """The number of new flows of the other balancer since the previous report."""
 
 
 class Balancer:
@@ -37,15 +52,23 @@ class Balancer:
                 env={"PYTHONPATH": str(ROOT)},
             )
 
-    def read_reports(self) -> list[tuple[int, ...]]:
-        """Return the statistics that the balancer has printed so far, as one tuple per second.
-
-        A tuple has the numbers of all, own, lost and followed network flows, and the delay in milliseconds
-        with which the balancer learns of other balancers' flows.
-        """
+    def read_reports(self) -> list[Report]:
         text = self._log.read_text()
         assert "Traceback" not in text, text
-        return [tuple(int(number or 0) for number in line[1:]) for line in LINE.findall(text)]
+        return [Report(*(int(number or 0) for number in line)) for line in LINE.findall(text)]
+
+    def wait_for_flows(self, min_reports: int = 0) -> None:
+        """Wait for more new flows than the other balancer has now, and for `min_reports` further reports."""
+        start = len(self.read_reports())
+
+        def has_received() -> bool:
+            reports = self.read_reports()[start:]
+            return len(reports) >= min_reports and sum(report.received for report in reports) > ACTIVE_FLOWS
+
+        wait_for(has_received, "the other balancer's flows")
+
+    def mirrors_only_own_flows(self) -> bool:
+        return abs(self.read_reports()[-1].mirrored - ACTIVE_FLOWS) < ACTIVE_FLOWS / 5
 
 
 @contextmanager
@@ -61,19 +84,18 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
 
 
 def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
+    with FaultyCluster(tmp_path) as cluster:
         cluster.form()
-        with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
-            client.keys.set("ready", "1")
-            with balancers(cluster, tmp_path) as (first, second):
-                wait_for(lambda: len(first.read_reports()) > 8 and len(second.read_reports()) > 8, "flows")
-                leader = client.cluster_info().leader_id
-                next(peer for peer in cluster.peers if peer.name == leader).kill()
-                before = len(first.read_reports())
-                wait_for(lambda: len(first.read_reports()) > before + 8, "flows without the peer")
-                assert first.read_reports()[-1][3] > 100, "it follows no more"
-                assert all(lost == 0 for one in (first, second) for _, _, lost, *_ in one.read_reports())
-                second.process.kill()
-                wait_for(lambda: not any(client.keys.list("flows/b/")), "the end of the dead one's")
-                flows, own, lost, *_ = first.read_reports()[-1]
-                assert (lost, own > 2_000, abs(flows - own) < 2_600) == (0, True, True)
+        with (
+            Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client,
+            balancers(cluster, tmp_path) as (first, second),
+        ):
+            wait_for(lambda: first.read_reports() and second.read_reports(), "the balancers to start")
+            first.wait_for_flows()
+            cluster.leader().kill()
+            first.wait_for_flows(min_reports=LEASE_END_S)
+            second.wait_for_flows()
+            second.process.kill()
+            wait_for(lambda: not any(client.keys.list("flows/b/")), "the killed balancer's flows to expire")
+            wait_for(first.mirrors_only_own_flows, "the mirror to drop the expired flows")
+            assert {report.lost for one in (first, second) for report in one.read_reports()} == {0}

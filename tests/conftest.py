@@ -109,6 +109,25 @@ def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def stable_leaders(request: pytest.FixtureRequest, lagging_followers: None) -> Iterator[None]:
+    """Give the clusters of a module that is marked ``stable_leader`` a long election timeout.
+
+    With the default, a peer that stalls for 600 ms causes an election, which ends streams and fails calls.
+    """
+    enter_lagging = LocalCluster.__enter__
+
+    def enter(cluster: LocalCluster) -> LocalCluster:
+        for peer in cluster.peers:
+            peer.environment.setdefault("Z4_ELECTION_TIMEOUT", "5s")
+        return enter_lagging(cluster)
+
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("stable_leader"):
+            patch.setattr(LocalCluster, "__enter__", enter)
+        yield
+
+
 @pytest.fixture(scope="session", autouse=True)
 def quick_releases() -> Iterator[None]:
     """Make all peers release the tasks of a crashed worker early. See `tests.quick_release.sitecustomize`."""

@@ -39,7 +39,8 @@ def make(name: str, address: str, directory: Path) -> Host:
         address=address,
         listen=address,
         data_dir=directory / name / "log",
-        core=CoreConfig(election_timeout_us=1_000_000, heartbeat_interval_us=50_000),
+        # All hosts share the test's event loop, which may stall for a second on a busy machine.
+        core=CoreConfig(election_timeout_us=3_000_000, heartbeat_interval_us=50_000),
         formation_wait_s=0,
         state_sync_interval_s=0.05,
         trailing_entries=5,

@@ -102,9 +102,10 @@ def test_task_is_delivered_on_time_once_and_only_to_its_namespace(
 
 def test_task_is_not_delivered_before_its_time(channel: grpc.Channel, namespace: str) -> None:
     with subscribe(channel, namespace) as stream:
-        create(channel, namespace, tts_seconds=5)
-        time.sleep(2)
-        assert not stream.tasks()
+        started_s = time.time()
+        create(channel, namespace, tts_seconds=2)
+        stream.wait(1)
+        assert time.time() >= started_s + 2
 
 
 def test_late_subscriber_receives_overdue_tasks(channel: grpc.Channel, namespace: str) -> None:

@@ -917,6 +917,7 @@ async def test_flooding_client_that_does_not_read_is_disconnected() -> None:
 
 
 @pytest.mark.parametrize("state", ["idle", "unauthenticated", "open stream"])
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_only_an_idle_authenticated_client_may_ignore_pings_for_long(state: str) -> None:
     limits = ConnectionLimits(ping_s=0.2, frozen_s=1.0 if state == "idle" else 2 * HANG_TIMEOUT_S)
     config = ListenerConfig(limits=limits, is_authenticated=lambda _: state != "unauthenticated")

@@ -278,9 +278,9 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
         changes: list[tuple[str, bytes | None]] = []
         async with client.keys.mirror("mirror/", lambda *change: changes.append(change)) as mirror:
             assert dict(mirror) == {"mirror/before": b"1"}
-            async with client.keys.lease(ttl=timedelta(seconds=5)) as lease:
+            async with client.keys.lease(ttl=timedelta(seconds=10)) as lease:
                 await client.keys.set("mirror/mine", "2", lease=lease.name)
-                await asyncio.sleep(5.5)
+                await asyncio.sleep(10.5)
                 assert mirror["mirror/mine"] == b"2"
                 assert not lease.lost.is_set()
             async with asyncio.timeout(HANG_TIMEOUT_S):

@@ -103,13 +103,14 @@ def peers(formed: FaultyCluster) -> FaultyCluster:
 
 @asynccontextmanager
 async def start_worker(
-    peers: FaultyCluster, directory: Path, *, is_proxied: bool
+    peers: FaultyCluster, directory: Path, *, is_proxied: bool, relay: str = ""
 ) -> AsyncIterator[BusyWorker]:
     addresses, name = [peer.service_address for peer in peers.peers], directory.name
     (directory / "jobs.py").write_text(PROGRAM)
     async with AsyncExitStack() as stack:
         client = await stack.enter_async_context(AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S))
-        proxies = [await stack.enter_async_context(BreakingProxy(one)) for one in addresses if is_proxied]
+        targets = [relay] if relay else addresses
+        proxies = [await stack.enter_async_context(BreakingProxy(one)) for one in targets if is_proxied]
         task_ids = {f"{name}.{kind}": await client.create(f"{name}.{kind}") for kind in KINDS}
         endpoints = ",".join([proxy.address for proxy in proxies] or addresses)
         process = await asyncio.create_subprocess_exec(
@@ -167,6 +168,22 @@ async def test_partitioned_worker_stops_its_handlers_before_a_leader_releases_th
         worker.partition(fault)
         if has_failover:
             peers.leader().kill()
+        await worker.check_takeover(cut_off_s)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("fault", ["break", "stop"])
+async def test_leader_waits_for_a_worker_whose_stream_a_follower_relayed(
+    peers: FaultyCluster, tmp_path: Path, fault: str
+) -> None:
+    """If the follower closed its own stream cleanly, the leader would release the tasks immediately."""
+    follower = peers.others(peers.leader())[0]
+    async with start_worker(peers, tmp_path, is_proxied=True, relay=follower.service_address) as worker:
+        cut_off_s = time.time()
+        if fault == "stop":
+            await asyncio.to_thread(follower.stop)
+        else:
+            worker.partition(fault)
         await worker.check_takeover(cut_off_s)
 
 

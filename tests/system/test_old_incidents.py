@@ -31,13 +31,14 @@ def cluster() -> Iterator[TestCluster]:
         yield started
 
 
-def query(cluster: TestCluster, sql: str, *arguments: object) -> list[tuple[Any, ...]]:
+def query(
+    cluster: TestCluster, sql: str, *arguments: object, ahead: timedelta = timedelta()
+) -> list[tuple[Any, ...]]:
     with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection:
         cursor = connection.cursor()
         # NOW() does not follow the test cluster's clock.
-        cursor.execute(
-            "SET z4_consistency = 'linearizable', timestamp = %s", [int(cluster.clock.now().timestamp())]
-        )
+        now = cluster.clock.now() + ahead
+        cursor.execute("SET z4_consistency = 'linearizable', timestamp = %s", [int(now.timestamp())])
         cursor.execute(sql, arguments)
         return list(cursor)
 
@@ -111,6 +112,17 @@ def test_task_behind_a_paused_key_has_an_alert_after_a_day(cluster: TestCluster,
     assert "paused limit key 'Acme Inc'" in alert and alert.endswith(remedy)
     run_remedy(cluster, remedy, "1")
     assert "paused" not in str(list_alerts(cluster, name, "late"))
+
+
+def test_limit_key_has_a_next_start_only_until_that_time(cluster: TestCluster) -> None:
+    cluster.client.namespaces.set_limit("rated", "acme", rate_limit="1 per hour")
+    cluster.client.create("rated", limit_key="acme")
+    with cluster.client.consume("rated", limit=1) as deliveries:
+        next(iter(deliveries)).ack()
+    sql = "SELECT next_start_at > NOW() FROM lanes WHERE namespace = 'rated'"
+    assert query(cluster, sql) == [(1,)]
+    # Advancing the cluster's clock would also let the leader clear the stored time.
+    assert query(cluster, sql, ahead=DAY) == [(None,)]
 
 
 def test_explanation_has_the_creation_the_steps_and_the_stopped_run(cluster: TestCluster) -> None:

@@ -1,19 +1,16 @@
 """Runs the code blocks of the README in order, on the cluster of ``make demo``, and checks their output.
 
-The demo uses free ports, this environment and one week of its flights. ``make test`` gets only a dry run,
-and ``make test-compose`` runs the Compose command.
+The demo uses free ports and this environment. ``make test`` gets only a dry run, and ``make test-compose``
+runs the Compose command.
 """
 
 from __future__ import annotations
 
-import csv
-import io
 import os
 import re
 import shutil
 import socket
 import subprocess
-import zipfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import takewhile
@@ -27,7 +24,7 @@ from tests.documents.quickstart import INSTALLED, mask_output
 from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
-from z4sql.cli.dev.demo_flights import flight_rows
+from z4sql.cli.dev.demo_flights import count_flights
 from z4sql.server.config import without_settings
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 
@@ -94,22 +91,10 @@ class Terminal:
             return run_statement(cursor, statement)
 
 
-def write_week_of_flights(package: Path) -> None:
-    rows = [row for row in flight_rows() if row["month"] == "7" and int(row["day"]) <= 7]
-    text = io.StringIO()
-    csv.writer(text).writerows([rows[0].keys(), *(row.values() for row in rows)])
-    (package / "data").mkdir(parents=True)
-    (package / "__init__.py").touch()
-    with zipfile.ZipFile(package / "data/flights.csv.zip", "w") as archive:
-        archive.writestr("flights.csv", text.getvalue())
-
-
 @pytest.fixture(scope="module")
 def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
     """Start the demo, run the README's programs, and wait until the typed task is dead."""
     terminal = Terminal(tmp_path_factory.mktemp("readme"))
-    write_week_of_flights(terminal.directory / "nycflights13")
-    terminal.environment["PYTHONPATH"] = str(terminal.directory)
     with ExitStack() as stack:
         # The demo chooses free ports if one of its default ports is in use.
         with suppress(OSError):
@@ -170,6 +155,13 @@ def test_demo_shows_the_same_steps_on_two_screens(terminal: Terminal) -> None:
     steps = output[output.index("\n1. ") :].splitlines()
     assert len(steps) <= 2 * SCREEN_LINES
     assert max(map(len, steps)) <= SCREEN_COLUMNS
+
+
+def test_demo_loads_the_documented_number_of_flights(terminal: Terminal) -> None:
+    count = count_flights(whole_year=False)
+    statement = "SELECT COUNT(*) FROM recent_tasks WHERE namespace IN ('EWR', 'JFK', 'LGA')"
+    assert f"| {count} " in terminal.query(statement)
+    assert f"load {count:,} flights" in MAKE
 
 
 def test_make_test_would_run_lint_and_tests(tmp_path: Path) -> None:

@@ -118,8 +118,8 @@ def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewT
 
 def _list_flights() -> Iterator[tuple[timedelta, dict[str, str]]]:
     """Yield the flights to replay, each with the time from the start of the demo to its departure."""
-    for row in flight_rows():
-        if row["month"] != "7" or int(row["day"]) not in _WEEK:
+    for row in flight_rows(whole_year=False):
+        if int(row["day"]) not in _WEEK:
             continue
         hour, minute = divmod(int(row["sched_dep_time"]), 100)
         after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=int(row["flight"]) % 60)

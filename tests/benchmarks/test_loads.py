@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.apps.deployment import Application, Deployment, Load, ProcessFailed, Servers
+from benchmarks.apps.deployment import Application, Deployment, Load, ProcessFailed, Servers, TaskRepeated
 from benchmarks.support.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
 from benchmarks.support.cluster import BenchmarkCluster, start_cluster
 from benchmarks.support.http2 import CallFailed
@@ -57,6 +57,22 @@ def test_application_reports_the_cpu_time_of_each_role(cluster: BenchmarkCluster
         figures = deployment.measure(0.1)
     assert min(figures.values()) > 0
     assert figures["Total CPU, us"] > figures["Leader CPU, us"] + figures["Worker CPU, us"]
+
+
+def test_repeated_task_is_reported_with_its_events_and_the_log(cluster: BenchmarkCluster) -> None:
+    servers = Servers(cluster.address, [cluster.pids["leader"]])
+    with Client(cluster.address) as client:
+        others = {namespace.name for namespace in client.namespaces.list()}
+        with closing(Deployment(Application("z4", "z4"), servers, Load(1, 1))) as deployment:
+            deployment.start_worker()
+            deployment.drain()
+            (name,) = {namespace.name for namespace in client.namespaces.list()} - others
+            first = next(iter(client.list(name, with_payload=True)))
+            copy_id = client.create(name, payload=first.payload, metadata=first.metadata)
+            with pytest.raises(TaskRepeated) as failure:
+                deployment.measure(0.1)
+    pattern = f"(?s)Attempt 1 of task {first.id}.* leased 1 .*Attempt 1 of task {copy_id}.*worker_started"
+    failure.match(pattern)
 
 
 def test_failure_of_a_producer_is_reported_with_its_output() -> None:

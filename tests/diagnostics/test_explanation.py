@@ -163,6 +163,12 @@ def test_paused_namespace_has_a_remedy_unless_the_pause_ends() -> None:
     assert "paused" not in describe(DUE, replace(PAUSED, paused_until=NOW - HOUR))
 
 
+def test_dead_task_has_a_remedy_when_another_task_holds_its_unique_key() -> None:
+    dead = FINISHED | {"state": "dead", "attempts": 5, "unique_key": "k"}
+    remedy = describe(dead, evidence=Evidence(key_holder=TASK)).splitlines()[-1]
+    assert TASK.id in remedy and "cancel it first" in remedy
+
+
 def test_last_error_names_only_the_worker_and_the_place_of_the_last_attempt() -> None:
     traceback = '  File "/srv/shop/mail.py", line 9, in send\n    connect()\n'
     assert describe(fail(FAILURE) | {"attempts": 3, "traceback": traceback}).splitlines() == [

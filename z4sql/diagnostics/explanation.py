@@ -128,7 +128,10 @@ def _suggest_remedy(case: Situation) -> str:
     if is_superseded(task):
         return f"The latest task with its unique key is {name_task(holder)}." if holder else ""
     if holder and holder.finished_at is None:
-        return f"It cannot be redriven while its unique key is held by {name_task(holder)}."
+        return (
+            f"It cannot be redriven while its unique key is held by {name_task(holder)}. "
+            "Let that task do the work, or cancel it first."
+        )
     purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
     if task.state != "dead" and task.deliver_at > case.now:
         purpose += " when it is due"

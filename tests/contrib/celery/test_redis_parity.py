@@ -6,6 +6,8 @@ Each scenario states its outcome. Only long runs check it on Redis, because Cele
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -335,3 +337,21 @@ def test_scenario_has_the_same_outcome_on_each_broker(app: Celery, tmp_path: Pat
     scenario, expected = SCENARIOS[name]
     app.set_current()
     assert scenario(app, tmp_path / "records") == expected
+
+
+@pytest.mark.scenario
+def test_migrate_moves_delayed_tasks_from_redis_with_their_etas(cluster: TestCluster, tmp_path: Path) -> None:
+    """A worker on Redis holds the delayed tasks, and returns them to their queues when it stops."""
+    shop, eta = tasks.Shop(cluster), datetime.now(UTC).replace(microsecond=0) + timedelta(days=90)
+    with run_redis() as url, tasks.create_app(url) as old:
+        with tasks.run_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle") as worker:
+            for queue in ("celery", "other"):
+                old.send_task(add.name, (1, 2), eta=eta, queue=queue, ignore_result=True)
+            wait_for(lambda: (tmp_path / "log").read_text().count("] received") == 2, "the prefetch")
+            worker.terminate()
+            worker.wait(HANG_TIMEOUT_S)
+        command = [sys.executable, "-m", "celery", "-A", tasks.__name__, "migrate", url, shop.url]
+        # Without -t, the command waits for further tasks forever.
+        subprocess.run([*command, "-a", "-t", "5"], check=True, timeout=HANG_TIMEOUT_S)
+    for queue in ("celery", "other"):
+        assert [task.deliver_at for task in shop.client.list(f"{shop.name}.{queue}")] == [eta]

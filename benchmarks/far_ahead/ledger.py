@@ -137,6 +137,15 @@ class Ledger:
             self.undelivered.remove(number)
             self.lateness_s.setdefault(namespace, []).append(late_ms / 1_000)
 
+    def list_waiting(self, customer: int) -> list[Task]:
+        """Return the waiting tasks of a customer, assuming that they are in their default namespaces."""
+        numbers = range(len(self))[customer * TASKS_PER_CUSTOMER : (customer + 1) * TASKS_PER_CUSTOMER]
+        return [
+            Task(number, NAMESPACES[number % len(NAMESPACES)], self._due_ms[number])
+            for number in numbers
+            if self._states[number] == State.WAITING
+        ]
+
     def summarize(self) -> Iterator[tuple[range, Summary]]:
         """Yield ranges of due times in seconds that cover all far due times, with their expected contents."""
         due_s = np.array(self._due_ms) // 1_000

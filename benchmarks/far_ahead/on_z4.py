@@ -44,11 +44,16 @@ def send_reminder(email: str, visit_id: int) -> None:
 
 @asynccontextmanager
 async def start_z4() -> AsyncIterator[Z4]:
-    """Form a cluster with ``Z4_JOIN`` in a temporary directory. Print the peers' warnings at the end."""
-    with (
-        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
-        LocalCluster(Path(directory), free_ports(3)) as cluster,
-    ):
+    """Form a cluster of three peers in a temporary directory."""
+    with tempfile.TemporaryDirectory(prefix="z4-bench-") as directory:
+        async with run_cluster(LocalCluster(Path(directory), free_ports(3))) as system:
+            yield system
+
+
+@asynccontextmanager
+async def run_cluster(cluster: LocalCluster) -> AsyncIterator[Z4]:
+    """Start the peers with ``Z4_JOIN``. At the end, print their warnings and stop them."""
+    with cluster:
         for peer in cluster.peers:
             peer.exits_with_parent = True
         try:
@@ -59,7 +64,7 @@ async def start_z4() -> AsyncIterator[Z4]:
             addresses = [peer.service_address for peer in cluster.peers]
             async with AsyncClient(addresses, rpc_timeout=_RPC_TIMEOUT_S) as client:
                 leader = (await client.cluster_info()).leader_id
-                follower = next(peer.name for peer in cluster.peers if peer.name != leader)
+                follower = next((peer.name for peer in cluster.peers if peer.name != leader), leader)
                 with closing(Z4(cluster, client, follower)) as system:
                     yield system
         finally:

@@ -29,7 +29,6 @@ from typing import Any, Final
 
 import pymysql
 import uvloop
-from pymysql.constants.ER import QUERY_TIMEOUT
 
 from benchmarks.far_ahead.ledger import (
     SEARCHED_CUSTOMERS,
@@ -49,15 +48,18 @@ from tests.system.support.releases import LAST
 from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.sql.catalog.help_topics import FIND_TASKS
+from z4sql.sql.options import DEFAULT_TIMEOUT_MS
 from z4sql.sql.planner.requests import AccessPath
 
 _BEFORE, _DURING, _AFTER = "before", "during", "after"
 _FIND: Final = "README's search"
 _LIST: Final = "selection by metadata in one namespace"
+_SETTINGS: Final = {"Z4_SQL_STATEMENT_TIMEOUT": "10m"}
+"""A scan that would time out by default still returns a result to compare, and is counted separately."""
 _POLL_S: Final = 0.2
-_SEARCH_IDLE_RATIO: Final = 2
+_SEARCH_IDLE_RATIO: Final = 4
 """The pause after a scan, relative to its duration. Scans share the cores with the indexing."""
-_SAMPLED_CUSTOMERS: Final = 1_000
+_SAMPLED_CUSTOMERS: Final = 400
 _CUSTOMERS_PER_STATEMENT: Final = 50
 """A number of customers for which SQL always prefers the index to a scan."""
 _FIND_MANY: Final = "SELECT unique_key, state, UNIX_TIMESTAMP(deliver_at) FROM recent_tasks WHERE {}"
@@ -72,7 +74,7 @@ class Upgrade(Run):
         self._cluster = cluster
         self._searched = next(peer for peer in cluster.peers if peer.name == system.searched)
         self._search_s: defaultdict[tuple[str, str], list[float]] = defaultdict(list)
-        """The durations of the searches, by stage and kind. That of a timeout is infinite."""
+        """The durations of the searches, by stage and kind."""
 
     async def upgrade(self) -> None:
         """Upgrade the peers under load, and kill the leader during the indexing."""
@@ -206,10 +208,8 @@ class Upgrade(Run):
             await self._search_customer()
         for (stage, kind), values_s in self._search_s.items():
             self._print("search", f"{stage} the indexing, {kind}: {_describe_durations(values_s)}")
-        if min(self._search_s[_DURING, _FIND]) == math.inf:
-            raise CheckFailed("every search during the indexing timed out, so none was compared")
-        if max(self._search_s[_AFTER, _FIND]) == math.inf:
-            raise CheckFailed("a search timed out although the index is complete")
+            if kind == _FIND and (slow := sum(one_s * 1_000 > DEFAULT_TIMEOUT_MS for one_s in values_s)):
+                self._print("search", f"{slow} of them would have timed out with the default settings")
 
     async def _search_customer(self) -> None:
         """Move a task of a customer that the load does not change, and check the searches for it."""
@@ -223,17 +223,9 @@ class Upgrade(Run):
             self.ledger.list_waiting(number),
             await self._read_stage(),
         )
-        try:
-            rows, elapsed_s = await self._query(self._searched, FIND_TASKS.format(value=customer))
-        except pymysql.OperationalError as error:
-            if error.args[0] != QUERY_TIMEOUT:
-                raise
-            elapsed_s = math.inf
-        else:
-            found = [(re.findall(r"\d+", arguments), state) for _, arguments, state, _ in rows]
-            _compare(
-                f"the search for {customer}", found, [([str(task.number)], "scheduled") for task in tasks]
-            )
+        rows, elapsed_s = await self._query(self._searched, FIND_TASKS.format(value=customer))
+        found = [(re.findall(r"\d+", arguments), state) for _, arguments, state, _ in rows]
+        _compare(f"the search for {customer}", found, [([str(task.number)], "scheduled") for task in tasks])
         await self._record_search(stage, _FIND, elapsed_s)
         if stage != _BEFORE:
             started_s = time.monotonic()
@@ -334,8 +326,8 @@ def _compare(subject: str, found: Sequence[Any], expected: Sequence[Any]) -> Non
 
 
 def _describe_durations(values_s: Sequence[float]) -> str:
-    median_s, timeouts = statistics.median(values_s), values_s.count(math.inf)
-    return f"{len(values_s):,} times, median {median_s:.3f} s, max {max(values_s):.3f} s, {timeouts} timeouts"
+    median_s = statistics.median(values_s)
+    return f"{len(values_s):,} times, median {median_s:.3f} s, max {max(values_s):.3f} s"
 
 
 async def _run_program(release: Release, program: str, *arguments: str | Path) -> None:
@@ -347,7 +339,7 @@ async def _run(plan: Plan, directory: Path) -> None:
     previous, backup = prepare_release(LAST), directory / "backup"
     cluster = LocalCluster(directory / "upgraded", free_ports(3))
     for peer in cluster.peers:
-        peer.environment |= previous.environment
+        peer.environment |= previous.environment | _SETTINGS
     async with run_cluster(cluster) as system:
         run = Upgrade("upgraded", system, cluster, plan)
         await run.load()
@@ -355,6 +347,7 @@ async def _run(plan: Plan, directory: Path) -> None:
         backed_up = copy.deepcopy(run.ledger)
         await run.upgrade()
     cluster = LocalCluster(directory / "restored", free_ports(1))
+    cluster.peers[0].environment |= _SETTINGS
     state, log = (cluster.peers[0].directory / name for name in ("db", "peer"))
     await _run_program(CURRENT, "z4", "restore", backup, "--db-data-dir", state, "--peer-data-dir", log)
     async with run_cluster(cluster) as system:

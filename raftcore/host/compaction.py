@@ -98,10 +98,10 @@ class Compactor:
 
     async def _run(self) -> None:
         config = self._context.config
-        synced_s = time.monotonic()
+        sync_due_s = time.monotonic() + config.state_sync_interval_s
         while True:
             await asyncio.sleep(min(config.state_sync_interval_s, _TICK_S))
-            due = self.is_saving or time.monotonic() - synced_s >= config.state_sync_interval_s
+            due = self.is_saving or time.monotonic() >= sync_due_s
             try:
                 for runner in list(self._context.runners.values()):
                     is_large = runner.applied_bytes >= config.state_sync_bytes
@@ -121,7 +121,22 @@ class Compactor:
                 self._context.fail(error)
                 return
             if due:
-                synced_s = time.monotonic()
+                sync_due_s = time.monotonic() + self._choose_sync_delay_s()
+
+    def _choose_sync_delay_s(self) -> float:
+        """Return the time until this host's next turn to sync, which is between 0.5 and 1.5 intervals.
+
+        A sync starts a flush, and often a compaction and a reclamation of the log's space. Hosts that were
+        started together would always do that work simultaneously, which leaves no fast majority. They
+        therefore divide each interval of the wall clock among themselves, in the order of their names.
+        """
+        config, runners = self._context.config, self._context.runners.values()
+        members = (member for runner in runners for member in runner.replica.state.membership.members)
+        names = sorted({config.name, *(member.name for member in members)})
+        interval_s = config.state_sync_interval_s
+        earliest_s = interval_s / 2
+        turn_s = interval_s * names.index(config.name) / len(names)
+        return earliest_s + (turn_s - time.time() - earliest_s) % interval_s
 
     def _should_reclaim(self) -> bool:
         """Return True if the log's files should be compacted to free the space of dropped entries."""

@@ -120,7 +120,8 @@ class HostConfig:
     state_sync_interval_s: float = 60.0
     """The interval at which each state machine is synced to disk, in seconds.
 
-    A shorter interval leaves fewer log entries to replay after a restart.
+    A shorter interval leaves fewer log entries to replay after a restart. The hosts of a cluster take turns
+    within each interval.
     """
     state_sync_bytes: int = 256 << 20
     join: tuple[str, ...] = ()

@@ -208,7 +208,8 @@ def test_redrive_has_a_warning_if_an_attempt_was_interrupted(
     changes: dict[str, Any], is_warned: bool
 ) -> None:
     remedy = describe(FINISHED | {"state": "dead", "attempts": 5} | changes).splitlines()[-1]
-    assert "z4t dead redrive emails" in remedy and ("may already have had its effect" in remedy) == is_warned
+    assert f"z4t {'task' if 'state' in changes else 'dead'} redrive emails" in remedy
+    assert ("may already have had its effect" in remedy) == is_warned
 
 
 @pytest.mark.parametrize(

@@ -135,5 +135,6 @@ def _suggest_remedy(case: Situation) -> str:
     purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
     if task.state != "dead" and task.deliver_at > case.now:
         purpose += " when it is due"
-    steps = f"{'resume the namespace and ' * needs_resume}run `z4t dead redrive {name} {task.id}`"
+    group = "dead" if task.state == "dead" else "task"
+    steps = f"{'resume the namespace and ' * needs_resume}run `z4t {group} redrive {name} {task.id}`"
     return f"{_INTERRUPTED * was_interrupted(task)}{purpose}, {steps}"

@@ -69,7 +69,8 @@ SLACK_US, SLACK_OF_STEP_US = 40 * MS, 50 * MS
 may cause an error that is too small for the cluster to detect and correct.
 """
 HISTORIES = 120
-HISTORIES_LONG = int(os.environ.get("Z4_CLOCK_HISTORIES", "20000"))
+HISTORIES_LONG = 1_000
+"""The histories of one long case, which must fit into the time limit of a test."""
 FAR_US = 9_000 * 365 * DAY
 CHRONY_PPM = 83_333
 """The default limit of the rate at which chrony corrects a clock, in parts per million."""
@@ -596,9 +597,9 @@ class MinorityHistory(History):
             self.broken.append(f"the cluster's clock is wrong by {error_us / SECOND} s")
 
 
-def seeds(count: int) -> Iterator[int]:
+def seeds(count: int, part: int) -> Iterator[int]:
     seed_text = os.environ.get("Z4_CLOCK_SEED")
-    first = first_seed()
+    first = first_seed() + part * count
     return iter([int(seed_text)] if seed_text else range(first, first + count))
 
 
@@ -618,8 +619,8 @@ def checked(history: H, directory: Path, seed: int) -> Iterator[H]:
         shutil.rmtree(directory)
 
 
-async def play_all(directory: Path, count: int, kind: type[History] = History) -> None:
-    for seed in seeds(count):
+async def play_all(directory: Path, count: int, kind: type[History] = History, part: int = 0) -> None:
+    for seed in seeds(count, part):
         with checked(kind(directory / str(seed), seed), directory / str(seed), seed) as history:
             await history.play()
 
@@ -720,10 +721,11 @@ def test_clocks_of_new_voters_take_effect_immediately(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_many_histories_of_wrong_clocks_make_no_task_early_or_late(tmp_path: Path) -> None:
-    asyncio.run(play_all(tmp_path, HISTORIES_LONG))
+@pytest.mark.parametrize("part", range(20))
+def test_many_histories_of_wrong_clocks_make_no_task_early_or_late(tmp_path: Path, part: int) -> None:
+    asyncio.run(play_all(tmp_path, HISTORIES_LONG, part=part))
 
 
 @pytest.mark.long
 def test_many_histories_of_clocks_that_jump_or_drift_make_nothing_early_or_late(tmp_path: Path) -> None:
-    asyncio.run(play_all(tmp_path, HISTORIES_LONG // 20, MinorityHistory))
+    asyncio.run(play_all(tmp_path, HISTORIES_LONG, MinorityHistory))

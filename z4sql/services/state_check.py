@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
@@ -54,14 +55,18 @@ class StateCheck:
             reader = self._state.reader()
             if reader is None:
                 raise _unavailable(f"{self._name} is not a member of a cluster")
+            canceled = threading.Event()
             try:
-                applied, state_hash = await asyncio.to_thread(reader.hashed_state)
+                applied, state_hash = await asyncio.to_thread(reader.hashed_state, canceled=canceled)
             except StorageError as error:
                 raise CallError(
                     StatusCode.DATA_LOSS,
                     f"cannot read the state of {self._name}: {error}",
                     reason="STORAGE_ERROR",
                 ) from None
+            finally:
+                # A large state takes minutes, so the threads of canceled calls would accumulate.
+                canceled.set()
             response = pb.CheckStateResponse(
                 server_id=self._name, applied_index=applied, state_hash=state_hash
             )

@@ -70,6 +70,15 @@ def test_check_does_not_retry_an_internal_error(capsys: pytest.CaptureFixture[st
     assert "internal error 7" in capsys.readouterr().err
 
 
+def test_member_has_the_whole_timeout_to_hash_a_large_state(capsys: pytest.CaptureFixture[str]) -> None:
+    info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
+    state = pb.CheckStateResponse(applied_index=9, state_hash="x").SerializeToString()
+    with responding(info, slow_s=500, CheckState=state) as target, within(_TIMEOUT_S):
+        assert check(target, 600) == EQUAL
+        assert check(target, 1) == NOT_COMPARED
+    assert "increase -timeout" in capsys.readouterr().err
+
+
 def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:
     """`z4t check` immediately reports a listed peer that no longer considers itself a member.
 

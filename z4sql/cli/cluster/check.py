@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from z4sql.client.connections.http_connection import BlockingConnection
 
 _RETRY_INTERVAL_S = 0.2
-_CALL_TIMEOUT_S = 30.0
 
 EQUAL, DIFFERENT, NOT_COMPARED = 0, 1, 4
 
@@ -225,6 +224,8 @@ def _fetch_states(
         )
     except AttemptFailed as failure:
         details = describe_unreachable(address, failure) or " ".join(failure.message.split())
+        if isinstance(failure.cause, TimeoutError):
+            details = "hashing the state timed out: stop all writes, and increase -timeout"
         return [MemberState(member, problem=f"{member}: {details}", is_permanent=not failure.is_retryable)]
     states = [MemberState(member, response.applied_index, response.state_hash)]
     for other in response.shards:
@@ -243,5 +244,5 @@ def _call_member(
 ) -> R:
     from z4sql.client.connections.http_connection import run_blocking
 
-    timeout_s = max(0.1, min(_CALL_TIMEOUT_S, deadline - time.monotonic()))
+    timeout_s = max(0.1, deadline - time.monotonic())
     return run_blocking(connection.send(address, rpc, request, response, timeout_s))

@@ -144,7 +144,7 @@ def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
 
     A leader change during the wait is tolerated.
     """
-    deadline_s = time.monotonic() + _TIMEOUT_S
+    deadline_s = time.monotonic() + (options.timeout_s or _TIMEOUT_S)
     while (plan := fetch_plan(options)).steps and time.monotonic() < deadline_s:
         time.sleep(_POLL_S)
     return plan

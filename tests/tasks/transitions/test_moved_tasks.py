@@ -47,6 +47,8 @@ pytestmark = pytest.mark.fast
 
 DAY_US = 86_400_000_000
 NEVER_US = 1 << 62
+SEEDS = (1, 2)
+"""The seeds that must reach the cases of the rules. An arbitrary seed may miss a rare one."""
 REDRIVABLE = (State.DEAD, State.CANCELED, State.EXPIRED)
 ENDINGS = {
     "ack": (SettleKind.ACK, State.DONE),
@@ -266,7 +268,7 @@ class Reminders:
                 del self.tasks[task_id]
 
 
-@pytest.mark.parametrize("seed", [1, 2, *more_seeds(30)])
+@pytest.mark.parametrize("seed", [*SEEDS, *more_seeds(30)])
 def test_reminder_never_runs_early_or_after_its_cancellation_and_retains_its_steps(
     tmp_path: Path, seed: int
 ) -> None:
@@ -288,4 +290,4 @@ def test_reminder_never_runs_early_or_after_its_cancellation_and_retains_its_ste
         operation()
         reminders.compare()
     assert not audit(reminders.machine.store)
-    assert len(+reminders.seen) >= len(ENDINGS) + 8, reminders.seen
+    assert seed not in SEEDS or len(+reminders.seen) >= len(ENDINGS) + 8, reminders.seen

@@ -122,11 +122,9 @@ class RequestTable:
     def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
         """Set the value of a key without scheduling its expiry. None deletes the key."""
         if self._quotas.by_name and self._is_limited(key):
-            previous = self.read(key)
-            self._quotas.count_records(key, (value is not None) - (previous is not None))
-            if previous is not None:
-                # The entry of a reserved key could otherwise remain for years without being counted.
-                batch.delete(EXPIRY + time_bytes(_VALUE.unpack_from(previous)[0]) + key)
+            self._quotas.count_records(key, (value is not None) - (self.read(key) is not None))
+            # The entry of a reserved key could otherwise remain for years without being counted.
+            self.cancel_expiry(batch, key)
         if value is None:
             batch.delete(key)
         else:
@@ -158,6 +156,11 @@ class RequestTable:
             self._unwritten_since_us = stamp_us
         if oldest_us is None or stamp_us < oldest_us:
             self._oldest_us = stamp_us
+
+    def cancel_expiry(self, batch: Batch, key: bytes) -> None:
+        """Cancel the deletion of a key's current value, if `schedule_expiry` has scheduled one."""
+        if (value := self.read(key)) is not None:
+            batch.delete(EXPIRY + time_bytes(_VALUE.unpack_from(value)[0]) + key)
 
     def due(self, clock_us: int) -> bool:
         """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""

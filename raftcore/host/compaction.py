@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -31,8 +30,8 @@ log = structlog.get_logger()
 _TICK_S = 1.0
 _SAVING_RECLAIM_S = 5.0
 _MIN_RECLAIM_BYTES = 8 << 20
-_MIN_RECLAIM_RATIO = 4
-"""The minimum ratio of dropped to retained log bytes for a periodic reclamation.
+_MAX_RETAINED_BYTES = 64 << 20
+"""The size of the retained log entries above which a periodic reclamation is skipped.
 
 Reclaiming rewrites all retained entries, which delays every fsync on that disk. After a bulk load, they are
 large, and will be dropped soon.
@@ -108,7 +107,7 @@ class Compactor:
                     if runner.applied_bytes and (due or is_large or self._is_slow_to_replay(runner)):
                         await self._sync(runner)
                     self._compact(runner)
-                if self._should_reclaim():
+                if self._should_reclaim(is_turn=due):
                     await self._reclaim()
                 elif self.is_saving and time.monotonic() - self._reclaimed_s > _SAVING_RECLAIM_S:
                     await self._reclaim()
@@ -138,17 +137,19 @@ class Compactor:
         turn_s = interval_s * names.index(config.name) / len(names)
         return earliest_s + (turn_s - time.time() - earliest_s) % interval_s
 
-    def _should_reclaim(self) -> bool:
-        """Return True if the log's files should be compacted to free the space of dropped entries."""
+    def _should_reclaim(self, *, is_turn: bool) -> bool:
+        """Return True if the log's files should be compacted to free the space of dropped entries.
+
+        All members drop the same entries, so a periodic reclamation waits for this host's turn to sync.
+        """
         config = self._context.config
         if self._dropped_bytes >= config.reclaim_bytes:
             return True
-        if (now_s := time.monotonic()) < self._reclaim_due_s:
+        if not is_turn or (now_s := time.monotonic()) < self._reclaim_due_s:
             return False
-        # All members drop the same entries. The jitter keeps a majority from being slow at the same time.
-        self._reclaim_due_s = now_s + config.reclaim_interval_s * random.uniform(0.5, 1)  # noqa: S311
+        self._reclaim_due_s = now_s + config.reclaim_interval_s
         retained_bytes = sum(runner.log_sizes.above(Index(0)) for runner in self._context.runners.values())
-        return self._dropped_bytes >= max(_MIN_RECLAIM_BYTES, _MIN_RECLAIM_RATIO * retained_bytes)
+        return self._dropped_bytes >= _MIN_RECLAIM_BYTES and retained_bytes <= _MAX_RETAINED_BYTES
 
     def _log_stall(self, event: str, error: Stalled, **fields: int) -> None:
         """Log a warning that the store has rejected an operation.

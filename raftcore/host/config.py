@@ -180,7 +180,7 @@ class HostConfig:
     reclaim_bytes: int = 512 << 20
     """The amount of dropped log data that triggers a compaction of the log's files, in bytes."""
     reclaim_interval_s: float = 300.0
-    """The longest time until the log's files are compacted if most of their data was dropped, in seconds.
+    """The interval at which the log's files are compacted even if only a few MiB were dropped, in seconds.
 
     Under a light load, the log's disk usage and open files would otherwise grow for hours.
     """

@@ -114,25 +114,26 @@ async def test_new_member_gets_a_snapshot_although_a_large_log_is_retained(peers
 
 async def test_log_space_is_reclaimed_periodically_under_a_light_load(peers: list[Peer]) -> None:
     settings = SETTINGS | {"reclaim_bytes": 1 << 30, "reclaim_interval_s": 0.1}
+    settings |= {"trailing_entries": 20, "trailing_bytes": 1 << 30}
     leader = peers[0]
     await leader.start(bootstrap=True, **ENVIRONMENT | {"HOST_CONFIG": json.dumps(settings)})
     await leader.until(lambda status: status["role"] == "LEADER")
-    for _ in range(40):
+    for _ in range(60):
         await leader.call("propose", [["set", "padding", PADDING]])
     async with asyncio.timeout(HANG_TIMEOUT_S):
-        while (await leader.call("report"))["log_bytes"] > 20 * len(PADDING):  # noqa: ASYNC110
+        while (await leader.call("report"))["log_bytes"] > 40 * len(PADDING):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
 
-async def test_periodic_reclamation_does_not_rewrite_a_log_that_is_mostly_retained(peers: list[Peer]) -> None:
+async def test_periodic_reclamation_does_not_rewrite_large_retained_entries(peers: list[Peer]) -> None:
     settings = SETTINGS | {"reclaim_bytes": 1 << 30, "reclaim_interval_s": 0.1}
-    settings |= {"trailing_entries": 20, "trailing_bytes": 1 << 30}
+    settings |= {"trailing_entries": 120, "trailing_bytes": 1 << 30}
     leader = peers[0]
     await leader.start(bootstrap=True, **ENVIRONMENT | {"HOST_CONFIG": json.dumps(settings)})
     await leader.until(lambda status: status["role"] == "LEADER")
     async with asyncio.timeout(HANG_TIMEOUT_S):
         # A reclamation would finish before the next compaction.
-        for count, first_index in ((45, 25), (5, 30)):
+        for count, first_index in ((150, 18), (15, 34)):
             for _ in range(count):
                 await leader.call("propose", [["set", "padding", PADDING]])
             while (await leader.call("report"))["first_index"] < first_index:  # noqa: ASYNC110

@@ -24,7 +24,7 @@ DURATION_S = 600
 
 async def list_sync_times_s(config: HostConfig, names: list[str], started_s: float) -> list[float]:
     """Run the compactor of a host that keeps applying entries, and return the times of its syncs."""
-    now_s, times_s = started_s, []
+    now_s, times_s, reclaims_s = started_s, [], []
 
     async def sleep(delay_s: float) -> None:
         nonlocal now_s
@@ -46,7 +46,11 @@ async def list_sync_times_s(config: HostConfig, names: list[str], started_s: flo
     with pytest.MonkeyPatch.context() as patch, suppress(asyncio.CancelledError):
         patch.setattr(compaction, "time", clocks)
         patch.setattr(compaction, "asyncio", SimpleNamespace(sleep=sleep))
-        await compaction.Compactor(context, Mock(), AsyncMock())._run()
+        compactor = compaction.Compactor(context, Mock(), AsyncMock())
+        patch.setattr(compaction, "_MIN_RECLAIM_BYTES", 0)
+        patch.setattr(compactor, "_reclaim", AsyncMock(side_effect=lambda: reclaims_s.append(now_s)))
+        await compactor._run()
+    assert len(reclaims_s) >= 2 and set(reclaims_s) <= set(times_s), "a reclamation must wait for a sync"
     return times_s
 
 

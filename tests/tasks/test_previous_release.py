@@ -31,6 +31,12 @@ from z4sql.versions import OLDEST
 pytestmark = pytest.mark.system
 
 _GROUPS = 80
+_KNOWN_FAULTS = {
+    17: [
+        pytest.mark.xfail(reason="cluster version 8 can free the unique key of a redriven task", strict=True)
+    ]
+}
+"""The seeds for which the results of the previous release itself depend on the grouping of the entries."""
 _STORED_ONLY = re.compile(r"z4\.command\.(CopyUsage\.|Archive\.(revision|older_copies|newer_copies))")
 """Matches the fields that only the state machine sets."""
 _REPLICA = """
@@ -107,7 +113,8 @@ def list_used_fields(message: Message) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))]
+    "seed",
+    [1, 2, *(pytest.param(n, marks=[pytest.mark.long, *_KNOWN_FAULTS.get(n, ())]) for n in range(3, 40))],
 )
 def test_every_command_has_the_same_results_and_state_as_in_the_previous_release(
     tmp_path: Path, previous: PreviousReplica, seed: int

@@ -7,7 +7,7 @@ injects, such as a crash. The invariants are:
   task has a reason for its state. A done task was acked, and a dead task used up its attempts or was marked
   dead by a consumer. A canceled task had a cancel request or was replaced during its last attempt, and an
   expired task has an `expire_at` in the past. If the cluster confirmed a request to ack a task, cancel it or
-  mark it dead, the task's final state matches that request.
+  mark it dead, the task's final state matches that request. A replaced task is canceled instead of dead.
 - I2 *No task is fabricated.* Every delivered or stored task was requested by a client, with the same content.
 - I3 *A request ID creates one task*, regardless of how often it was sent and which peer responded.
 - I4 *A lease ends only once.* A lease is invalid once the cluster has confirmed a request to ack, nack or
@@ -208,6 +208,8 @@ class _Ledger:
             cancels = [one.outcome for one in self._history.cancels if one.may_have_canceled(final)]
             if Outcome.OK in cancels:
                 kept.add("canceled")
+            if final.state == "canceled" and self._was_replaced(final):
+                kept.discard("dead")
             if kept - {final.state}:
                 yield f"I1: {task_id} is {final.state}, and was confirmed as {', '.join(sorted(kept))}"
             if not self._explained(final, actions, bool(cancels)):
@@ -457,6 +459,9 @@ class _Ledger:
             for one in self._lease_requests.get(delivery.token, [])
             if one.outcome is not Outcome.FAIL
         }
+        final = self._one_peer[delivery.task_id]
+        if LeaseAction.DEAD in requested_actions and final.state == "canceled" and self._was_replaced(final):
+            requested_actions.add(LeaseAction.NACK)
         name = f"I6: {delivery.task_id}: lease {delivery.token} of {delivery.consumer}"
         if kind == "lease_expired" and at_us + skew_us < self._held_until_us(delivery):
             yield f"{name} was ended {self._held_until_us(delivery) - at_us} us before its time"

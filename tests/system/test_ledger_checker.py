@@ -370,6 +370,22 @@ def test_checker_allows_a_replacement_that_was_applied_after_a_newer_lease() -> 
     assert case.found == []
 
 
+def test_checker_allows_only_a_replaced_task_to_be_canceled_instead_of_dead() -> None:
+    def cancel_instead_of_dead(name: str, action: LeaseAction) -> list[str]:
+        case = good()
+        find_lease_request(case, name, action).action = LeaseAction.DEAD
+        *earlier, last = case.finals(name)[0].steps
+        case.become(name, "canceled")
+        for record in case.finals(name):
+            record.steps = [*earlier, replace(last, kind="nacked"), Step("canceled", last.at_us, 1, "")]
+        return case.found
+
+    assert cancel_instead_of_dead("runs", LeaseAction.ACK) == []
+    assert "I1: poison is canceled, and was confirmed as dead" in cancel_instead_of_dead(
+        "poison", LeaseAction.DEAD
+    )
+
+
 def test_checker_allows_one_in_ten_starts_at_a_lower_priority() -> None:
     case = good()
     others_start(case, 10)

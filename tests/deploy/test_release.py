@@ -19,6 +19,7 @@ VERSIONS = [
     ("deploy/helm/z4/Chart.yaml", "version: "),
     ("deploy/helm/z4/Chart.yaml", 'appVersion: "'),
     ("clients/typescript/package.json", '  "version": "'),
+    ("docs/how-to/run-a-cluster.md", "git checkout v"),
 ]
 """The file and the start of each line that declares the version."""
 

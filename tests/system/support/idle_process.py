@@ -10,22 +10,28 @@ from contextlib import contextmanager
 
 _PROGRAM = """
 import select, sys, time
-latest_s = 0.0
-while True:
-    begun_s = time.monotonic()
-    if select.select([sys.stdin], [], [], 0.01)[0]:
-        break
-    latest_s = max(latest_s, time.monotonic() - begun_s - 0.01)
+latest_s, woken_s, is_stopped = 0.0, time.monotonic(), False
+print(flush=True)
+while not is_stopped:
+    is_stopped = bool(select.select([sys.stdin], [], [], 0.01)[0])
+    previous_s, woken_s = woken_s, time.monotonic()
+    latest_s = max(latest_s, woken_s - previous_s - 0.01)
 print(latest_s)
 """
 
 
 class IdleProcess:
-    """A child process that only sleeps, and measures how late the operating system wakes it."""
+    """A child process that only sleeps, and measures how late the operating system wakes it.
+
+    The measurement covers all the time from the end of the constructor to the call of `latest_s`.
+    """
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-c", _PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            [sys.executable, "-S", "-c", _PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
+        assert self._process.stdout is not None and self._process.stdout.readline(), (
+            "the process did not start"
         )
 
     def latest_s(self) -> float:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import socket
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -105,8 +107,8 @@ def wait_until_gone(watcher: Connection, connection_id: object) -> float:
     return time.monotonic() - left_s
 
 
-def assert_stops_soon(attempt: Callable[[], float]) -> None:
-    """Assert that a query stops within `WITHIN_S` seconds, in at least one of `ATTEMPTS` tries.
+def assert_prompt(attempt: Callable[[], float]) -> None:
+    """Assert that the server reacts within `WITHIN_S` seconds, in at least one of `ATTEMPTS` tries.
 
     ``attempt`` performs one try and returns the seconds that it took. The limit is extended if the machine is
     busy.
@@ -185,7 +187,7 @@ def test_kill_query_interrupts_a_large_result_and_connection_stays_usable(port: 
             assert one(connection, "SELECT 1") == 1
         return took_s
 
-    assert_stops_soon(attempt)
+    assert_prompt(attempt)
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
@@ -202,7 +204,7 @@ def test_kill_interrupts_a_query_before_its_first_row(port: int, stage: str, kil
                 assert one(running.connection, "SELECT 1") == 1
         return took_s
 
-    assert_stops_soon(attempt)
+    assert_prompt(attempt)
 
 
 @pytest.mark.parametrize("stage", ["planning", "aggregating"])
@@ -214,7 +216,7 @@ def test_disconnect_cancels_a_query_before_its_first_row(port: int, stage: str) 
                 running.connection._sock.shutdown(socket.SHUT_RDWR)  # type: ignore[attr-defined]
                 return wait_until_gone(watcher, running.connection_id)
 
-        assert_stops_soon(attempt)
+        assert_prompt(attempt)
         assert one(watcher, "SELECT 1") == 1
 
 
@@ -233,7 +235,7 @@ def test_disconnect_cancels_a_query_during_a_large_result(port: int) -> None:
                 cursor._result.unbuffered_active = False  # type: ignore[attr-defined]
             return wait_until_gone(watcher, connection_id)
 
-        assert_stops_soon(attempt)
+        assert_prompt(attempt)
 
 
 def test_abandoned_queries_release_their_slots(port: int) -> None:
@@ -266,7 +268,7 @@ def test_query_times_out_and_connection_stays_usable(port: int, stage: str) -> N
             assert one(connection, "SELECT 1") == 1
         return took_s - 0.1
 
-    assert_stops_soon(attempt)
+    assert_prompt(attempt)
 
 
 _IDS = ", ".join(f"'{number:026}'" for number in range(20_000))
@@ -285,30 +287,44 @@ HOSTILE = {
 }  # fmt: skip
 
 
+def compute_weighted_median(waits_s: list[float]) -> float:
+    """Return the median of the waits, each weighted by its length, or 0 if there are none.
+
+    The plain median would hide a blocked server, because one long wait counts no more than a short one.
+    """
+    remaining_s = sum(waits_s) / 2
+    for wait_s in sorted(waits_s):
+        remaining_s -= wait_s
+        if remaining_s <= 0:
+            return wait_s
+    return 0.0
+
+
 @pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
 def test_expensive_statement_does_not_block_other_connections(port: int, sql: str) -> None:
-    with connected(port) as connection, connected(port) as other:
-        one(connection, "SET max_execution_time = 3000")
-        ended, codes = threading.Event(), list[int]()
+    """Another connection receives prompt responses for at least half of the time that the statement runs.
 
-        def send() -> None:
+    One garbage collection on a busy machine can outlast a quick statement, and thus fail one try. A statement
+    that blocks the server fails every try.
+    """
+
+    def attempt() -> float:
+        with connected(port) as connection, connected(port) as other, ThreadPoolExecutor(1) as sender:
+            one(connection, "SET max_execution_time = 3000")
+            # The comment keeps a later try from finding the statement in the cache.
+            running = sender.submit(one, connection, f"{sql} /* try_{uuid.uuid4().hex} */")
+            waited_s = []
+            while not running.done():
+                started_s = time.monotonic()
+                assert one(other, "SELECT 1") == 1
+                waited_s.append(time.monotonic() - started_s)
+                time.sleep(0.005)
+            assert max(waited_s, default=0) < WITHIN_S + BUSY_S
             try:
-                one(connection, sql)
+                running.result()
             except pymysql.err.MySQLError as error:
-                codes.append(error.args[0])
-            finally:
-                ended.set()
+                assert error.args[0] in {1064, 1104, 1117, 1436, 3024, 3170}
+            assert one(connection, "SELECT 1") == 1
+        return compute_weighted_median(waited_s)
 
-        sender = threading.Thread(target=send)
-        sender.start()
-        waited_s = []
-        while not ended.is_set():
-            started_s = time.monotonic()
-            assert one(other, "SELECT 1") == 1
-            waited_s.append(time.monotonic() - started_s)
-            time.sleep(0.005)
-        sender.join()
-        assert max(waited_s, default=0) < WITHIN_S + BUSY_S
-        assert sorted(waited_s)[len(waited_s) // 2 :][:1] < [WITHIN_S], "half of the time the server is free"
-        assert set(codes) <= {1064, 1104, 1117, 1436, 3024, 3170}
-        assert one(connection, "SELECT 1") == 1
+    assert_prompt(attempt)

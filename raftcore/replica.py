@@ -468,6 +468,13 @@ class Replica:
             actions.loads.append(load)
         return actions
 
+    def has_pending_entries(self) -> bool:
+        """Return True if a caller waits for the outcome of an entry that this replica proposed.
+
+        After a loss of leadership, this lasts at most `ReplicaLimits.undecided_wait_us`.
+        """
+        return bool(self._pending.own or self._pending.orphans)
+
     def status(self) -> ReplicaStatus:
         """Return a point-in-time view of the Raft state and the queue lengths."""
         state = self.state

@@ -7,6 +7,9 @@ effects:
 - A member that restarted at another address is found there. This also works if all members have moved and
   ``join`` lists their new addresses. The leader then commits the address to the log for the other members.
 - A host that was removed while it was down learns of its removal and stops its replicas.
+
+A removed replica keeps running while it has pending entries. A leader that removes itself learns of the
+removal when the entry is committed, but can report success only when it has applied the entry.
 """
 
 from __future__ import annotations
@@ -88,7 +91,9 @@ class Contacts:
     async def _leave_shards(self) -> None:
         """Delete any local replica that has been removed from its shard. This host stays in the cluster."""
         for runner in list(self._context.runners.values()):
-            if runner.shard != FIRST_SHARD and is_removed_from_shard(runner.replica.state):
+            if runner.shard == FIRST_SHARD or runner.replica.has_pending_entries():
+                continue
+            if is_removed_from_shard(runner.replica.state):
                 await self._replicas.delete_replica(runner)
 
     def _unreachable_members(self, raft: RaftState) -> list[Member]:
@@ -121,7 +126,8 @@ class Contacts:
         if (is_proven_removed or raft.is_removed) and self._context.runners.get(FIRST_SHARD) is runner:
             if raft.node in raft.membership.learners and self._context.is_joining:
                 return
-            await self._replicas.leave()
+            if not runner.replica.has_pending_entries():
+                await self._replicas.leave()
 
     async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> list[HostInfo]:
         """Probe every possible address of the ``missing`` members, and update the routes to them.

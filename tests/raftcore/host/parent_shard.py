@@ -27,6 +27,7 @@ from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_o
 from tests.waiting import HANG_TIMEOUT_S, until
 
 CHILD = ShardId(2)
+DEFAULT_CORE = CoreConfig()
 
 
 class Parent(TableMachine):
@@ -66,10 +67,10 @@ def create_child(membership: Membership, shard: ShardId = CHILD) -> bytes:
     return b"b" + bytes((shard,)) + encode_membership(membership)
 
 
-def host_at(directory: Path, name: str, address: str, join: Sequence[str] = ()) -> Host:
-    config = replace(
-        config_of(directory / name), name=name, address=address, listen=address, core=CoreConfig()
-    )
+def host_at(
+    directory: Path, name: str, address: str, join: Sequence[str] = (), core: CoreConfig = DEFAULT_CORE
+) -> Host:
+    config = replace(config_of(directory / name), name=name, address=address, listen=address, core=core)
     config = replace(config, join=tuple(join))
     return Host(
         config, lambda shard, node: Parent(MemoryTable(state_directory(directory / name, shard, node)))
@@ -123,8 +124,8 @@ async def total(host: Host, shard: ShardId) -> bytes | None:
 
 
 @asynccontextmanager
-async def cluster(directory: Path, count: int) -> AsyncIterator[list[Host]]:
-    hosts = [host_at(directory, f"peer{number}", free_address()) for number in range(1, count + 1)]
+async def cluster(directory: Path, count: int, core: CoreConfig = DEFAULT_CORE) -> AsyncIterator[list[Host]]:
+    hosts = [host_at(directory, f"peer{number}", free_address(), core=core) for number in range(1, count + 1)]
     try:
         for host in hosts:
             await host.start(bootstrap=host is hosts[0])

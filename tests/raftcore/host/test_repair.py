@@ -303,3 +303,14 @@ async def test_damaged_snapshot_is_never_installed(
         assert joiner.machine().applied == 0
         adding.cancel()
         await asyncio.gather(adding, return_exceptions=True)
+
+
+async def test_idle_replica_compacts_its_log_although_a_scrub_synced_its_state(tmp_path: Path) -> None:
+    async with cluster_of(tmp_path, 1, scrub_interval_s=0) as cluster:
+        (host,) = cluster.hosts
+        runner = host._context.runner()
+        await host._compactor.stop()
+        await add_up_to(2, [host], FIRST)
+        await runner.scrub(tmp_path / "copy")
+        host._compactor.start()
+        await until(lambda: runner.replica.state.first_index > runner.applied, "the compaction")

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -110,21 +110,36 @@ def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def stable_leaders(request: pytest.FixtureRequest, lagging_followers: None) -> Iterator[None]:
-    """Give the clusters of a module that is marked ``stable_leader`` a long election timeout.
+def stable_leaders(
+    request: pytest.FixtureRequest, lagging_followers: None
+) -> Iterator[Callable[[LocalCluster], LocalCluster]]:
+    """Give clusters the longest valid election timeout, unless the module is marked ``failover``.
 
-    With the default, a peer that stalls for 600 ms causes an election, which ends streams and fails calls.
+    With the default, a pause of a busy machine causes an election, which closes streams and fails calls.
+    The fixture yields the method that enters a cluster without changing its timeout.
     """
-    enter_lagging = LocalCluster.__enter__
+    enter_unchanged = LocalCluster.__enter__
 
     def enter(cluster: LocalCluster) -> LocalCluster:
-        for peer in cluster.peers:
-            peer.environment.setdefault("Z4_ELECTION_TIMEOUT", "5s")
-        return enter_lagging(cluster)
+        if len(cluster.peers) > 1:
+            for peer in cluster.peers:
+                peer.environment.setdefault("Z4_ELECTION_TIMEOUT", "5s")
+        return enter_unchanged(cluster)
 
     with pytest.MonkeyPatch.context() as patch:
-        if request.node.get_closest_marker("stable_leader"):
+        if not request.node.get_closest_marker("failover"):
             patch.setattr(LocalCluster, "__enter__", enter)
+        yield enter_unchanged
+
+
+@pytest.fixture(autouse=True)
+def failovers(
+    request: pytest.FixtureRequest, stable_leaders: Callable[[LocalCluster], LocalCluster]
+) -> Iterator[None]:
+    """Exempt the clusters that a single test starts from `stable_leaders`, if it is marked ``failover``."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.node.get_closest_marker("failover"):
+            patch.setattr(LocalCluster, "__enter__", stable_leaders)
         yield
 
 

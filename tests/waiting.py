@@ -13,6 +13,8 @@ HANG_TIMEOUT_S = 120
 """The timeout of every wait that only guards against a hang, in seconds."""
 EXPIRING_TIMEOUT_S = 3
 """The timeout of a call that is expected to time out, or whose failure the test tolerates, in seconds."""
+UNREACHED_TIMEOUT_S = 3600
+"""A timeout or a delay that never elapses, in seconds. A test that waited for it would fail as a hang."""
 
 
 def wait_for(

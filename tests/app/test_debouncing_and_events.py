@@ -216,6 +216,7 @@ async def test_late_or_repeated_event_runs_as_another_task(cluster: TestCluster,
     assert orders.lines == ["Order 1: timed out", "Order 1: paid with card", "Order 1: paid with card"]
 
 
+@pytest.mark.failover
 async def test_waits_and_debounced_tasks_survive_a_leader_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, search: Guide, orders: Guide
 ) -> None:

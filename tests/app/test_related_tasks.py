@@ -78,6 +78,7 @@ def test_captured_tasks_share_groups_and_batches() -> None:
     assert shop.runs == [0, 1, 2, 3, 4, 5]
 
 
+@pytest.mark.failover
 def test_groups_and_batches_span_functions_through_a_leader_change(
     peers: LocalCluster, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -16,7 +16,7 @@ from tests.apps.deployment import Deployment, deploy
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_ports
 
-pytestmark = [pytest.mark.client, pytest.mark.system]
+pytestmark = [pytest.mark.client, pytest.mark.system, pytest.mark.failover]
 
 SETTINGS = """
 from .base import DATABASES, INSTALLED_APPS

@@ -10,7 +10,7 @@ import uvloop
 from benchmarks.writes import create_during_flood
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.failover]
 
 
 @pytest.mark.scenario

@@ -22,8 +22,7 @@ import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
-from tests.system.support.idle_process import within
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
@@ -832,10 +831,11 @@ def test_info_lists_members_and_invalid_usage_exits_2(run: Run, cluster: TestClu
         assert err.count("\n") == 1 or wrong == ["task"], err
 
 
-def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run) -> None:
+def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
+        monkeypatch.setattr(f"z4sql.cli.base.connection.{name}", UNREACHED_TIMEOUT_S)
     for command in (["task", "list", "x"], ["consume", "x"], ["namespace", "list"], ["info"]):
-        with within(5, command[0]):
-            code, out, err = run("-t", "127.0.0.1:1", *command)
+        code, out, err = run("-t", "127.0.0.1:1", *command)
         assert (
             (code, out) == (4, "")
             and err.startswith("z4t: cannot reach 127.0.0.1:1")

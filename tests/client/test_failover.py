@@ -19,7 +19,7 @@ from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 ABANDON_TIMEOUT_S = 12
 """A bound that is shorter than the timeout of the connection to a hung peer."""
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 
 @pytest.fixture(scope="module")

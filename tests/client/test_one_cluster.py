@@ -190,6 +190,7 @@ def test_client_ignores_a_replaced_cluster_but_not_the_original_of_a_restored_on
         Discovery(["a:1", "b:1"], known_id).choose({"a:1": old, "b:1": restored}, ())
 
 
+@pytest.mark.failover
 async def test_client_follows_a_restored_cluster_when_an_endpoint_is_down(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(2), sql=False) as local:
         peer, absent = local.peers

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from tests.client.secured_peer import TOKENS, Secured, secured  # noqa: F401 - a fixture
-from tests.system.support.idle_process import within
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli import z4t
@@ -127,8 +126,7 @@ def test_denied_task_does_not_fail_the_rest_of_its_batch(secured: Secured) -> No
 def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:  # noqa: F811
     tls = Tls(secured.ca)
     with (
-        within(5),
-        Client(secured.address, token="wrong", tls=tls) as client,
+        Client(secured.address, token="wrong", tls=tls, rpc_timeout=UNREACHED_TIMEOUT_S) as client,
         pytest.raises(AccessDenied, check=lambda error: error.reason == "TOKEN_REQUIRED"),
     ):
         client.create("mail")

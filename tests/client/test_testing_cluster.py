@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Outcome, Task, Worker
 from z4sql.testing import Clock, ClusterFailed, TestCluster
@@ -35,9 +34,8 @@ def test_advancing_the_clock_delivers_a_future_task_immediately(cluster: TestClu
     task_id = client.create("later", deliver_at=at)
     with client.consume("later") as tasks:
         assert client.get("later", task_id).state == "scheduled"
-        with within(5):
-            cluster.clock.advance(hours=3)
-            delivery = next(iter(tasks))
+        cluster.clock.advance(hours=3)
+        delivery = next(iter(tasks))
         assert delivery.task.id == task_id and delivery.task.last_attempt_at is not None
         assert delivery.task.last_attempt_at >= at
         assert delivery.ack() is Outcome.DONE

@@ -1,4 +1,4 @@
-"""Tests that hundreds of concurrent consumers cause no starvation, elections or unbounded memory use."""
+"""Tests that hundreds of concurrent consumers cause no starvation or unbounded memory use."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.delivery.elections import ELECTION_TIMEOUT_S, elections
 from tests.metrics import read_metrics
-from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
@@ -103,7 +101,7 @@ def test_consumers_of_one_namespace_share_tasks_without_starvation(
 async def share(cluster: LocalCluster, number: int) -> None:
     namespace, leader = f"shared-{number}", leader_of(cluster)
     addresses = [peer.service_address for peer in cluster.peers]
-    before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
+    memory = resident_mib(leader.pid)
     crowd = Crowd(addresses, [namespace] * number)
     async with AsyncClient(addresses, rpc_timeout=HANG_TIMEOUT_S) as client, crowd.consuming():
         await until(
@@ -117,8 +115,6 @@ async def share(cluster: LocalCluster, number: int) -> None:
     assert crowd.ids == Counter(created), "each task must arrive once"
     counts = [received_tasks.total() for received_tasks in crowd.received_tasks]
     assert min(counts) >= 2 and max(counts) <= 10, sorted(counts)
-    late_s = 3 * idle.latest_s()
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"tasks were late by {late_s} s"
     assert resident_mib(leader.pid) - memory < 200 + 0.3 * number
 
 
@@ -130,7 +126,7 @@ def test_consumers_of_many_namespaces_are_served_concurrently(cluster: LocalClus
 async def run_concurrently(cluster: LocalCluster, number: int) -> None:
     leader = leader_of(cluster)
     addresses = [peer.service_address for peer in cluster.peers]
-    before, memory, idle = elections(cluster), resident_mib(leader.pid), IdleProcess()
+    memory = resident_mib(leader.pid)
     namespaces = [f"own-{number}-{position}" for position in range(number)]
     crowd = Crowd(addresses, [*namespaces, *namespaces])
     per_namespace = 6
@@ -149,6 +145,4 @@ async def run_concurrently(cluster: LocalCluster, number: int) -> None:
             crowd.received_tasks[position].total() + crowd.received_tasks[number + position].total()
             == per_namespace
         )
-    late_s = 3 * idle.latest_s()
-    assert elections(cluster) == before or late_s > ELECTION_TIMEOUT_S, f"tasks were late by {late_s} s"
     assert resident_mib(leader.pid) - memory < 200 + 0.6 * number

@@ -32,7 +32,7 @@ from z4sql.proto.rpcs import DECLARATIONS
 from z4sql.runtime.namespace_metrics import MAX_LABELS
 from z4sql.sql.catalog.z4_tables import TABLES
 
-pytestmark = [pytest.mark.system, pytest.mark.stable_leader]
+pytestmark = pytest.mark.system
 
 MARKER = "markersecret"
 PASSWORD = "correct-horse"

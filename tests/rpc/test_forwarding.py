@@ -25,7 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc.forwarding import Dialer
 
-pytestmark = [pytest.mark.system, pytest.mark.stable_leader]
+pytestmark = pytest.mark.system
 
 T = TypeVar("T")
 

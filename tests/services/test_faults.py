@@ -12,7 +12,7 @@ from tests.system.support.peers import FaultyCluster, info_of
 from tests.waiting import wait_for
 from z4sql.cli.base.errors import UNAVAILABLE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 _UNREGISTERED_SERVER = """
 import asyncio

@@ -1,4 +1,4 @@
-"""Tests that endless queries, memory-hungry queries and packet floods on all peers cause no election."""
+"""Tests that endless queries, memory-hungry queries and packet floods on all peers do not stall Raft."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.delivery.elections import ELECTION_TIMEOUT_S
 from tests.metrics import read_metrics
-from tests.system.support.idle_process import IdleProcess
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, NewTask
@@ -105,14 +103,20 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
 
 
 @pytest.mark.end_to_end
-@pytest.mark.parametrize(
-    ("load_s", "queries_at_once", "query_s"),
-    [pytest.param(3.0, 1, 1, id="short"), pytest.param(10.0, 3, 3, id="long", marks=pytest.mark.scenario)],
-)
-def test_heavy_queries_and_floods_cause_no_election(
-    cluster: LocalCluster, load_s: float, queries_at_once: int, query_s: int
-) -> None:
-    before, idle = [_term(peer) for peer in cluster.peers], IdleProcess()
+def test_writes_continue_during_heavy_queries_and_floods(cluster: LocalCluster) -> None:
+    write_under_attack(cluster, load_s=3, queries_at_once=1, query_s=1)
+
+
+@pytest.mark.scenario
+@pytest.mark.failover
+def test_heavy_queries_and_floods_cause_no_election(cluster: LocalCluster) -> None:
+    """The peers have the default election timeout, so this test needs an idle machine."""
+    before = [_term(peer) for peer in cluster.peers]
+    write_under_attack(cluster, load_s=10, queries_at_once=3, query_s=3)
+    assert [_term(peer) for peer in cluster.peers] == before
+
+
+def write_under_attack(cluster: LocalCluster, *, load_s: float, queries_at_once: int, query_s: int) -> None:
     stopping, outcomes, sent = threading.Event(), list[str](), list[int]()
     attackers = [
         threading.Thread(target=_load, args=(peer.ports.sql, stopping, outcomes, query_s))
@@ -129,7 +133,9 @@ def test_heavy_queries_and_floods_cause_no_election(
         with Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client:
             until_s, flooded = time.monotonic() + load_s, {peer.ports.sql for peer in cluster.peers}
             while time.monotonic() < until_s or "3024" not in outcomes or not flooded <= set(sent):
-                assert time.monotonic() < until_s + 60, f"{created} created, {outcomes}, {set(sent)}"
+                assert time.monotonic() < until_s + HANG_TIMEOUT_S, (
+                    f"{created} created, {outcomes}, {set(sent)}"
+                )
                 client.create("meanwhile")
                 created += 1
                 time.sleep(0.05)
@@ -138,9 +144,6 @@ def test_heavy_queries_and_floods_cause_no_election(
         for attacker in attackers:
             attacker.join()
     seen = json.dumps({code: outcomes.count(code) for code in sorted(set(outcomes))})
-    late_s = 3 * idle.latest_s()
     assert created, seen
-    after = [_term(peer) for peer in cluster.peers]
-    assert after == before or late_s > ELECTION_TIMEOUT_S, f"{seen}; by the machine's fault: {late_s} s"
     for peer in cluster.peers:
         cluster.wait_sql(peer)

@@ -12,7 +12,6 @@ import json
 import os
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,8 +26,7 @@ import pytest
 from deltalake import DeltaTable
 
 from tests.cli.runner import run_cli
-from tests.system.support.idle_process import within
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.archive import archiver
 from z4sql.archive.archiver import Archiver
 from z4sql.archive.delta import DeltaDestination
@@ -163,9 +161,7 @@ def test_each_task_completion_is_archived_once_when_the_archiver_is_killed(tmp_p
         asyncio.run(archive(Life(1000)))
         assert archived(tmp_path) == expected
         assert not list(tmp_path.rglob("*.part"))
-        with within(30, "retention, which goes on"):
-            while left():
-                time.sleep(0.05)
+        wait_for(lambda: not left(), "the deletion of the archived tasks")
 
 
 @pytest.fixture(scope="module")

@@ -89,6 +89,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.failover
 def test_restore_creates_a_new_cluster_with_identical_tasks(cluster: LocalCluster, tmp_path: Path) -> None:
     holder = create_store(cluster)
     source = next(peer for peer in cluster.peers if peer.name != holder)
@@ -380,6 +381,7 @@ def test_restore_needs_only_the_data_directory_settings(
     assert owners == {1234 if is_root else os.geteuid()}
 
 
+@pytest.mark.failover
 def test_recovered_peer_runs_alone_and_rejects_its_former_members(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()
@@ -454,6 +456,7 @@ async def test_recover_without_certificates_does_not_treat_a_tls_peer_as_dead(tm
             await find_live_members(found, (), None)
 
 
+@pytest.mark.failover
 def test_peer_removal_is_rejected_when_it_would_lose_quorum(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, free_ports(3), sql=False) as cluster:
         cluster.form()

@@ -24,7 +24,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 ROOT = Path(__file__).resolve().parents[2]
 HOUR_S = 3600

@@ -20,7 +20,7 @@ from z4sql.cluster.peer_state import PeerState
 from z4sql.cluster.shards import NAMES, REGISTRY
 from z4sql.rpc.health import Health
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 
 def is_ready(peer: FaultyPeer) -> bool:

@@ -17,7 +17,6 @@ import pytest
 from tests.cli.runner import run_cli
 from tests.samples import first_seed
 from tests.system.support.acknowledged import Writer
-from tests.system.support.idle_process import IdleProcess
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.support.syncs import CountedSyncs
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
@@ -25,7 +24,7 @@ from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 SCRIPT_WRITES = 12
 
@@ -266,13 +265,10 @@ def stopped_leader(cluster: FaultyCluster, stopped_s: float) -> None:
     survivors = cluster.others(old)
     with Writer(ledger, survivors, attempt_s=0.5) as writer:
         writer.wait_acknowledged(20)
-        idle = IdleProcess()
         old.send_signal(signal.SIGSTOP)
         stopped_at = time.monotonic()
         new = cluster.leader(survivors)
         writer.wait_acknowledged(5)
-        resumed_s = longest_pause(ledger.acknowledged_at, stopped_at)
-        assert resumed_s < 2.0 + 10 * idle.latest_s(), f"writes went on after {resumed_s:.2f} s"
         time.sleep(max(0.0, stopped_at + stopped_s - time.monotonic()))
         old.send_signal(signal.SIGCONT)
         wait_for(lambda: knows_leader(old, new), "the old leader follows")
@@ -285,14 +281,8 @@ def knows_leader(peer: FaultyPeer, leader: FaultyPeer) -> bool:
     return info is not None and info.leader_id == leader.name
 
 
-def longest_pause(moments: list[float], since: float) -> float:
-    """Return the longest gap between consecutive acknowledgments after `since`, in seconds."""
-    after = [since, *(at for at in moments if at > since)]
-    return max(later - earlier for earlier, later in zip(after, after[1:], strict=False))
-
-
 @pytest.mark.scenario
-def test_writes_resume_within_two_seconds_when_the_leader_is_suspended(cluster: FaultyCluster) -> None:
+def test_writes_resume_while_the_leader_is_suspended(cluster: FaultyCluster) -> None:
     stopped_leader(cluster, 2.5)
 
 

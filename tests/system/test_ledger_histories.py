@@ -26,7 +26,7 @@ from tests.system.support.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, o
 from tests.system.support.peers import FaultyCluster, needs_root
 from tests.system.support.seeds import chosen_seed
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.failover]
 
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"
@@ -37,12 +37,14 @@ def seeds() -> list[int]:
     return [chosen_seed()] if "LEDGER_SEED" in os.environ else [*LONG_SEEDS]
 
 
-def on_loopback(directory: Path, seed: int, faults: list[str], name: str) -> History:
+def on_loopback(
+    directory: Path, seed: int, faults: list[str], name: str, *, is_timed: bool = False
+) -> History:
     replay = f"LEDGER_SEED={seed} pytest {HERE} -m '' -k {name}"
     print(f"seed {seed}; replay: {replay}")
     with FaultyCluster(directory, sql=True) as cluster:
         cluster.form()
-        return judge(cluster, seed, faults, replay, directory)
+        return judge(cluster, seed, faults, replay, directory, is_timed=is_timed)
 
 
 @pytest.mark.randomized
@@ -57,7 +59,7 @@ def test_invariants_hold_after_a_kill_and_a_pause(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", seeds())
 def test_invariants_hold_under_many_faults(tmp_path: Path, seed: int) -> None:
     faults = random.Random(seed).choices(sorted(FAULTS), k=10)
-    on_loopback(tmp_path, seed, faults, "many_faults")
+    on_loopback(tmp_path, seed, faults, "many_faults", is_timed=True)
 
 
 @pytest.mark.randomized

@@ -14,7 +14,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 
 @pytest.mark.end_to_end

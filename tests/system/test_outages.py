@@ -20,7 +20,12 @@ from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome
 from z4sql.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 
-pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout, pytest.mark.real_follower_delay]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.real_reconnect_timeout,
+    pytest.mark.real_follower_delay,
+    pytest.mark.failover,
+]
 
 OUTAGE_S = 20
 KINDS = ("async", "process")

@@ -25,7 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.config import load
 from z4sql.server.security import Security
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 ADMIN = new_token()
 

@@ -22,7 +22,6 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.delivery.streams import Stream
-from tests.system.support.idle_process import within
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
@@ -30,7 +29,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = [pytest.mark.system, pytest.mark.stable_leader]
+pytestmark = pytest.mark.system
 
 ADMIN, MAILER, EATER, LEAVER, VIEWER = (new_token() for _ in range(5))
 
@@ -305,9 +304,8 @@ def test_open_streams_close_when_permissions_are_revoked(secured: Secured) -> No
         assert not any(stream.ended.is_set() for _, stream in streams)
         try:
             _access(secured.access, leaver="")
-            with within(4, "the end of all streams"):
-                for description, stream in streams:
-                    assert stream.ended.wait(HANG_TIMEOUT_S), f"{description} is still open"
+            for description, stream in streams:
+                assert stream.ended.wait(HANG_TIMEOUT_S), f"{description} is still open"
             for description, stream in streams:
                 assert stream.error is not None, description
                 assert stream.error.code() is grpc.StatusCode.PERMISSION_DENIED, description

@@ -30,7 +30,7 @@ from z4sql.cluster.disks import default_reserve
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 MIB = 1 << 20
 DISK = 64

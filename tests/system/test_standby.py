@@ -38,7 +38,7 @@ from z4sql.client import Client, NotFound, Z4Error
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 ROOT = Path(__file__).parents[2]
 GUIDE = (ROOT / "docs/how-to/back-up-and-restore.md").read_text().partition("\n## Run a standby")[2]

@@ -26,7 +26,7 @@ from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 
 def metric(peer: FaultyPeer, name: str) -> float:

@@ -25,7 +25,7 @@ from z4sql.client import Task
 ARRIVAL_TIMEOUT_S = 40
 """The time after which a scenario continues although its tasks have not reached the expected event."""
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
+pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.failover]
 
 RUNS_AGAIN = "ran again after it was stored"
 LATE = "was stored by a lost lease"

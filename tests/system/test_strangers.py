@@ -31,7 +31,7 @@ from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 CREATE = "/z4.Collection/CreateTask"
 CONNECTIONS = 60

@@ -192,6 +192,7 @@ def settle(cluster: FaultyCluster, kind: str, token: str) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.failover
 def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
     """The previous release grants the leases, and compacts their log entries before the upgrade starts.
 
@@ -379,6 +380,7 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
 
 
 @pytest.mark.system
+@pytest.mark.failover
 def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with FaultyCluster(tmp_path / "original") as cluster:

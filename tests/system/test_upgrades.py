@@ -30,7 +30,7 @@ from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, PreconditionFailed, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 HERE = "tests/system/test_upgrades.py"
 

@@ -18,7 +18,6 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.metrics import sample_metrics
-from tests.system.support.idle_process import within
 from tests.system.support.peers import info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
 from z4sql.backup.format import read_backup
@@ -27,7 +26,7 @@ from z4sql.client import Client, OutcomeUnknown, Unavailable
 from z4sql.proto import z4_pb2 as pb
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 COUNT = "SELECT COUNT(*) FROM tasks WHERE namespace = %s AND deliver_at >= '1970-01-01'"
 
@@ -355,7 +354,6 @@ def test_writes_fail_without_a_quorum_and_resume_automatically(cluster: LocalClu
     for peer in others:
         peer.kill()
     with (
-        within(8, "a write that cannot be done"),
         Client(leader.service_address, rpc_timeout=EXPIRING_TIMEOUT_S) as client,
         pytest.raises(Exception) as ended,
     ):

@@ -207,6 +207,7 @@ def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | by
         return connection.getresponse().status
 
 
+@pytest.mark.failover
 def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_a_leader(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:

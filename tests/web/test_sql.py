@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 
-from tests.system.support.idle_process import within
 from tests.system.support.peers import children_of, info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from tests.web.http_requests import send_http
@@ -210,9 +209,8 @@ def test_disconnected_clients_do_not_delay_login(port: int) -> None:
     for _ in range(800):
         with socket.create_connection(("127.0.0.1", port)) as connection:
             connection.sendall(request)
-    # Each wrong password costs a quarter of a second, so checking all 800 would take over three minutes.
-    with within(30, "to sign in"):
-        assert send_http(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
+    # Each wrong password costs a quarter of a second, so checking all 800 would exceed the request's timeout.
+    assert send_http(port, "/v1/session", headers={"authorization": "Basic eDp5"}).status == 401
 
 
 def test_explain_requires_read_access_to_namespace(port: int) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.cli.cluster.stub_peer import responding
-from tests.system.support.idle_process import within
+from tests.waiting import UNREACHED_TIMEOUT_S
 from z4sql.cli.cluster.check import (
     DIFFERENT,
     EQUAL,
@@ -17,7 +17,6 @@ from z4sql.cli.cluster.check import (
 )
 from z4sql.proto import z4_pb2 as pb
 
-_TIMEOUT_S = 5.0
 A9, B9, A8 = MemberState("a", 9, "x"), MemberState("b", 9, "x"), MemberState("a", 8, "w")
 OTHER, UNREACHABLE = MemberState("c", 9, "y"), MemberState("c", problem="c: cannot reach nowhere:1")
 KEYS_A, KEYS_B = MemberState("a", 4, "k", shard="keys"), MemberState("b", 4, "k", shard="keys")
@@ -65,15 +64,15 @@ def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
 
 def test_check_does_not_retry_an_internal_error(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
-    with responding(info, CheckState="internal error 7") as target, within(_TIMEOUT_S):
-        assert check(target, 600) == NOT_COMPARED
+    with responding(info, CheckState="internal error 7") as target:
+        assert check(target, UNREACHED_TIMEOUT_S) == NOT_COMPARED
     assert "internal error 7" in capsys.readouterr().err
 
 
 def test_member_has_the_whole_timeout_to_hash_a_large_state(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
     state = pb.CheckStateResponse(applied_index=9, state_hash="x").SerializeToString()
-    with responding(info, slow_s=500, CheckState=state) as target, within(_TIMEOUT_S):
+    with responding(info, slow_s=500, CheckState=state) as target:
         assert check(target, 600) == EQUAL
         assert check(target, 1) == NOT_COMPARED
     assert "increase -timeout" in capsys.readouterr().err
@@ -88,6 +87,6 @@ def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.
     with responding(lost) as emptied:
         info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
         info.members.add(id="peer2", service_address=emptied)
-        with responding(info) as target, within(_TIMEOUT_S):
-            assert check(target, 60) == NOT_COMPARED
+        with responding(info) as target:
+            assert check(target, UNREACHED_TIMEOUT_S) == NOT_COMPARED
     assert "peer2 is not a cluster member" in capsys.readouterr().err

@@ -191,6 +191,7 @@ def test_warm_shutdown_finishes_running_tasks_and_releases_the_rest(shop: Shop, 
     assert (task.state, task.attempts) in [("scheduled", 0), ("done", 1)]
 
 
+@pytest.mark.failover
 def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) -> None:
     log, count = tmp_path / "records", 600
     with FaultyCluster(tmp_path) as peers:

@@ -113,6 +113,7 @@ async def test_typed_worker_starts_and_applies_its_policies(address: str, client
     assert client.namespaces.get(f"{app.name}.double").max_attempts == 3
 
 
+@pytest.mark.failover
 def test_dropped_outcomes_outlast_retention_their_worker_and_the_leader(tmp_path: Path) -> None:
     members = {
         "success": (echo.s(1), "FAILURE BackendError", []),

@@ -138,6 +138,7 @@ def test_timeouts_of_a_failing_delay_add_up_to_less_than_ten_seconds(
         assert now_s - started_s < 9.5
 
 
+@pytest.mark.failover
 def test_delay_survives_an_election_and_fails_without_a_quorum(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path) as peers:
         peers.form()

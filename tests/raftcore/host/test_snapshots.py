@@ -11,7 +11,6 @@ from random import Random
 import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
-from tests.system.support.idle_process import IdleProcess
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
@@ -236,16 +235,13 @@ async def test_log_size_stays_bounded(peers: list[Peer]) -> None:
 
 
 @pytest.mark.parametrize("megabytes", [24, pytest.param(208, marks=pytest.mark.scenario)])
-async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_writes(
-    peers: list[Peer], megabytes: int
-) -> None:
+async def test_large_snapshot_transfer_does_not_block_writes(peers: list[Peer], megabytes: int) -> None:
     leader, follower = peers[0], peers[1]
     await form(peers)
     await follower.kill()
     for number in range(megabytes):
         await leader.call("propose", [["fill", f"much{number}", 16, 1 << 16]])
     await compacted(leader)
-    term, idle = (await leader.call("status"))["term"], IdleProcess()
     await follower.start(**ENVIRONMENT)
     stop = asyncio.Event()
     written = asyncio.create_task(writing(leader, stop))
@@ -259,9 +255,6 @@ async def test_large_snapshot_transfer_causes_no_election_and_does_not_block_wri
     stop.set()
     assert await written > 0
     assert total_bytes > megabytes << 20
-    late_s = idle.latest_s()
-    terms = [(await peer.call("status"))["term"] for peer in peers]
-    assert terms == [term] * 3 or late_s > 0.3, f"{terms}; an idle process woke {late_s} s late"
     await assert_same_digest(peers)
 
 

@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -32,11 +31,6 @@ T = TypeVar("T")
 
 LONG = "SELECT 1 AS n WHERE 'x' <> '" + "y" * 5_000 + "'"
 BOTH = " AND ".join(f"{one}.namespace = 'n' AND {one}.deliver_at >= '2022-04-16'" for one in "ab")
-WITHIN_S = 10
-"""The time, in seconds, within which a stopped statement must return.
-
-The tests block the statement's execution for three times as long.
-"""
 
 
 class Stage:
@@ -45,11 +39,13 @@ class Stage:
     def __init__(self) -> None:
         self.reached = threading.Event()
         self.let_go = threading.Event()
+        self.left = threading.Event()
 
     def before(self, work: Callable[P, T]) -> Callable[P, T]:
         def held(*arguments: P.args, **named: P.kwargs) -> T:
             self.reached.set()
             self.let_go.wait(HANG_TIMEOUT_S)
+            self.left.set()
             return work(*arguments, **named)
 
         return held
@@ -92,28 +88,26 @@ async def _usable_again(served: tuple[QueryService, DirectCopy], stage: Stage) -
             await asyncio.sleep(0.001)
 
 
-async def test_killed_statement_returns_promptly(
+async def test_killed_statement_returns_while_its_work_is_blocked(
     served: tuple[QueryService, DirectCopy], stage: Stage
 ) -> None:
     waiting = asyncio.create_task(run_query(served[0], LONG))
     await _reached(stage)
-    started = time.perf_counter()
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert time.perf_counter() - started < WITHIN_S
+    assert not stage.left.is_set()
     await _usable_again(served, stage)
 
 
-async def test_timed_out_statement_returns_promptly(
+async def test_timed_out_statement_returns_while_its_work_is_blocked(
     served: tuple[QueryService, DirectCopy], stage: Stage
 ) -> None:
     context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=200))
-    started = time.perf_counter()
     with pytest.raises(SqlError) as rejected:
         await run_query(served[0], LONG, context)
     assert rejected.value.code == 3024
-    assert time.perf_counter() - started < 0.2 + WITHIN_S
+    assert not stage.left.is_set()
     await _usable_again(served, stage)
 
 
@@ -130,7 +124,7 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
         await run_query(
             served[0], sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=500))
         )
-    assert await asyncio.to_thread(ended.wait, 10)
+    assert await asyncio.to_thread(ended.wait, HANG_TIMEOUT_S)
 
 
 @pytest.mark.parametrize(

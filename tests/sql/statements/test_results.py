@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
+import sys
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -142,19 +142,46 @@ async def test_invalid_statement_returns_the_mysql_error_code(
     assert await code(front, session, sql) == error
 
 
-async def test_a_very_long_statement_does_not_stall_the_others(front: Front, session: Session) -> None:
-    ids = ",".join(f"'{at:026d}'" for at in range(12_000))
-    running = asyncio.create_task(
-        run_sql(front, session, f"SELECT id FROM tasks WHERE {BOUND} AND id IN ({ids})")
-    )
-    # Measure CPU time, because a busy machine can deschedule the process for seconds.
-    longest_s, before_s = 0.0, time.process_time()
-    while not running.done():
-        await asyncio.sleep(0)
-        now_s = time.process_time()
-        longest_s, before_s = max(longest_s, now_s - before_s), now_s
-    assert await running == []
-    assert longest_s < 1.0, f"the loop stood still while the process worked for {longest_s:.2f} s"
+_IDS = ", ".join(f"'{number:026}'" for number in range(20_000))
+HOSTILE = {
+    "long list": f"SELECT COUNT(*) FROM tasks WHERE {BOUND} AND id NOT IN ({_IDS})",
+    "many columns": "SELECT " + ", ".join(f"{number} + 1" for number in range(4_000)),
+    "chain": "SELECT " + " + ".join(["1"] * 1_000),
+    "types": "SELECT " + "DATE(" * 60 + "NOW()" + ")" * 60,
+    "casts": "SELECT " + "(BINARY " * 60 + "1" + ")" * 60,
+    "limits": "SELECT " + "(SELECT 1 LIMIT " * 60 + "1" + ")" * 60,
+    "multiplying": "SELECT " + "MAKEDATE(YEAR(" * 30 + "created_at" + "), 3)" * 30 + " FROM namespaces",
+    "roots": "SELECT " + "SQRT(" * 60 + "max_attempts" + ")" * 60 + " FROM namespaces",
+    "zones": "SELECT " + "CONVERT_TZ(" * 30 + "created_at" + ", 'Europe/Berlin', 'Asia/Tokyo')" * 30
+    + " FROM namespaces",
+    "too many words": "SELECT 1 IN (" + ", ".join(["1"] * 200_000) + ")",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("sql", HOSTILE.values(), ids=HOSTILE)
+async def test_expensive_statement_does_not_block_other_connections(
+    front: Front, session: Session, sql: str
+) -> None:
+    """The event loop makes a bounded number of function calls before other work gets its turn."""
+    calls = most_calls = 0
+
+    def count_call(_frame: object, event: str, _argument: object) -> None:
+        nonlocal calls
+        calls += event in ("call", "c_call")
+
+    await run_sql(front, session, f"SELECT COUNT(*) FROM tasks WHERE {BOUND}")  # This imports the modules.
+    running = asyncio.create_task(run_sql(front, session, sql))
+    sys.setprofile(count_call)  # It applies only to the thread of the event loop.
+    try:
+        while not running.done():
+            await asyncio.wait([running], timeout=0.001)
+            most_calls, calls = max(most_calls, calls), 0
+    finally:
+        sys.setprofile(None)
+    if error := running.exception():
+        assert isinstance(error, SqlError), error
+        assert error.code in {1064, 1104, 1117, 1436, 3024, 3170}
+    assert most_calls < 300_000
 
 
 async def test_long_or_chain_does_not_exceed_the_nesting_limit(front: Front, session: Session) -> None:

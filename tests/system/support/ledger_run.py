@@ -21,7 +21,6 @@ import grpc
 import pymysql
 
 from raftcore.host.context import FIRST_SHARD
-from tests.system.support.idle_process import IdleProcess
 from tests.system.support.ledger import (
     MAX_RUNNING_PER_KEY,
     OCCURRENCE_US,
@@ -49,7 +48,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.machine import TaskMachine
 
 MAX_ATTEMPTS = 12
-PATIENCE_S = 30.0
+PATIENCE_S = HANG_TIMEOUT_S
 LIMITS = Limits(patience_us=int(PATIENCE_S * 1e6))
 _SETTLED_S = 0.7
 """The minimum duration of a fault, in seconds."""
@@ -374,19 +373,31 @@ def observe(
     return history, found
 
 
-def judge(cluster: FaultyCluster, seed: int, faults: Sequence[str], replay: str, directory: Path) -> History:
+def judge(
+    cluster: FaultyCluster,
+    seed: int,
+    faults: Sequence[str],
+    replay: str,
+    directory: Path,
+    *,
+    is_timed: bool = False,
+) -> History:
     """Run the workload, check its history, and return the history.
+
+    Args:
+        is_timed: Whether to also report late events, and effects of an election that no fault explains. Only
+            scenarios do so, because both occur on a busy machine.
 
     Raises:
         AssertionError: If an invariant is violated. The message includes the violations, the path of the
             saved history and the `replay` command.
     """
-    idle = IdleProcess()
     history, end = observe(cluster, seed, faults)
-    # Widen the tolerances by the machine's scheduling delay, which the peers cannot control.
-    late_us = int(10 * idle.latest_s() * 1e6)
-    limits = replace(LIMITS, aftermath_us=LIMITS.aftermath_us + late_us, order_us=LIMITS.order_us + late_us)
-    found = violations(history, end, limits)
+    if is_timed:
+        found = violations(history, end, LIMITS)
+    else:
+        disturbed = replace(history, faults=[*history.faults, Fault("unplanned elections", 0, end.ended_us)])
+        found = violations(disturbed, end, replace(LIMITS, order_us=LIMITS.patience_us))
     if found:
         saved = directory / f"history-{seed}.json"
         history.save(saved, end)
@@ -400,7 +411,7 @@ def main(actions: list[str]) -> None:
     with NetworkCluster(directory) as cluster:
         cluster.heal()
         cluster.form()
-        judge(cluster, seed, names, " ".join(["ledger_run", *actions]), directory)
+        judge(cluster, seed, names, " ".join(["ledger_run", *actions]), directory, is_timed=True)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,11 @@ from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, Dead, NewTask, Task, Worker
 from z4sql.proto.fields import HOLD_KEY
 
-pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
+    pytest.mark.failover,
+]
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
     "admin": ('["admin"]', '["*"]', ADMIN),

@@ -45,7 +45,9 @@ settings.load_profile("any machine")
 pytest_plugins = ["tests.leaks"]
 
 RAFT_TESTS = Path(__file__).with_name("raftcore")
+END_TO_END = "tests/test_end_to_end.py"
 STARTED_FIRST = (
+    END_TO_END,
     "tests/web/console/test_scenarios.py",
     "tests/system/test_upgrades.py",
     "tests/system/test_ledger_histories.py",
@@ -227,7 +229,6 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--fast", action="store_true", help="run only the modules that are marked `fast`")
     parser.addoption(
         "--tier",
         choices=("main", "system"),
@@ -243,20 +244,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Skip modules without selected tests before they are imported.
 
-    Importing them would take a third of `make test-fast`, and `make test` does not install all their imports.
+    Importing them takes time, and `make test` does not install the packages that the system tests import.
     """
-    if not collection_path.match("test_*.py"):
+    tier = config.getoption("--tier")
+    if tier is None or not collection_path.match("test_*.py"):
         return None
     source = collection_path.read_text()
-    module_markers = read_module_markers(source)
-    is_all_system = "pytest.mark.system" in module_markers and "pytest.mark.end_to_end" not in source
-    tier = config.getoption("--tier")
-    return (
-        (config.getoption("--fast") and "pytest.mark.fast" not in module_markers)
-        or (tier == "main" and is_all_system)
-        or (tier == "system" and "pytest.mark.system" not in source)
-        or None
-    )
+    if tier == "main":
+        return "pytest.mark.system" in read_module_markers(source) or None
+    return "pytest.mark.system" not in source or None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -266,7 +262,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     This hook runs before the ``-m`` option selects tests.
     """
     cases: Counter[str] = Counter()
-    tiers: dict[pytest.Item, str] = {}
     for item in items:
         function = item.nodeid.partition("[")[0]
         cases[function] += not (item.get_closest_marker("long") or item.get_closest_marker("scenario"))
@@ -275,10 +270,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker(name)
         if item.get_closest_marker("scenario"):
             item.add_marker("long")
-        is_end_to_end = cases[function] == 1 and item.get_closest_marker("end_to_end")
-        tiers[item] = "system" if item.get_closest_marker("system") and not is_end_to_end else "main"
     if tier := config.getoption("--tier"):
-        items[:] = [item for item in items if tiers[item] == tier]
+        items[:] = [item for item in items if bool(item.get_closest_marker("system")) == (tier == "system")]
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
@@ -293,14 +286,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     raise_open_file_limit()  # The default of macOS is 256.
-    if config.getoption("--fast"):
+    if config.getoption("--tier") == "main":
         sys.addaudithook(forbid_subprocesses)
 
 
 def forbid_subprocesses(event: str, _arguments: tuple[object, ...]) -> None:
-    """Fail the running test or fixture if it starts a process."""
-    if event in PROCESS_EVENTS and "PYTEST_CURRENT_TEST" in os.environ:
-        pytest.fail(f"a module marked `fast` must not start a process ({event})")
+    """Prevent the tests of `make test` from starting processes, so that they depend on no other program.
+
+    The error is an `OSError`, because the standard library then detects the platform in another way.
+    """
+    if event in PROCESS_EVENTS and not os.environ.get("PYTEST_CURRENT_TEST", END_TO_END).startswith(
+        END_TO_END
+    ):
+        raise PermissionError(f"a test that starts a process must be marked `system` ({event})")
 
 
 def pytest_collection_finish() -> None:

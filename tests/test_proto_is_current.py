@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.waiting import HANG_TIMEOUT_S
+
+pytestmark = pytest.mark.system
 
 ROOT = Path(__file__).resolve().parents[1]
 GENERATED_DIRECTORIES = ("z4sql/proto", "z4sql/tasks/_pb")

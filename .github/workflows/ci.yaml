@@ -20,15 +20,13 @@ jobs:
       fail-fast: false
       matrix:
         # These are the targets of .ci/run, and the test of the container image.
-        target: [test, test-system, test-compose]
+        target: [test, lint, test-system, test-compose]
         # The oldest supported version, and the version of the container image.
         python: ["3.11", "3.14"]
         exclude:
           - {target: test-compose, python: "3.11"}
           # mypy checks against 3.11, so it needs the packages of that version.
-          - {target: test, python: "3.14"}
-        include:
-          - {target: test-main, python: "3.14"}
+          - {target: lint, python: "3.14"}
     steps:
       - uses: actions/checkout@v4
         with:

@@ -29,6 +29,7 @@ def test_generated_certificates_load_and_are_never_overwritten(tmp_path: Path) -
         assert get_presented_name(server_context(files), ssl.create_default_context(cafile=files.ca)) == name
 
 
+@pytest.mark.system
 def test_signing_requires_matching_ca_certificate_and_key(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -196,6 +196,7 @@ old_in_child = App("shopTrue")
 old_in_child.task(name="greet", process=True)(greet_old)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("process", [False, True])
 async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture, process: bool
@@ -223,6 +224,7 @@ async def test_old_worker_leaves_tasks_for_a_new_one_until_the_limit(
             await unknown_format.wait_async(PATIENCE)
 
 
+@pytest.mark.system
 async def test_worker_serves_former_names_and_reports_removed_functions(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -270,6 +272,7 @@ OPTIONS: list[dict[str, Any]] = [
 ]
 
 
+@pytest.mark.system
 def test_capture_accepts_rejects_and_deduplicates_like_a_cluster(cluster: TestCluster) -> None:
     app = App("differential", cluster.address)
 

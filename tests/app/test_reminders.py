@@ -25,6 +25,7 @@ from tests.cli.runner import run_cli
 from tests.client.typescript_package import TYPESCRIPT
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.sql_examples import try_execute
+from tests.node import NODE
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.client import InvalidArgument, NotFound, PreconditionFailed, Schedule, current_attempt
@@ -277,8 +278,8 @@ client.close();
 async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
     cluster: TestCluster, guide: Any, tmp_path: Path
 ) -> None:
-    if not shutil.which("node") or not (TYPESCRIPT / "node_modules" / "@grpc" / "proto-loader").exists():
-        pytest.skip("node, or gRPC in clients/typescript/node_modules, is not installed")
+    if NODE is None or not (TYPESCRIPT / "node_modules" / "@grpc" / "proto-loader").exists():
+        pytest.skip("Node.js 18, or gRPC in clients/typescript/node_modules, is not installed")
     now = cluster.clock.now().replace(microsecond=0)
     (block,) = GUIDE.find_examples("js")
     program = block.code.replace("127.0.0.1:6355", cluster.address) + NODE_PROGRAM

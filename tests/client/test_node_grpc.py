@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
+from tests.node import NODE
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing import TestCluster
 
@@ -28,8 +29,8 @@ for await (const line of (await import("node:readline")).createInterface({ input
 pytestmark = [
     pytest.mark.system,
     pytest.mark.skipif(
-        not (shutil.which("node") and (MODULES / "@grpc").exists()),
-        reason="node, or gRPC in clients/typescript/node_modules, is not installed",
+        not (NODE and (MODULES / "@grpc").exists()),
+        reason="Node.js 18, or gRPC in clients/typescript/node_modules, is not installed",
     ),
 ]
 

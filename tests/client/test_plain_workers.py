@@ -42,7 +42,6 @@ def package(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.end_to_end
 def test_typescript_worker_behaves_like_the_python_worker(cluster: TestCluster, package: Path) -> None:
     client = cluster.client
     client.namespaces.set(

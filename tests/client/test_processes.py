@@ -18,6 +18,8 @@ from z4sql.client import Task, Worker, current_attempt
 from z4sql.client.workers.processes import ProcessCall, Template
 from z4sql.client.workers.programs import HandlerKey, Program
 
+pytestmark = pytest.mark.system
+
 worker = Worker()
 
 

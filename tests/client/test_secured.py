@@ -47,7 +47,6 @@ async def test_clients_read_the_environment_unless_arguments_override_it(
         client.create("environment")
 
 
-@pytest.mark.end_to_end
 def test_producer_and_consumer_roles_allow_only_their_own_calls(secured: Secured) -> None:  # noqa: F811
     with create_client(secured, "producer") as producer, create_client(secured, "consumer") as consumer:
         task_id = producer.create("mail")
@@ -137,7 +136,6 @@ def test_token_requires_tls_for_a_remote_endpoint() -> None:
         Client("peer1.example:6355", token="secret")
 
 
-@pytest.mark.end_to_end
 def test_z4t_accepts_a_token_and_ca_from_flags_or_the_environment(
     secured: Secured,  # noqa: F811
     tmp_path: Path,

@@ -90,6 +90,7 @@ def test_span_does_not_quote_a_secret(exporter: InMemorySpanExporter) -> None:
     assert "ValueError" in span and "in decline" in span and card not in span
 
 
+@pytest.mark.system
 def test_handler_continues_the_producer_trace(exporter: InMemorySpanExporter) -> None:
     tracer = trace.get_tracer("test")
     seen: dict[str, str] = {}

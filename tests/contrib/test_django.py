@@ -22,7 +22,6 @@ PROJECT = Path(__file__).with_name("django_project")
 PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
 
 
-@pytest.mark.end_to_end
 @pytest.mark.parametrize("flags", [(), ("--processes",)], ids=["threads", "processes"])
 def test_project_runs_tasks_with_results_signals_and_transactions(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], flags: tuple[str, ...]

@@ -47,6 +47,7 @@ def test_retention_passes_held_tasks_and_deletes_them_after_their_release(
     run(scenario())
 
 
+@pytest.mark.system
 def test_rejected_deletion_of_a_namespace_changes_nothing() -> None:
     with TestCluster(sql=False) as cluster:
         z4 = cluster.client

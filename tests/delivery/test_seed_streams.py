@@ -79,7 +79,6 @@ def test_empty_namespace_delivers_nothing(channel: grpc.Channel, namespace: str)
         assert not stream.tasks()
 
 
-@pytest.mark.end_to_end
 def test_task_is_delivered_once_and_only_to_its_namespace(channel: grpc.Channel, namespace: str) -> None:
     with (
         subscribe(channel, namespace) as stream,

@@ -98,6 +98,7 @@ def make(tmp_path: Path, python: str, target: str = "bin/python") -> subprocess.
     )
 
 
+@pytest.mark.system
 def test_make_finds_any_supported_python(tmp_path: Path) -> None:
     stubs = tmp_path / "stubs"
     stubs.mkdir()
@@ -120,6 +121,7 @@ def test_make_finds_any_supported_python(tmp_path: Path) -> None:
     assert (tmp_path / "venv/bin/python").exists()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("minor", [10, 11, 14, 15])
 def test_make_accepts_exactly_the_versions_of_requires_python(tmp_path: Path, minor: int) -> None:
     python = tmp_path / "python"
@@ -131,7 +133,7 @@ def test_make_accepts_exactly_the_versions_of_requires_python(tmp_path: Path, mi
     # An existing environment is checked too, before pip runs.
     (tmp_path / "venv/bin").mkdir(parents=True)
     python.rename(tmp_path / "venv/bin/python")
-    for stamp in (".demo-installed", ".installed"):
+    for stamp in (".demo-installed", ".test-installed", ".installed"):
         assert ("pip install" in make(tmp_path, "", stamp).stdout) == is_supported
 
 

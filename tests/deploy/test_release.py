@@ -13,6 +13,8 @@ import yaml
 
 from tests.waiting import HANG_TIMEOUT_S
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 VERSIONS = [
     ("z4sql/versions.py", 'RELEASE: Final = "'),
@@ -59,7 +61,7 @@ def test_audit_covers_every_extra_that_users_install() -> None:
         extras |= set(
             tomllib.loads((project / "pyproject.toml").read_text())["project"]["optional-dependencies"]
         )
-    for_development = {"demo", "dev", "docs", "engines", "rivals", "system-tests"}
+    for_development = {"demo", "dev", "docs", "engines", "rivals", "system-tests", "test"}
     assert (
         set(re.findall(r"--extra (\S+)", make(ROOT, "--dry-run", "audit").stdout)) == extras - for_development
     )

@@ -66,12 +66,7 @@ def find_target(name: str) -> str:
 
     if is_marked("client"):
         return next(target for start, target in _CLIENT_TARGETS.items() if file.startswith(start))
-    for marker, target in (
-        ("scenario", "scenarios"),
-        ("long", "long"),
-        ("end_to_end", ""),
-        ("system", "system"),
-    ):
+    for marker, target in (("scenario", "scenarios"), ("long", "long"), ("system", "system")):
         if is_marked(marker):
             return target
     return ""
@@ -112,7 +107,7 @@ def find_marked(path: Path, marker: str) -> frozenset[str]:
 
 
 def read_module_markers(source: str) -> list[str]:
-    """Return the markers in the ``pytestmark`` of a test module, such as "pytest.mark.fast"."""
+    """Return the markers in the ``pytestmark`` of a test module, such as "pytest.mark.system"."""
     assignment = re.search(r"^pytestmark = (\[.*?\]$|[^\n]*)", source, re.MULTILINE | re.DOTALL)
     return re.findall(r"pytest\.mark\.\w+", assignment[0]) if assignment else []
 

@@ -21,7 +21,6 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Quickstart]
         yield started
 
 
-@pytest.mark.end_to_end
 def test_quickstart_runs_a_task_and_diagnoses_a_failure(quickstart: Quickstart) -> None:
     quickstart.follow()
 

@@ -30,6 +30,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("uri", GENERATED_PAGES)
 def test_generated_page_is_current(uri: str) -> None:
     page = render_page(uri)

@@ -75,16 +75,6 @@ def test_every_cited_test_is_labeled_with_its_target() -> None:
     assert find_target(f"{KILLS}::test_acknowledged_writes_survive_100_rounds_of_random_kills") == "scenarios"
 
 
-def test_make_test_runs_an_end_to_end_test_of_each_guarantee_and_interface() -> None:
-    section = read_section(TEXT, "End-to-end tests of `make test`")
-    cited = re.findall(r"`([\w/]+\.py)::(\w+)`", section)
-    assert len(cited) > 10
-    for file, function in cited:
-        assert function in find_marked(TESTS / file, "end_to_end"), f"mark {function} as `end_to_end`"
-        for marker in ("long", "scenario", "client"):
-            assert function not in find_marked(TESTS / file, marker), f"{function} is marked `{marker}`"
-
-
 def test_make_test_runs_tests_of_every_package() -> None:
     root = TESTS.parent
     packages = [path.parent for top in ("raftcore", "z4sql") for path in root.glob(f"{top}/*/__init__.py")]

@@ -12,6 +12,8 @@ import pytest
 
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 ROOT = Path(__file__).resolve().parents[2]
 CHECKS = Path(__file__).with_name("client_checks.py")
 
@@ -57,7 +59,6 @@ def test_windows_and_macos_can_check_out_every_file() -> None:
     assert not [path for path in paths if re.search(reserved, path, re.IGNORECASE)]
 
 
-@pytest.mark.system
 def test_client_and_workers_run_without_posix_only_calls(cluster: TestCluster, tmp_path: Path) -> None:
     """Celery and Django are left out, because they choose their calls by the name of the platform."""
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_POSIX)

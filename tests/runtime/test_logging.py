@@ -6,6 +6,10 @@ import json
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.system
+
 PROGRAM = """
 import structlog
 from z4sql.runtime.logging import configure_logging

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import grpc
+import pytest
 
 from tests.rpc.plain_calls import call
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
 
 
 def test_omitted_tasks_neither_fill_a_page_nor_hide_later_ones(cluster: TestCluster) -> None:

@@ -37,6 +37,7 @@ def field(number: int, data: bytes) -> bytes:
     return bytes([number << 3 | 2, len(data)]) + data
 
 
+@pytest.mark.system
 def test_original_api_encoding_creates_and_reads_a_task(channel: grpc.Channel) -> None:
     """A client that uses the protobuf field numbers of the original Go API can create and read a task.
 

@@ -18,6 +18,8 @@ from z4sql.proto.message_types import get_request_type, get_response_type
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 Send = Callable[[Rpc, dict[str, Any]], str]
 """Sends a request, and returns the field that the peer rejected, or an empty string after a success."""
 EMPTY = "1970-01-01T00:00:00Z"

@@ -102,7 +102,6 @@ def _flood(port: int, stopping: threading.Event, sent: list[int]) -> None:
         sent.append(port)
 
 
-@pytest.mark.end_to_end
 def test_writes_continue_during_heavy_queries_and_floods(cluster: LocalCluster) -> None:
     write_under_attack(cluster, load_s=3, queries_at_once=1, query_s=1)
 

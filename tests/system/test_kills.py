@@ -244,7 +244,6 @@ def random_kills(cluster: FaultyCluster, rounds: int, seed: int) -> None:
 
 
 @pytest.mark.randomized
-@pytest.mark.end_to_end
 def test_acknowledged_writes_survive_3_rounds_of_random_kills(cluster: FaultyCluster) -> None:
     seed = first_seed()
     print(f"seed {seed}; replay: random_kills(cluster, 3, {seed})")

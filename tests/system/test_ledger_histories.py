@@ -48,7 +48,6 @@ def on_loopback(
 
 
 @pytest.mark.randomized
-@pytest.mark.end_to_end
 def test_invariants_hold_after_a_kill_and_a_pause(tmp_path: Path) -> None:
     history = on_loopback(tmp_path, chosen_seed(), ["kill_leader", "pause_leader"], "a_kill_and_a_pause")
     assert len(history.deliveries) > 50, history.summary()

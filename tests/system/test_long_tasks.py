@@ -17,7 +17,6 @@ from z4sql.tasks.formats.keys import SEQUENCE_BITS
 pytestmark = [pytest.mark.system, pytest.mark.failover]
 
 
-@pytest.mark.end_to_end
 def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
     cluster = FaultyCluster(tmp_path)
     for peer in cluster.members:

@@ -60,7 +60,6 @@ def test_consumer_rejects_a_cluster_of_an_unsupported_release(tmp_path: Path) ->
             assert raised.value.reason == "UPGRADE_INCOMPLETE"
 
 
-@pytest.mark.end_to_end
 def test_two_releases_work_together_until_all_members_run_the_new_one(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

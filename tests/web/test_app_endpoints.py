@@ -59,7 +59,6 @@ def port(peer: PeerProcess) -> int:
     return peer.ports.service
 
 
-@pytest.mark.end_to_end
 def test_task_created_with_json_is_readable_with_grpc(peer: PeerProcess) -> None:
     request = {"namespace": "json", "payload_text": "größer", "metadata": {"k": "v"}, "ttsSeconds": "60"}
     response = send_http(peer.ports.service, CREATE, request)

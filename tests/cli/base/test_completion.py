@@ -12,6 +12,8 @@ import pytest
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli import z4t
 
+pytestmark = pytest.mark.system
+
 PROGRAMS = {
     "bash": r"""
         source ./script

@@ -62,6 +62,7 @@ def test_check_distinguishes_a_missing_shard_from_concurrent_writes(
     assert "stop all writes" in capsys.readouterr().err
 
 
+@pytest.mark.system
 def test_check_does_not_retry_an_internal_error(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
     with responding(info, CheckState="internal error 7") as target:
@@ -69,6 +70,7 @@ def test_check_does_not_retry_an_internal_error(capsys: pytest.CaptureFixture[st
     assert "internal error 7" in capsys.readouterr().err
 
 
+@pytest.mark.system
 def test_member_has_the_whole_timeout_to_hash_a_large_state(capsys: pytest.CaptureFixture[str]) -> None:
     info = pb.ClusterInfo(server_id="peer1", cluster_id="ours")
     state = pb.CheckStateResponse(applied_index=9, state_hash="x").SerializeToString()
@@ -78,6 +80,7 @@ def test_member_has_the_whole_timeout_to_hash_a_large_state(capsys: pytest.Captu
     assert "increase -timeout" in capsys.readouterr().err
 
 
+@pytest.mark.system
 def test_check_does_not_wait_for_a_peer_that_lost_its_membership(capsys: pytest.CaptureFixture[str]) -> None:
     """`z4t check` immediately reports a listed peer that no longer considers itself a member.
 

@@ -83,6 +83,7 @@ def test_recover_reports_the_cause_of_a_failure_and_changes_nothing(
     assert sorted(tmp_path.glob("*/state-*")) == before
 
 
+@pytest.mark.system
 def test_recover_asks_to_stop_a_running_peer(tmp_path: Path) -> None:
     no_cluster(tmp_path)
     holding = (

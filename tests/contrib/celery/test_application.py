@@ -70,7 +70,6 @@ def ping(app: Celery) -> Any:
     return app.control.ping(timeout=HANG_TIMEOUT_S, limit=1)
 
 
-@pytest.mark.end_to_end
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
 def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_path: Path, pool: str) -> None:
     if pool == "prefork" and sys.platform == "darwin" and version_info < (5, 7):

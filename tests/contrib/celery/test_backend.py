@@ -12,6 +12,8 @@ from z4sql.contrib.celery.backend import Backend
 from z4sql.contrib.celery.large_values import MAX_BYTES
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize("size", [1, MAX_BYTES])
 @pytest.mark.parametrize(

@@ -14,6 +14,8 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
+pytestmark = pytest.mark.system
+
 
 @pytest.mark.parametrize(
     ("options", "acks_late", "outcome"),

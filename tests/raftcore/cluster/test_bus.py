@@ -63,6 +63,7 @@ async def test_every_host_can_propose_to_and_query_every_shard(
             await buses[0].propose(ShardId(9), b"1", 0.3)
 
 
+@pytest.mark.system
 def test_bus_example_runs() -> None:
     ran = subprocess.run(
         [sys.executable, "examples/bus.py"],

@@ -112,6 +112,7 @@ async def test_application_service_is_served_on_the_peer_port(tmp_path: Path) ->
     await host.stop()
 
 
+@pytest.mark.system
 def test_readme_example_keeps_its_count_across_a_restart(tmp_path: Path) -> None:
     text = (Path(raftcore.__path__[0]) / "README.md").read_text()
     program = text.split("```python\n")[1].split("```")[0].replace("127.0.0.1:7400", free_address())

@@ -97,6 +97,7 @@ def test_reads_of_a_damaged_store_fail_or_are_complete(tmp_path: Path, backwards
         assert isinstance(store.damage, Corrupt)
 
 
+@pytest.mark.system
 async def test_a_child_process_verifies_a_large_checkpoint_without_changing_it(tmp_path: Path) -> None:
     create_checkpoint(tmp_path, Random(1), 20_000)
     copy = tmp_path / "copy"

@@ -57,7 +57,6 @@ def connect(port: int) -> pymysql.connections.Connection[pymysql.cursors.Cursor]
     return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
 
 
-@pytest.mark.end_to_end
 def test_pymysql_browses_and_queries(port: int) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
         cursor.execute("SHOW DATABASES")
@@ -77,7 +76,6 @@ def test_pymysql_browses_and_queries(port: int) -> None:
         assert cursor.fetchall() == (("welcome_emails",),)
 
 
-@pytest.mark.end_to_end
 @pytest.mark.parametrize("missing", REJECTED)
 def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int, missing: str) -> None:
     with connect(port) as connection, connection.cursor() as cursor:
@@ -91,7 +89,6 @@ def test_unbounded_query_error_names_missing_column_and_suggests_a_fix(port: int
         assert len(cursor.fetchall()) == 1
 
 
-@pytest.mark.end_to_end
 @pytest.mark.parametrize(
     "write",
     [

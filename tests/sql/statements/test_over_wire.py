@@ -24,6 +24,8 @@ from z4sql.sql.statements.session import NO_ACCOUNTS, UserDirectory
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 
+pytestmark = pytest.mark.system
+
 
 async def served(use: Callable[[int], Any], users: UserDirectory = NO_ACCOUNTS) -> Any:
     """Run a server, call ``use`` with its port in a thread, and return the result."""

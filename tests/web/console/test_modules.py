@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.node import NODE
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
@@ -17,8 +18,7 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.planner import Planner
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 
-NODE = shutil.which("node")
-pytestmark = pytest.mark.skipif(NODE is None, reason="Node.js is not installed")
+pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 18 is not installed")]
 MODULES = Path(__file__).parents[3] / "z4sql" / "web" / "console"
 NOW = "2026-12-24T08:30:00Z"
 

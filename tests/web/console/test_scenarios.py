@@ -259,7 +259,6 @@ def view_urls(env: ConsoleCluster, namespace: str) -> list[str]:
     ]
 
 
-@pytest.mark.end_to_end
 def test_01_search_by_email_finds_task_and_explains_its_next_step(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:

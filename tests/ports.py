@@ -5,9 +5,8 @@ from __future__ import annotations
 import socket
 import time
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.testing.ports import free_ports
-
-_START_TIMEOUT_S = 10
 
 
 def free_address() -> str:
@@ -18,7 +17,7 @@ def free_address() -> str:
 
 def connect_when_listening(port: int) -> socket.socket:
     """Connect to a loopback port, retrying for ten seconds while its server starts."""
-    deadline_s = time.monotonic() + _START_TIMEOUT_S
+    deadline_s = time.monotonic() + HANG_TIMEOUT_S
     while True:
         try:
             connection = socket.create_connection(("127.0.0.1", port))

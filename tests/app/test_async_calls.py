@@ -218,7 +218,7 @@ async def test_new_client_and_its_streams_read_no_file_on_the_loop(
     ],
     indirect=["transport"],
 )
-@pytest.mark.usefixtures("transport")
+@pytest.mark.usefixtures("transport", "stall_free_clock")
 async def test_hundreds_of_calls_end_at_their_own_deadlines_in_an_outage(
     failure: str, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -160,7 +160,7 @@ def test_sigterm_stops_a_worker_whose_own_loop_is_blocked(program: Program) -> N
 def test_busy_worker_is_alive_without_a_cluster_and_stops_after_its_grace_period(tmp_path: Path) -> None:
     with TestCluster(sql=False) as cluster:
         program = Program(cluster, tmp_path)
-        flags = ("--concurrency=1", "--max-abandoned=0", "--stall=0.5", "--grace=0", "--rpc-timeout=5")
+        flags = ("--concurrency=1", "--max-abandoned=0", "--stall=3", "--grace=0", "--rpc-timeout=5")
         program.start_command(*flags, "--only", "slow")
         program.begin("slow")
     try:

@@ -12,12 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
-
-ABANDON_TIMEOUT_S = 12
-"""A bound that is shorter than the timeout of the connection to a hung peer."""
+from z4sql.client.transports import grpc as grpc_transport
 
 pytestmark = [pytest.mark.system, pytest.mark.failover]
 
@@ -123,7 +121,11 @@ async def test_acks_in_flight_are_confirmed_across_a_failover(cluster: LocalClus
     await asyncio.to_thread(cluster.wait_healthy, lost)
 
 
-async def test_client_abandons_a_hung_leader_before_the_connection_times_out(cluster: LocalCluster) -> None:
+async def test_client_abandons_a_hung_leader_before_the_connection_times_out(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    options = dict(grpc_transport.OPTIONS) | {"grpc.keepalive_time_ms": 1000 * UNREACHED_TIMEOUT_S}
+    monkeypatch.setattr(grpc_transport, "OPTIONS", tuple(options.items()))
     async with AsyncClient(addresses(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
         await client.create_many([NewTask("hung") for _ in range(20)])
         async with client.consume("hung", ack_deadline=timedelta(minutes=10), limit=20) as tasks:
@@ -131,7 +133,7 @@ async def test_client_abandons_a_hung_leader_before_the_connection_times_out(clu
             lost = await asyncio.to_thread(leader, cluster)
             lost.send_signal(signal.SIGSTOP)
             try:
-                async with asyncio.timeout(ABANDON_TIMEOUT_S):
+                async with asyncio.timeout(HANG_TIMEOUT_S):
                     outcomes = await asyncio.gather(*(delivery.ack() for delivery in held))
                     assert await client.create("hung")
             finally:

@@ -257,7 +257,7 @@ assert "another event loop" in asyncio.run(create_in_both_loops())
 # These clients are never closed.
 for _ in range(3):
     next(Client(sys.argv[1], rpc_timeout=60).keys.watch())
-deadline = time.monotonic() + 30
+deadline = time.monotonic() + 120
 while any(thread.name == "z4-client" for thread in threading.enumerate()):
     assert time.monotonic() < deadline, threading.enumerate()
     time.sleep(0.01)

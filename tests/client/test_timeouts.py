@@ -33,7 +33,7 @@ async def close(client: Client | AsyncClient) -> None:
 async def fail_concurrently(client: Client | AsyncClient, timeout_s: float) -> list[BaseException | str]:
     """Create more tasks than can be in flight, and check that all of them end before a second timeout."""
     calls = asyncio.gather(*(create(client) for _ in range(4)), return_exceptions=True)
-    # A timer on the same machine is delayed as much as the calls are.
+    # This timer uses `stall_free_clock`, so it does not count pauses of the machine.
     await asyncio.wait([calls], timeout=1.9 * timeout_s)
     assert calls.done()
     return calls.result()
@@ -41,6 +41,7 @@ async def fail_concurrently(client: Client | AsyncClient, timeout_s: float) -> l
 
 @KINDS
 @pytest.mark.parametrize("failure", ["refused", "black-holed", "frozen"])
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_timeout_includes_the_search_and_the_wait_for_other_creates(
     kind: type[Client | AsyncClient], failure: str
 ) -> None:
@@ -57,6 +58,7 @@ async def test_timeout_includes_the_search_and_the_wait_for_other_creates(
 
 
 @KINDS
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_timeout_applies_when_a_connected_peer_freezes(
     cluster: TestCluster, kind: type[Client | AsyncClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:

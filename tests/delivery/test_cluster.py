@@ -18,7 +18,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = pytest.mark.system
 
 T = TypeVar("T")
 _names = count()
@@ -109,7 +109,7 @@ def test_follower_forwards_consumer_stream_to_leader(cluster: LocalCluster, name
 def test_unary_lease_and_settle_work_through_any_peer(cluster: LocalCluster, namespace: str) -> None:
     for peer in cluster.peers:
         created = create(peer, namespace, tts_ms=300)
-        wanted = pb.LeaseRequest(namespaces=[namespace], wait_ms=8_000)
+        wanted = pb.LeaseRequest(namespaces=[namespace], wait_ms=60_000)
         (delivery,) = pb.LeaseResponse.FromString(call(peer, "Queue/Lease", wanted)).deliveries
         assert delivery.task.id == created.id
         acks = [pb.Ack(lease_token=delivery.lease_token)]

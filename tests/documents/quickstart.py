@@ -27,7 +27,9 @@ INSTALLED = Path(sys.executable).parent
 
 
 def mask_output(text: str) -> str:
-    """Return the output of a statement without its layout, times, durations, IDs, hosts and process IDs."""
+    """Return the output of a statement without its layout, times, delays, IDs, hosts and process IDs."""
+    # If the task started late, its explanation reports the delay, and possibly a cause on the next line.
+    text = re.sub(r"It started .*? late, and took (.*\n)(?:(?!It was created).*\n)?", r"It took \1", text)
     variable = (
         r"\d{4}-\d\d-\d\dT\S+Z|[\d.]+ (?:ms|s|min)\b|\b[0-9A-Z]{26}\b|(?<= on )[\w.-]+(?::\d+|\.$)|\[\d+\]"
     )

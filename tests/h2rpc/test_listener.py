@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, suppress
+from itertools import cycle
 from pathlib import Path
 
 import grpc
@@ -49,7 +50,7 @@ from tests.h2rpc.frames import (
     windows,
 )
 from tests.h2rpc.serving import HANDLERS, SEEN, serving
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, server_context
 
@@ -335,7 +336,7 @@ async def test_ambiguous_or_malformed_http1_request_is_rejected(request_text: by
 async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> float:
     """Act as a slow client, and return the number of seconds until the server disconnects it.
 
-    The client sends ``beginning`` in one piece, and then ``more`` one byte at a time.
+    The client sends ``beginning`` in one piece, and then repeats ``more`` one byte at a time.
     """
     loop = asyncio.get_running_loop()
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -344,7 +345,7 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
     reading = asyncio.ensure_future(reader.read())
     try:
         async with asyncio.timeout(HANG_TIMEOUT_S):
-            for byte in more:
+            for byte in cycle(more):
                 await asyncio.wait((reading,), timeout=0.05)
                 if reading.done():
                     break
@@ -357,10 +358,10 @@ async def dropped_after_s(port: int, beginning: bytes, more: bytes = b"") -> flo
 
 
 @pytest.mark.usefixtures("stall_free_clock")
-async def test_every_phase_of_a_request_has_a_timeout() -> None:
+async def test_every_phase_of_a_request_has_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server disconnects a client that stalls in any phase of a request.
 
-    The time until each disconnection is compared with the time for a client that sends nothing at all.
+    The slow clients never stop sending, so a timeout that restarted with each byte would never expire.
     """
 
     async def application(scope: Scope, receive: Receive, send: Send) -> None:
@@ -370,6 +371,7 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
         else:
             await describe_request(scope, receive, send)
 
+    monkeypatch.setattr("h2rpc.http1._IDLE_S", UNREACHED_TIMEOUT_S)
     listener = Listener(application, "127.0.0.1", 0, config=ListenerConfig(client_timeout_s=2.0))
     await listener.start()
     keeper_reader, keeper = await asyncio.open_connection("127.0.0.1", listener.port)
@@ -377,14 +379,14 @@ async def test_every_phase_of_a_request_has_a_timeout() -> None:
     await keeper_reader.readuntil(b"\r\n0\r\n\r\n")
     head = b"POST / HTTP/1.1\r\nHost: a\r\n"
     chunked = head + b"Transfer-Encoding: chunked\r\n\r\n"
-    nothing_s, *others_s = await asyncio.gather(
+    times_s = await asyncio.gather(
         dropped_after_s(listener.port, b""),
         dropped_after_s(listener.port, head),
-        dropped_after_s(listener.port, head, b"x" * 500),
+        dropped_after_s(listener.port, head, b"x"),
         dropped_after_s(listener.port, chunked),
-        dropped_after_s(listener.port, chunked.replace(b"/", b"/unread", 1), b"2\r\nxx\r\n" * 100),
+        dropped_after_s(listener.port, chunked.replace(b"/", b"/unread", 1), b"2\r\nxx\r\n"),
     )
-    assert all(0.7 * nothing_s < each_s < 1.6 * nothing_s for each_s in others_s), (nothing_s, others_s)
+    assert min(times_s) > 1, times_s
     reader, writer = await asyncio.open_connection("127.0.0.1", listener.port)
     writer.write(chunked)
     for _ in range(8):

@@ -11,7 +11,6 @@ from typing import TypeVar
 
 import grpc
 import pytest
-from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc import StatusCode
 from grpc_status import rpc_status
@@ -31,11 +30,6 @@ T = TypeVar("T")
 
 FAR = 4_000_000_000
 LARGE = 1 << 20
-ELECTING = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-"""The status codes with which a request to create a task can fail when an election interrupts it.
-
-If the request has no request ID, only the client can decide whether to retry it.
-"""
 _names = count()
 
 
@@ -100,62 +94,20 @@ def task(namespace: str, **fields: object) -> pb.CreateTaskRequest:
     return request
 
 
-def term(channel: grpc.Channel) -> int:
-    """Wait until the peer knows a leader, and return the current term."""
-
-    def read_term() -> int:
-        info = pb.ClusterInfo.FromString(call(channel, "Admin/GetClusterInfo", b""))
-        return info.term if info.leader_id else 0
-
-    return wait_for(read_term, "a leader")
-
-
-def wait_for_election(channel: grpc.Channel, since: int, problem: str) -> None:
-    """Wait for a Raft term later than ``since``, and fail with ``problem`` if no election has happened.
-
-    Use this after a failed call. The failure is acceptable only if an election caused it, which can happen at
-    any time on a busy machine.
-    """
-    wait_for(lambda: term(channel) > since, f"an election, the only valid cause of this error: {problem}")
-
-
-def call_with_retry(channel: grpc.Channel, method: str, request: Message | bytes, tries: int = 10) -> bytes:
-    """Make a call like `call`, and retry it if an election interrupted it."""
-    since = term(channel)
-    try:
-        return call(channel, method, request)
-    except grpc.RpcError as error:
-        if error.code() not in ELECTING or tries == 1:
-            raise
-        wait_for_election(channel, since, error.details())
-    return call_with_retry(channel, method, request, tries - 1)
-
-
 def create(channel: grpc.Channel, request: pb.CreateTaskRequest) -> pb.Task:
-    return pb.CreateTaskResponse.FromString(call_with_retry(channel, "Collection/CreateTask", request)).task
+    return pb.CreateTaskResponse.FromString(call(channel, "Collection/CreateTask", request)).task
 
 
 def batch(channel: grpc.Channel, request: pb.CreateTasksRequest | bytes) -> pb.CreateTasksResponse:
-    return pb.CreateTasksResponse.FromString(call_with_retry(channel, "Collection/CreateTasks", request))
+    return pb.CreateTasksResponse.FromString(call(channel, "Collection/CreateTasks", request))
 
 
 def create_on_stream(
-    channel: grpc.Channel, requests: list[pb.CreateTaskRequest], tries: int = 10
+    channel: grpc.Channel, requests: list[pb.CreateTaskRequest]
 ) -> list[pb.TaskStreamResponse]:
-    """Create tasks on a stream and return the responses. Retry items that an election interrupted."""
-    stream, since = channel.stream_stream("/z4.Collection/CreateTaskStream"), term(channel)
+    stream = channel.stream_stream("/z4.Collection/CreateTaskStream")
     sent = iter([request.SerializeToString() for request in requests])
-    responses_received = [
-        pb.TaskStreamResponse.FromString(response) for response in stream(sent, timeout=HANG_TIMEOUT_S)
-    ]
-    codes = [code.value[0] for code in ELECTING]
-    ended = [at for at, response in enumerate(responses_received) if response.status in codes]
-    if ended and tries > 1:
-        wait_for_election(channel, since, responses_received[ended[0]].message)
-        others = create_on_stream(channel, [requests[at] for at in ended], tries - 1)
-        for at, response in zip(ended, others, strict=True):
-            responses_received[at] = response
-    return responses_received
+    return [pb.TaskStreamResponse.FromString(response) for response in stream(sent, timeout=HANG_TIMEOUT_S)]
 
 
 def count_stored(channel: grpc.Channel, namespace: str) -> int:
@@ -323,7 +275,7 @@ def test_create_returns_same_etag_as_read(peers: Peers, namespace: str, role: st
     assert [one.etag for one in batch(channel, requested).results] == ["", ""]
     for one in created:
         request = pb.GetTaskRequest(namespace=namespace, task_id=one.id, linearizable=True)
-        stored_task = pb.Task.FromString(call_with_retry(channel, "Collection/GetTask", request))
+        stored_task = pb.Task.FromString(call(channel, "Collection/GetTask", request))
         assert one.etag and one.etag == stored_task.etag
 
 
@@ -331,7 +283,7 @@ def test_new_task_is_immediately_readable_on_follower(peers: Peers, namespace: s
     for _ in range(50):
         created = create(peers.channel("leader"), task(namespace))
         request = pb.GetTaskRequest(namespace=namespace, task_id=created.id)
-        found = call_with_retry(peers.channel("follower"), "Collection/GetTask", request)
+        found = call(peers.channel("follower"), "Collection/GetTask", request)
         assert pb.Task.FromString(found).etag == created.etag
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
-import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from itertools import cycle, islice
 
 import grpc
 import pytest
@@ -15,7 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.rpc.grpc_services import Services
 from z4sql.rpc.methods import Methods
 
@@ -81,8 +81,8 @@ async def is_dropped(connection: socket.socket) -> bool:
     return True
 
 
-async def measure_call_s(port: int) -> float:
-    """Return the duration, in seconds, of a successful call on a new connection.
+async def call_health(port: int) -> None:
+    """Make a successful call on a new connection.
 
     The call is retried until it succeeds. The server drops slow clients, and it also rejects new ones until
     it has noticed that other connections have closed.
@@ -90,7 +90,6 @@ async def measure_call_s(port: int) -> float:
     options = (("grpc.use_local_subchannel_pool", 1),)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while True:
-            started_s = time.monotonic()
             try:
                 async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
                     response = await health_pb2_grpc.HealthStub(channel).Check(
@@ -101,7 +100,7 @@ async def measure_call_s(port: int) -> float:
                 await asyncio.sleep(0.01)
                 continue
             assert response.status == health_pb2.HealthCheckResponse.SERVING
-            return time.monotonic() - started_s
+            return
 
 
 @pytest.mark.parametrize("prefix", PREFIXES.values(), ids=PREFIXES)
@@ -113,17 +112,23 @@ async def test_stalled_connection_is_closed(port: int, prefix: bytes) -> None:
         connection.close()
 
 
-async def test_idle_connections_delay_no_calls_and_are_all_closed(port: int) -> None:
-    prefixes = list(PREFIXES.values())
-    unresponsive = [open_connection(port, prefixes[at % len(prefixes)]) for at in range(MAX_CONNECTIONS // 2)]
-    try:
-        times_s = [await measure_call_s(port) for _ in range(5)]
-        assert min(times_s) < 1.0
-        dropped = await asyncio.gather(*(is_dropped(connection) for connection in unresponsive))
-        assert all(dropped)
-    finally:
-        for connection in unresponsive:
-            connection.close()
+@contextmanager
+def open_idle_connections(port: int) -> Iterator[list[socket.socket]]:
+    prefixes = islice(cycle(PREFIXES.values()), MAX_CONNECTIONS // 2)
+    with ExitStack() as stack:
+        yield [stack.enter_context(open_connection(port, prefix)) for prefix in prefixes]
+
+
+async def test_idle_connections_are_all_closed(port: int) -> None:
+    with open_idle_connections(port) as connections:
+        assert all(await asyncio.gather(*map(is_dropped, connections)))
+
+
+async def test_calls_do_not_wait_for_idle_connections_to_time_out() -> None:
+    limits = ConnectionLimits(ping_s=UNREACHED_TIMEOUT_S)
+    async with serve(ListenerConfig(client_timeout_s=UNREACHED_TIMEOUT_S, limits=limits)) as port:
+        with open_idle_connections(port):
+            await call_health(port)
 
 
 async def test_connections_above_the_limit_are_closed_immediately() -> None:
@@ -141,4 +146,4 @@ async def test_connections_above_the_limit_are_closed_immediately() -> None:
         await asyncio.gather(*dropped, return_exceptions=True)
         for connection in unauthenticated:
             connection.close()
-        await measure_call_s(port)
+        await call_health(port)

@@ -204,8 +204,12 @@ async def test_release_waits_for_a_crashed_worker_but_not_for_one_that_shut_down
     ):
         started_s = time.monotonic()
         worker.process.send_signal(number)
-        async for _ in rival:
-            assert (time.monotonic() - started_s > LONG_RECONNECT_TIMEOUT_S - 1) is (number is signal.SIGKILL)
+        async for delivery in rival:
+            if number is signal.SIGKILL:
+                assert time.monotonic() - started_s > LONG_RECONNECT_TIMEOUT_S - 1
+            else:
+                task = await worker.client.get(delivery.task.namespace, delivery.task.id, linearizable=True)
+                assert any("the worker stopped" in event.detail for event in task.events), task.events
 
 
 @pytest.mark.scenario

@@ -249,6 +249,11 @@ def test_timeout_header_interrupts_waiting_call(port: int) -> None:
     late = {"connect-timeout-ms": "200"}
     response = send_http(port, "/z4.Admin/CheckState", {"applied_index": "999999999"}, late)
     assert response.status in (503, 504)
+    # A call that ignored the header would wait until this task is due.
+    send_http(port, CREATE, {"namespace": "interrupted", "tts_seconds": 55})
+    response = send_http(port, "/z4.Queue/Lease", {"namespaces": ["interrupted"], "wait_ms": 60_000}, late)
+    assert response.status in (200, 504)
+    assert not response.content.get("deliveries")
     wrong = send_http(port, CREATE, {"namespace": "json"}, {"connect-timeout-ms": "soon"})
     assert (wrong.status, wrong.content["field"]) == (400, "connect-timeout-ms")
 
@@ -317,11 +322,11 @@ def passes_container_probe(peer: PeerProcess) -> bool:
 @pytest.mark.skipif(
     sys.platform != "linux", reason="reads the processor time of another process as Linux has it"
 )
+@pytest.mark.scenario
 def test_container_health_check_uses_under_one_percent_of_a_core(peer: PeerProcess) -> None:
     """The container's health check uses less than one percent of a CPU core.
 
-    The test measures the CPU time of the probe and the peer, so the load on the machine does not affect the
-    result.
+    The test measures the CPU time of the probe and the peer. That depends on the machine, so CI omits it.
     """
     interval = re.search(r"HEALTHCHECK --interval=(\d+)s", DOCKERFILE)
     assert interval and peer.pid

@@ -28,6 +28,7 @@ from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
+    FAILOVER,
     Policy,
     add_up_to,
     cluster,
@@ -113,7 +114,7 @@ async def test_hosts_join_and_leave_every_shard(tmp_path: Path) -> None:
 
 
 async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as hosts, reconciling(hosts) as shards:
+    async with cluster(tmp_path, 3, FAILOVER) as hosts, reconciling(hosts) as shards:
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         leader = await leader_of(hosts)
         gone, other = (host for host in hosts if host is not leader)
@@ -174,14 +175,14 @@ async def test_first_shard_leader_joins_and_leads_a_shard_it_has_no_replica_of(t
 
 
 async def test_wiped_host_rejoins_every_shard_with_a_new_id(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
+    async with cluster(tmp_path, 3, FAILOVER) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         await add_up_to(4, hosts, CHILD)
         former = hosts[2].status(CHILD).node
         await hosts[2].stop()
         shutil.rmtree(tmp_path / "peer3")
         host_addresses = [host.config.address for host in hosts]
-        hosts[2] = again = host_at(tmp_path, "peer3", host_addresses[2], host_addresses)
+        hosts[2] = again = host_at(tmp_path, "peer3", host_addresses[2], host_addresses, core=FAILOVER)
         await again.start()
         await until(lambda: again.status(CHILD) is not None)
         assert again.status(CHILD).node > former
@@ -200,13 +201,13 @@ async def test_leader_obtains_a_replica_whose_invitation_was_lost(
     async def lose_invitation(*_: object) -> None:
         pass
 
-    async with cluster(tmp_path, 3) as hosts:
+    async with cluster(tmp_path, 3, FAILOVER) as hosts:
         async with reconciling(hosts):
             await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         await hosts[2].stop()
         shutil.rmtree(tmp_path / "peer3")
         addresses = [host.config.address for host in hosts]
-        hosts[2] = wiped = host_at(tmp_path, "peer3", addresses[2], addresses)
+        hosts[2] = wiped = host_at(tmp_path, "peer3", addresses[2], addresses, core=FAILOVER)
         await wiped.start()
         await until(lambda: "peer3" in voters(wiped, FIRST))
         await call_leader(
@@ -231,10 +232,10 @@ async def test_leader_obtains_a_replica_whose_invitation_was_lost(
 
 
 async def test_changed_host_address_is_recorded_in_every_shard(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 3) as hosts, reconciling(hosts):
+    async with cluster(tmp_path, 3, FAILOVER) as hosts, reconciling(hosts):
         await until(lambda: all(host.status(CHILD) is not None for host in hosts))
         await hosts[2].stop()
-        hosts[2] = moved = host_at(tmp_path, "peer3", free_address())
+        hosts[2] = moved = host_at(tmp_path, "peer3", free_address(), core=FAILOVER)
         await moved.start()
         for shard in (FIRST, CHILD):
             await until(lambda at=shard: moved.config.address in addresses(hosts[0], at))
@@ -260,7 +261,7 @@ async def test_voters_and_leadership_follow_the_desired_state(tmp_path: Path) ->
         leaders = [host for host in hosts if is_leader(host, FIRST) and is_leader(host, CHILD)]
         return any(voters(host, FIRST) == voters(host, CHILD) == wanted for host in leaders)
 
-    async with cluster(tmp_path, 4) as hosts, reconciling(hosts, lambda: desired):
+    async with cluster(tmp_path, 4, FAILOVER) as hosts, reconciling(hosts, lambda: desired):
         await until(lambda: vote(1, 2, 3))
         desired = replace(desired, hosts={**desired.hosts, "peer1": DesiredHost(is_draining=True)})
         await until(lambda: vote(2, 3, 4) and not is_leader(hosts[0], CHILD))
@@ -303,7 +304,7 @@ async def test_partially_replicated_shard_follows_host_changes_and_keeps_its_dat
         having = {host.config.name for host in live_hosts() if host.status(sessions) is not None}
         return len(led) == 1 and voters(led[0], sessions) == voting and having == voting | listening
 
-    async with cluster(tmp_path, 4) as hosts, reconciling(hosts, lambda: desired) as shards:
+    async with cluster(tmp_path, 4, FAILOVER) as hosts, reconciling(hosts, lambda: desired) as shards:
         buses = {host: Bus(host) for host in hosts}
         all_members = {host.config.name for host in hosts}
         await until(lambda: any(placed({*pair}) for pair in combinations(all_members, 2)))

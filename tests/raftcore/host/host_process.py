@@ -46,8 +46,7 @@ class Driver:
             listen=address,
             data_dir=directory / "log",
             core=CoreConfig(
-                # The timeout is long so that CPU contention from other tests does not cause an election.
-                election_timeout_us=1_000_000,
+                election_timeout_us=int(os.environ["HOST_ELECTION_TIMEOUT_US"]),
                 heartbeat_interval_us=50_000,
             ),
             **_SETTINGS | json.loads(os.environ.get("HOST_CONFIG", "{}")),

@@ -27,7 +27,10 @@ from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, config_o
 from tests.waiting import HANG_TIMEOUT_S, until
 
 CHILD = ShardId(2)
-DEFAULT_CORE = CoreConfig()
+STABLE = CoreConfig(election_timeout_us=5_000_000)
+"""The configuration for tests that cause no failover, so that a pause of the machine causes none either."""
+FAILOVER = CoreConfig()
+"""The configuration for tests that wait for an election, or until a stopped host counts as unreachable."""
 
 
 class Parent(TableMachine):
@@ -68,7 +71,7 @@ def create_child(membership: Membership, shard: ShardId = CHILD) -> bytes:
 
 
 def host_at(
-    directory: Path, name: str, address: str, join: Sequence[str] = (), core: CoreConfig = DEFAULT_CORE
+    directory: Path, name: str, address: str, join: Sequence[str] = (), core: CoreConfig = STABLE
 ) -> Host:
     config = replace(config_of(directory / name), name=name, address=address, listen=address, core=core)
     config = replace(config, join=tuple(join))
@@ -124,7 +127,7 @@ async def total(host: Host, shard: ShardId) -> bytes | None:
 
 
 @asynccontextmanager
-async def cluster(directory: Path, count: int, core: CoreConfig = DEFAULT_CORE) -> AsyncIterator[list[Host]]:
+async def cluster(directory: Path, count: int, core: CoreConfig = STABLE) -> AsyncIterator[list[Host]]:
     hosts = [host_at(directory, f"peer{number}", free_address(), core=core) for number in range(1, count + 1)]
     try:
         for host in hosts:

@@ -21,8 +21,9 @@ class CallFailed(Exception):
 class Peer:
     """A host process that is controlled through its stdin and stdout."""
 
-    def __init__(self, name: str, directory: Path) -> None:
+    def __init__(self, name: str, directory: Path, election_timeout_us: int) -> None:
         self.name = name
+        self.election_timeout_us = election_timeout_us
         self.address = free_address()
         self.directory = directory
         self.process: asyncio.subprocess.Process
@@ -45,6 +46,7 @@ class Peer:
             env={
                 **os.environ,
                 "PYTHONPATH": os.pathsep.join([str(HERE.parents[2]), *sys.path]),
+                "HOST_ELECTION_TIMEOUT_US": str(self.election_timeout_us),
                 **environment,
             },
             limit=1 << 26,

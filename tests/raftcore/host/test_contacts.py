@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftcore.core.config import CoreConfig
 from raftcore.core.types import ShardId
 from raftcore.host import contacts
 from tests.raftcore.host.led_host import FIRST
@@ -17,8 +16,6 @@ from tests.waiting import HANG_TIMEOUT_S, until
 pytestmark = pytest.mark.system
 
 POLL_S = 0.01
-STABLE = CoreConfig(election_timeout_us=10_000_000)
-"""A configuration with which a busy machine causes no election."""
 
 
 @pytest.mark.parametrize("shard", [FIRST, CHILD], ids=["first shard", "other shard"])
@@ -27,7 +24,7 @@ async def test_leader_that_removes_itself_reports_success_before_its_replica_sto
 ) -> None:
     """A replica knows of its removal once that is committed, but responds only when it has been applied."""
     monkeypatch.setattr(contacts, "_POLL_S", POLL_S)
-    async with cluster(tmp_path, 3, STABLE) as hosts:
+    async with cluster(tmp_path, 3) as hosts:
         leader = hosts[0]
         await create(hosts)
         await hand_over(hosts, leader, shard)

@@ -272,7 +272,7 @@ async def test_entries_are_applied_during_a_sync_only_if_the_machine_allows_it(
     host = Host(config, lambda shard, node: SlowlySyncedMachine(tmp_path / "state"))
     await host.start(bootstrap=True)
     await led(host)
-    await asyncio.to_thread(started.wait, 10)
+    await asyncio.to_thread(started.wait, HANG_TIMEOUT_S)
     response = asyncio.create_task(command(host, "add", "a", 1))
     done, _ = await asyncio.wait([response], timeout=60 if allows_it else 0.3)
     assert bool(done) == allows_it

@@ -9,11 +9,12 @@ import pytest
 
 from tests.ports import free_address
 from tests.raftcore.host.peers import CallFailed, Peer, assert_same_state, form, leader_of, propose
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
 
+@pytest.mark.failover
 async def test_single_host_cluster_keeps_its_state_after_kill_9(peers: list[Peer]) -> None:
     one = peers[0]
     await one.start(bootstrap=True)
@@ -42,6 +43,7 @@ async def test_commands_replicate_to_all_hosts_despite_a_killed_follower(peers: 
     assert sum(values.values()) == sum(range(10_000))
 
 
+@pytest.mark.failover
 async def test_killed_leader_is_replaced_and_catches_up_after_restart(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 1_000)
@@ -102,6 +104,8 @@ async def test_removed_peer_rejoins_under_its_name_with_a_new_id(peers: list[Pee
 
 
 async def test_graceful_stop_transfers_leadership(peers: list[Peer]) -> None:
+    for peer in peers:
+        peer.election_timeout_us = UNREACHED_TIMEOUT_S * 1_000_000
     leader = await form(peers)
     await propose(leader, 0, 100)
     await leader.call("stop")
@@ -118,8 +122,8 @@ async def test_graceful_stop_transfers_leadership_to_a_reachable_voter(peers: li
     await propose(leader, 0, 100)
     await assert_same_state(peers)
     peers[1].process.send_signal(signal.SIGSTOP)
-    # The leader prefers voters that have responded within half of the election timeout, which is 1 s here.
-    await leader.until(lambda status: status["contact_age_us"]["peer2"] > 500_000)
+    # The leader prefers voters that have responded within half of the election timeout.
+    await leader.until(lambda status: status["contact_age_us"]["peer2"] > leader.election_timeout_us / 2)
     await leader.call("stop")
     # Without a leadership transfer, the election would start only after an election timeout.
     assert (await peers[2].call("status"))["role"] == "LEADER"

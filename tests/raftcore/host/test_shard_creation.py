@@ -25,6 +25,7 @@ from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST, call_leader, caught_up, is_leader, names
 from tests.raftcore.host.parent_shard import (
     CHILD,
+    FAILOVER,
     add_up_to,
     applied,
     cluster,
@@ -59,7 +60,7 @@ async def test_new_shard_survives_restart_and_creates_its_store_on_first_use(
         await until(lambda: is_leader(host, CHILD))
     assert not list(tmp_path.glob("*/state-2-1/*"))
     for expected in (1, 2):
-        again = host_at(tmp_path, "peer1", host.config.address)
+        again = host_at(tmp_path, "peer1", host.config.address, core=FAILOVER)
         await again.start()
         await until(lambda again=again: is_leader(again, CHILD))
         assert int(await again.apply(b"1", 20, CHILD)) == expected
@@ -115,7 +116,7 @@ async def test_shard_creation_waits_for_disk_space_without_blocking_shutdown(
             assert not hosts[0].fatal.done()
             async with asyncio.timeout(HANG_TIMEOUT_S):
                 await hosts[0].stop()
-            hosts[0] = again = host_at(tmp_path, "peer1", hosts[0].config.address)
+            hosts[0] = again = host_at(tmp_path, "peer1", hosts[0].config.address, core=FAILOVER)
             await again.start()
             assert again.status(CHILD) is None
         await until(lambda: is_leader(again, CHILD))

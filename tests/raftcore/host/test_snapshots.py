@@ -306,6 +306,7 @@ async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int
     await newcomer.start(**ENVIRONMENT)
 
 
+@pytest.mark.failover
 async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(peers: list[Peer]) -> None:
     leader, newcomer = peers[:2]
     await with_a_slow_snapshot(leader, newcomer, bytes_per_s=2 << 20)

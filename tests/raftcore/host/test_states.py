@@ -8,7 +8,7 @@ import pytest
 
 from raftcore.core.errors import StorageError
 from tests.raftcore.host.led_host import FIRST
-from tests.raftcore.host.parent_shard import add_up_to, cluster, host_at, join, total
+from tests.raftcore.host.parent_shard import FAILOVER, add_up_to, cluster, host_at, join, total
 from tests.waiting import until
 
 
@@ -28,7 +28,7 @@ async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_d
     async with cluster(tmp_path, 2) as hosts:
         await add_up_to(4, hosts, FIRST)
     directories = [tmp_path / host.config.name for host in hosts]
-    hosts = [host_at(tmp_path, host.config.name, host.config.address) for host in hosts]
+    hosts = [host_at(tmp_path, host.config.name, host.config.address, core=FAILOVER) for host in hosts]
     exchange(*directories)
     found = states(tmp_path)
     assert len(found) > 2

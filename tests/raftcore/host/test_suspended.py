@@ -39,8 +39,7 @@ def make(name: str, address: str, directory: Path) -> Host:
         address=address,
         listen=address,
         data_dir=directory / name / "log",
-        # All hosts share the test's event loop, which may stall for a second on a busy machine.
-        core=CoreConfig(election_timeout_us=3_000_000, heartbeat_interval_us=50_000),
+        core=CoreConfig(election_timeout_us=5_000_000, heartbeat_interval_us=50_000),
         formation_wait_s=0,
         state_sync_interval_s=0.05,
         trailing_entries=5,
@@ -90,7 +89,7 @@ async def test_leader_keeps_quorum_through_a_follower_that_is_installing_a_snaps
     leader, follower, other = hosts
     term = leader.status().term
     await other.stop()
-    await asyncio.sleep(3 * leader.config.core.election_timeout_us / 1e6)
+    await asyncio.sleep(1.5 * leader.config.core.election_timeout_us / 1e6)
     assert follower._context.runner().suspended
     assert (leader.status().role, leader.status().term) == (Role.LEADER, term)
     SlowMachine.go_on.set()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -15,6 +14,7 @@ from structlog.testing import capture_logs
 from tests.sql.planner_tables import NOW_US, us
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
+from tests.waiting import UNREACHED_TIMEOUT_S
 from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
 from z4sql.sql.executor.executor import QueryService, QuerySettings
@@ -211,31 +211,30 @@ async def test_row_and_byte_limits_are_named_in_the_error(large: Setting) -> Non
 
 SLOW = (
     "SELECT COUNT(*) FROM tasks x JOIN tasks y ON x.payload >= y.payload AND x.metadata <> y.metadata "
-    "WHERE x.namespace = 'a' AND x.deliver_at > '2022-04-15' "
-    "AND y.namespace = 'a' AND y.deliver_at > '2022-04-15'"
+    "JOIN tasks z ON CONCAT(x.id, y.id) >= z.id WHERE "
+    + " AND ".join(f"{one}.namespace = 'a' AND {one}.deliver_at > '2022-04-15'" for one in "xyz")
 )
+"""A query that needs hours, so that a test hangs unless the query is stopped."""
 
 
 async def test_slow_query_times_out(large: Setting) -> None:
-    started = time.monotonic()
     with pytest.raises(TimedOut):
         await large.rows(SLOW, limits=ResourceLimits(execution_time_ms=400))
-    assert time.monotonic() - started < 20
     assert await large.rows(
         "SELECT COUNT(*) FROM tasks WHERE namespace = 'a' AND deliver_at >= '2022-04-16'"
     ) == [(MANY,)]
 
 
 async def test_canceling_the_awaiting_task_cancels_the_query(large: Setting) -> None:
-    waiting = asyncio.create_task(large.rows(SLOW))
+    waiting = asyncio.create_task(
+        large.rows(SLOW, limits=ResourceLimits(execution_time_ms=1000 * UNREACHED_TIMEOUT_S))
+    )
     while large.copy.readers == 0:
         await asyncio.sleep(0.01)
     await asyncio.sleep(0.2)
     waiting.cancel()
-    started = time.monotonic()
     with pytest.raises(asyncio.CancelledError):
         await waiting
-    assert time.monotonic() - started < 10
     assert large.copy.readers == 0
 
 
@@ -246,9 +245,7 @@ async def test_stalled_reader_pauses_the_scan_and_releases_the_store_on_close(la
     assert large.copy.readers == 1, "waiting for the client is not execution time"
     batch = await anext(result.batches)
     assert len(batch)
-    started = time.monotonic()
     await result.batches.aclose()  # type: ignore[attr-defined]
-    assert time.monotonic() - started < 10
     assert large.copy.readers == 0
 
 

@@ -87,8 +87,13 @@ def test_pathological_input_is_tokenized_in_linear_time(read: Callable[[str], ob
 
     An earlier regular expression took two minutes on some of these inputs.
     """
-    started = time.process_time()
-    for text in HOSTILE:
-        with suppress(SqlError):
-            read(text)
-    assert time.process_time() - started < 10
+
+    def measure_s(divisor: int) -> float:
+        started_s = time.thread_time()
+        for text in HOSTILE:
+            with suppress(SqlError):
+                read(text[: len(text) // divisor])
+        return time.thread_time() - started_s
+
+    # The ratio of the CPU times is 30 for linear work, and 900 for quadratic work.
+    assert measure_s(1) < 200 * measure_s(30)

@@ -8,6 +8,7 @@ import time
 import pytest
 
 from tests.sql.front_driver import FrontDriver
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
 pytestmark = pytest.mark.fast
 
@@ -46,9 +47,8 @@ async def test_sleep_is_interrupted_by_the_statement_timeout(before: str) -> Non
     driver = FrontDriver()
     await driver.run(before)
     hint = "/*+ MAX_EXECUTION_TIME(20) */" if "unused" in before else ""
-    started = time.perf_counter()
-    assert (await driver.error(f"SELECT {hint} SLEEP(60)")).code == 3024
-    assert time.perf_counter() - started < 10
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        assert (await driver.error(f"SELECT {hint} SLEEP({UNREACHED_TIMEOUT_S})")).code == 3024
 
 
 async def test_sleep_can_be_canceled() -> None:

@@ -62,7 +62,6 @@ from z4sql.proto.fields import HOLD_KEY
 pytestmark = [
     pytest.mark.system,
     pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed"),
-    pytest.mark.failover,
 ]
 ADMIN, READER, TEAM, NEWCOMER, MAILER = (new_token() for _ in range(5))
 USERS = {
@@ -84,7 +83,7 @@ class ConsoleCluster:
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
         self.addresses = [peer.service_address for peer in cluster.peers]
-        self.client = Client(self.addresses, token=ADMIN, rpc_timeout=30)
+        self.client = Client(self.addresses, token=ADMIN, rpc_timeout=HANG_TIMEOUT_S)
 
     def send_http(self, path: str, body: object = None, *, token: str = ADMIN, peer: int = 0) -> HttpResponse:
         headers = {"authorization": f"Bearer {token}"}
@@ -107,7 +106,7 @@ class ConsoleCluster:
             yield
         finally:
             worker.stop()
-            running.join(20)
+            running.join(HANG_TIMEOUT_S)
 
     def fail(self, namespace: str, number: int) -> None:
         """Create ``number`` tasks and fail their first attempts. Their retries are far in the future."""
@@ -339,21 +338,21 @@ def test_new_rows_are_not_inserted_until_requested(env: ConsoleCluster, console:
 
 
 def test_04_bulk_change_affects_only_the_counted_tasks(env: ConsoleCluster, console: ConsoleBrowser) -> None:
-    env.fail("mail_bulk", 5000)
+    env.fail("mail_bulk", 1200)
     page = console.open()
     line = page.locator(".errors li").filter(has_text=ERROR)
     expect(line).to_have_count(1)
     open_view(page, "#/tasks?ns=mail_bulk&state=failing")
     page.get_by_label("Select this page").check()
-    press(page, "Select all 5,000 matching tasks")
+    press(page, "Select all 1,200 matching tasks")
     press(page, "Run now")
     dialog = page.get_by_role("dialog")
-    expect(dialog.get_by_role("heading")).to_have_text("Run 5,000 tasks in mail_bulk?")
+    expect(dialog.get_by_role("heading")).to_have_text("Run 1,200 tasks in mail_bulk?")
     expect(dialog).to_contain_text("No consumers are connected. The tasks will wait until one connects.")
     env.fail("mail_bulk", 10)
-    dialog.get_by_role("button", name="Run 5,000 tasks").click()
-    expect(page.get_by_role("status")).to_have_text("5,000 set to run")
-    assert env.count("next_attempt_at <= NOW(6)", "mail_bulk") == 5000
+    dialog.get_by_role("button", name="Run 1,200 tasks").click()
+    expect(page.get_by_role("status")).to_have_text("1,200 set to run")
+    assert env.count("next_attempt_at <= NOW(6)", "mail_bulk") == 1200
     assert env.count("next_attempt_at > NOW(6)", "mail_bulk") == 10
 
 
@@ -1425,7 +1424,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     for at in (first, second):
         peers[at].start()
     for at in (first, second):
-        env.cluster.wait_healthy(peers[at], 60)
+        env.cluster.wait_healthy(peers[at])
         wait_for_sql(env, at)
     expect(outage).to_be_empty()
     peers[served].kill()

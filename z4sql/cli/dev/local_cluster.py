@@ -21,7 +21,7 @@ from z4sql.testing import ClusterFailed
 from z4sql.testing.ports import free_ports as free_port_numbers
 from z4sql.testing.ports import lock_port
 
-_READY_TIMEOUT_S = 60.0
+_READY_TIMEOUT_S = 120.0
 _STOP_TIMEOUT_S = 30.0
 _PROBE_TIMEOUT_S = 5.0
 _DIRECT_OPENER = build_opener(ProxyHandler({}))

@@ -189,7 +189,7 @@ def load(store: Store, cursor: psycopg.Cursor[Any], count: int, finished_days: i
                 copy.write_row(row)
         counts = Counter(task.state for task in tasks)
         batch.put(COUNTER + space, b"".join(struct.pack("<Q", counts[state]) for state in State))
-        batch.delete(SEARCH_STATE_KEY)  # The peer then indexes the tasks, as after an upgrade.
+        batch.delete(SEARCH_STATE_KEY)  # The peer then indexes the tasks in the background.
         store.write(batch)
         store.flush()
     cursor.execute("VACUUM ANALYZE")
@@ -276,11 +276,9 @@ def measure(
             client.namespaces.set(name, max_attempts=1)
     cluster.stop()
     with closing(Store.open(next(peer.directory.glob(f"db/state-{TASKS}-*")), wal=False)) as store:
-        has_index = store.get(SEARCH_STATE_KEY) is not None  # Releases before 0.8.0 have none.
         load(store, postgresql, options.tasks, options.finished_days)
-    if has_index:
-        cluster.form()
-        wait_until_indexed(peer.service_address)
+    cluster.form()
+    wait_until_indexed(peer.service_address)
     for title in QUERIES:
         cluster.stop()
         shutil.rmtree(peer.directory / "db" / "sql")

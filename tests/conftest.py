@@ -49,7 +49,7 @@ END_TO_END = "tests/test_end_to_end.py"
 STARTED_FIRST = (
     END_TO_END,
     "tests/web/console/test_scenarios.py",
-    "tests/system/test_upgrades.py",
+    "tests/system/test_upgraded_features.py",
     "tests/system/test_ledger_histories.py",
     "tests/documents/test_quickstart.py",
 )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import subprocess
-import sys
 import tempfile
 import tomllib
 from dataclasses import dataclass
@@ -50,9 +49,6 @@ def prepare_release(revision: str) -> Release:
         with tempfile.TemporaryDirectory(dir=source.parent) as name:
             staged = Path(name, commit)
             extract_commit(commit, staged, "benchmarks", "tests")
-            # Release 0.6.0 has a C accelerator, without which the comparison would be unfair.
-            for script in staged.glob("z4sql/tasks/accelerator/build.py"):
-                subprocess.run([sys.executable, script], check=True)
             _write_metadata(staged)
             staged.rename(source)
     return Release(f"z4 at {revision}", source)
@@ -67,7 +63,7 @@ def add_release_argument(parser: argparse.ArgumentParser) -> None:
         type=prepare_release,
         action="append",
         default=[],
-        help="release or Git revision of z4 to compare with, from 0.6.0 on; can be repeated",
+        help="release or Git revision of z4 to compare with, from 0.8.0 on; can be repeated",
     )
 
 

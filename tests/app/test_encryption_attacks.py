@@ -283,7 +283,7 @@ async def test_steps_of_a_task_are_valid_only_under_their_name_and_for_their_cal
 async def test_consumer_cannot_read_the_key_through_a_forged_exception(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Release 0.5.0 rebuilt this exception, and its class then formatted the template into the traceback."""
+    """If the worker rebuilt this exception, its class would format the template into the traceback."""
     import_module("pydantic.v1.errors")  # FastAPI loads this module.
     monkeypatch.setenv("SHOP_KEY", SECRET)
 

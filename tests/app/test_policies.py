@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import subprocess
 import sys
 from collections.abc import Callable
 from datetime import timedelta
@@ -14,7 +13,7 @@ import pytest
 
 from tests.app.declarations import expire
 from tests.cli.runner import run_cli
-from tests.system.support.releases import COMMITS, LAST
+from tests.system.support.releases import LAST, source_of
 from z4sql.app import TaskPolicy, policies
 from z4sql.app.policies import PolicyReconciler
 from z4sql.client import Client
@@ -199,21 +198,18 @@ def test_worker_applies_its_options_and_removes_none_when_it_cannot_write_keys(
     assert list_crons(client) and client.namespaces.get("a.job").max_attempts == 2
 
 
-def load_previous(release: str, monkeypatch: pytest.MonkeyPatch) -> type[PolicyReconciler]:
-    """Return the reconciler of an earlier release."""
-    command = ["git", "show", f"{COMMITS[release]}:z4sql/app/policies.py"]
-    source = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True)
-    if source.returncode:
-        pytest.skip(f"release {release} is not in the repository")
+def load_previous(directory: Path, monkeypatch: pytest.MonkeyPatch) -> type[PolicyReconciler]:
+    """Return the reconciler of the previous release."""
+    source = (source_of(LAST, directory) / "z4sql/app/policies.py").read_text()
     monkeypatch.setitem(sys.modules, "previous", previous := ModuleType("previous"))
-    exec(source.stdout, previous.__dict__)  # noqa: S102
+    exec(source, previous.__dict__)  # noqa: S102
     return previous.PolicyReconciler
 
 
 def test_workers_of_the_previous_release_neither_lose_nor_undo_options(
-    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch
+    client: Client, start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    previous = load_previous(LAST, monkeypatch)
+    previous = load_previous(tmp_path, monkeypatch)
     old = previous(client, "a", {"a.job": {"attempt_timeout": 1}, "a.gone": {"cron": CRON}})
     old.reconcile(force=True)
     new = start(job={"attempt_timeout": 2}, added={"cron": CRON})

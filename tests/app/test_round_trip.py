@@ -427,11 +427,6 @@ class Approval(BaseModel):
 @pytest.mark.parametrize(
     ("annotation", "members"),
     [
-        (int, {"value": "1e99999999", "value:types": ["Decimal"]}),
-        (
-            str,
-            {"value": "a" * 4_000, "value:types": reduce(lambda note, _: ["deque", [note]], range(200), [])},
-        ),
         (int, {"value": "1e99999999"}),
         (int, {"value": {"z4_class": "Decimal", "z4_value": "1e99999999"}}),
         (int | Decimal, {"value": {"z4_class": "Decimal", "z4_value": "1e99999999"}}),

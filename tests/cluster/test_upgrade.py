@@ -16,16 +16,18 @@ from z4sql.cluster.upgrade import Upgrade
 from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands.builder import CommandBuilder
-from z4sql.versions import NEWEST, OLDEST, RELEASE
+from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = pytest.mark.fast
+
+PREVIOUS = NEWEST - 1
 
 
 class Cluster:
     """A fake cluster of this peer and two others, whose responses are in ``responses`` by name."""
 
     def __init__(self) -> None:
-        self.version = OLDEST
+        self.version = PREVIOUS
         self.config = SimpleNamespace(name="peer1")
         self.rounds = 0
         self.responses: dict[str, pb.ClusterInfo | None] = {}
@@ -56,7 +58,7 @@ class Cluster:
         """Wait for ``rounds`` more polls or for an upgrade, and return the cluster version."""
         until = self.rounds + rounds
         async with asyncio.timeout(HANG_TIMEOUT_S):
-            while self.rounds < until and self.version == OLDEST:
+            while self.rounds < until and self.version == PREVIOUS:
                 await asyncio.sleep(0.001)
         return self.version
 
@@ -79,10 +81,10 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
         None,
         pb.ClusterInfo(server_id="peer3"),
         reported("peer4"),
-        reported("peer3", "0.2.0", OLDEST),
+        reported("peer3", "0.2.0", PREVIOUS),
     ):
         cluster.responses = {"peer2": new, "peer3": third}
-        assert await cluster.wait_for_checks() == OLDEST
+        assert await cluster.wait_for_checks() == PREVIOUS
     assert watched.releases == {"peer1": RELEASE, "peer2": RELEASE, "peer3": "0.2.0"}
     cluster.responses["peer3"] = reported("peer3", "9.9.9", NEWEST + 1)
     assert await cluster.wait_for_checks() == NEWEST
@@ -102,18 +104,18 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     cluster = Cluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
-    cluster.responses = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", OLDEST)}
+    cluster.responses = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", PREVIOUS)}
     cluster.members.remove("peer3")
     running = asyncio.create_task(watched.run())
-    assert await cluster.wait_for_checks() == OLDEST, (
+    assert await cluster.wait_for_checks() == PREVIOUS, (
         "a member may have been removed just before the election"
     )
     cluster.members.append("peer3")
-    assert await cluster.wait_for_checks() == OLDEST
+    assert await cluster.wait_for_checks() == PREVIOUS
     cluster.members.remove("peer3")
-    assert await cluster.wait_for_checks() == OLDEST
+    assert await cluster.wait_for_checks() == PREVIOUS
     cluster.members.append("peer3")
-    assert await cluster.wait_for_checks() == OLDEST
+    assert await cluster.wait_for_checks() == PREVIOUS
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0.01)
     cluster.members.remove("peer3")
     assert await cluster.wait_for_checks(rounds=10_000) == NEWEST, "the member was removed permanently"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import signal
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 
 import pyarrow.parquet
@@ -57,28 +56,6 @@ def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Pa
         for name in ("thread", "coroutine", "process"):
             payload = json.dumps({"path": str(tmp_path / name)}).encode()
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
-
-
-def test_task_with_steps_of_an_old_release_stays_intact(
-    cluster: TestCluster,  # noqa: F811
-    tmp_path: Path,
-) -> None:
-    client, payload = cluster.client, json.dumps({"path": str(tmp_path / "runs")}).encode()
-    stored = [("create", "z4failed:{}", "0.5.0"), ("create [after timeout]", "", "0.6.0")]
-    reasons = {client.create("steps.thread", payload=payload): f"with z4 {one[2]}" for one in stored}
-    with client.consume("steps.thread", limit=len(stored)) as deliveries:
-        for delivery, (name, value, _) in zip(deliveries, stored, strict=True):
-            delivery.store_step(name, value)
-            delivery.release()
-    get = partial(client.get, "steps.thread")
-    steps = {task_id: get(task_id).steps for task_id in reasons}
-    with run_worker(cluster.address, *TYPED):
-        wait_for(lambda: all(reason in str(get(task_id).events) for task_id, reason in reasons.items()))
-        for task_id in reasons:
-            assert (get(task_id).steps, get(task_id).failures) == (steps[task_id], ())
-            client.cancel("steps.thread", task_id)
-            client.delete("steps.thread", task_id)
-    assert not read_runs(tmp_path / "runs")
 
 
 def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811

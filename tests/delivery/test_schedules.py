@@ -333,11 +333,10 @@ def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path
 @pytest.mark.parametrize(
     ("plan", "field"),
     [
-        (pb.Schedule(cron="*," * 200_000 + "* * * * *"), "cron"),
         (pb.Schedule(cron="* * * * *", time_zone="Europe/Atlantis"), "time_zone"),
         (pb.Schedule(every_ms=2_000, overlap="all", catch_up="all", payload=bytes(600 << 10)), ""),
     ],
-    ids=["long cron", "unknown zone", "backlog"],
+    ids=["unknown zone", "backlog"],
 )
 def test_failing_or_late_schedule_is_reported_and_can_be_changed(
     tmp_path: Path, plan: pb.Schedule, field: str, change: str

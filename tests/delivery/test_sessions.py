@@ -394,25 +394,20 @@ def test_session_keeps_its_leases_when_it_adds_a_namespace(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("version", "events", "confirmed_s", "released_s"),
+    ("events", "released_s"),
     [
-        (9, "break", 30, 30),
-        (9, "close", 30, 0),
-        (9, "depose", 30, 45),
-        (9, "break wait depose wait depose", 30, 45),
-        (9, "depose wait connect break wait connect break", 30, 30),
-        (8, "break", 0, 3),
-        (8, "depose", 0, 30),
-        (8, "upgrade break", 30, 30),
-        (8, "upgrade depose", 30, 45),
-        (8, "depose wait upgrade connect break", 30, 30),
+        ("break", 30),
+        ("close", 0),
+        ("depose", 45),
+        ("break wait depose wait depose", 45),
+        ("depose wait connect break wait connect break", 30),
     ],
 )
 def test_every_leader_honors_the_confirmed_reconnect_timeout(
-    tmp_path: Path, version: int, events: str, confirmed_s: int, released_s: int
+    tmp_path: Path, events: str, released_s: int
 ) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1, cluster_version=version)
+        world = World(tmp_path / "state", seed=1)
         own, other = Client(world, b"m" * 16), Client(world)
         own.long_reconnect = True
         await deliver(world, own, count=3, received=3)
@@ -426,9 +421,7 @@ def test_every_leader_honors_the_confirmed_reconnect_timeout(
                     await asyncio.sleep(28)
                 case "connect":
                     await own.connect(0)
-                case _:
-                    await world.execute_command(world.builder.raise_cluster_version(9))
-        assert get_long_reconnect_s(own.consumer) == confirmed_s
+        assert get_long_reconnect_s(own.consumer) == 30
         started_s = world.loop.time()
         await other.connect(3)
         await until(lambda: other.consumer.has_ready)

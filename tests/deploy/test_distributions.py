@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -87,6 +88,8 @@ def list_installed(venv: Path) -> dict[str, str]:
 
 
 def list_tracked_files(directory: Path, *paths: str) -> set[str]:
+    if not (shutil.which("git") and (ROOT / ".git").exists()):
+        pytest.skip("needs Git and a checkout")
     return set(run("git", "ls-files", *paths, cwd=directory).split())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -47,6 +48,8 @@ def run_checks(cluster: TestCluster, python: str, *arguments: str, **variables: 
     assert done.returncode == 0
 
 
+@pytest.mark.system
+@pytest.mark.skipif(not shutil.which("git"), reason="needs Git")
 def test_windows_and_macos_can_check_out_every_file() -> None:
     listing = subprocess.run(["git", "ls-files", "--stage", "-z"], cwd=ROOT, capture_output=True, text=True)
     if listing.returncode:

@@ -15,7 +15,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import DECLARATIONS, Rpc
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall, Methods
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
 
@@ -50,7 +50,7 @@ def test_declarations_name_existing_fields_and_known_versions() -> None:
 
 
 @pytest.mark.usefixtures("trial_declarations")
-@pytest.mark.parametrize("version", [OLDEST, NEWEST])
+@pytest.mark.parametrize("version", [NEWEST - 1, NEWEST])
 @pytest.mark.parametrize(
     ("rpc", "message", "new_part"),
     [

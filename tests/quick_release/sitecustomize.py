@@ -14,8 +14,7 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
 VARIABLE = "TESTS_QUICK_RELEASE"
-_MODULES = ("z4sql.delivery.consumers.sessions", "z4sql.delivery.sessions")
-"""The module that defines the timeout, and its name in the releases before 0.8.0, which upgrade tests run."""
+_MODULE = "z4sql.delivery.consumers.sessions"
 
 
 class _Loader(SourceFileLoader):
@@ -26,7 +25,7 @@ class _Loader(SourceFileLoader):
 
 class _Finder:
     def find_spec(self, name: str, path: list[str] | None, _target: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name in _MODULES else None
+        spec = PathFinder.find_spec(name, path) if name == _MODULE else None
         if spec is not None and spec.origin:
             spec.loader = _Loader(name, spec.origin)
         return spec

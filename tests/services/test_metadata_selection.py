@@ -1,4 +1,4 @@
-"""Selects tasks by metadata through the clients and z4t, and sends such requests to release 0.7.0."""
+"""Selects tasks by metadata through the clients and z4t."""
 
 from __future__ import annotations
 
@@ -6,20 +6,16 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import grpc
 import pytest
 
-from tests.api_errors import raises_api_error, read_cause
 from tests.cli.runner import run_cli
 from tests.rpc.plain_calls import call
-from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.app import App
-from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import Client, InvalidArgument, NewTask, PreconditionFailed, current_attempt
+from z4sql.client import InvalidArgument, NewTask, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks.reading.reader import MAX_EXAMINED
 from z4sql.testing import TestCluster
@@ -142,29 +138,3 @@ async def test_tasks_that_keep_storing_steps_are_all_canceled(cluster: TestClust
         finally:
             worker.cancel()
             await asyncio.wait([worker])
-
-
-@pytest.mark.scenario
-def test_cluster_with_a_peer_of_0_7_0_rejects_a_change_by_metadata(tmp_path: Path) -> None:
-    with LocalCluster(tmp_path, free_ports(2), sql=False) as mixed:
-        run_source(mixed.peers[0], source_of("0.7.0", tmp_path))
-        mixed.form()
-        request = pb.ChangeTasksRequest(namespace="n", change="purge", metadata=ADA)
-        for count, peer in enumerate(mixed.peers, 1):
-            address = peer.service_address
-            with (
-                Client(address, rpc_timeout=HANG_TIMEOUT_S) as client,
-                grpc.insecure_channel(address) as channel,
-            ):
-                client.create("n")
-                with pytest.raises(grpc.RpcError) as error:
-                    call(channel, "Collection/ChangeTasks", request)
-                assert read_cause(error.value) in (
-                    ("INVALID_FIELD", "task_ids"),
-                    ("UPGRADE_INCOMPLETE", "metadata"),
-                )
-                with raises_api_error(PreconditionFailed, "UPGRADE_INCOMPLETE", "metadata"):
-                    client.change_tasks("n*", "purge", metadata=ADA)
-                with raises_api_error(PreconditionFailed, "UPGRADE_INCOMPLETE", "metadata"):
-                    list(client.list("n", metadata=ADA))
-                assert len(list(client.list("n", linearizable=True))) == count

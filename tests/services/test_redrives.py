@@ -1,4 +1,4 @@
-"""The leader rejects a redrive that would be early at cluster version 8, or that could fill a disk."""
+"""The leader rejects a redrive that could fill a disk, and delivers no redriven task early."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.services.change_tasks import TaskChanges
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask, id_key
-from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -31,8 +30,8 @@ pytestmark = pytest.mark.fast
 class Leader:
     """The handlers of changes, and a state machine with a dead, a due and a future task."""
 
-    def __init__(self, path: Path, cluster_version: int, **components: Any) -> None:
-        self.log, self.machine = TaskLog(cluster_version), opened(path)
+    def __init__(self, path: Path, **components: Any) -> None:
+        self.log, self.machine = TaskLog(), opened(path)
         self.reader, commands = TaskReader(self.machine.store), LifecycleCommands(self.log.builder)
         forwarding = SimpleNamespace(
             execute_change=lambda build, *_: asyncio.sleep(0, self.execute(build())),
@@ -66,24 +65,9 @@ class Leader:
             return error.reason
 
 
-async def test_redrive_that_would_be_early_is_rejected_until_version_9(tmp_path: Path) -> None:
-    leader = Leader(tmp_path, 8)
+async def test_redriven_task_waits_for_its_time_if_it_was_canceled(tmp_path: Path) -> None:
+    leader = Leader(tmp_path)
     assert await leader.change("cancel", all_tasks=True) == 2
-    for selection in (
-        {"task_id": leader.future},
-        {"task_ids": [leader.due, leader.future]},
-        {"all_tasks": True, "states": ["canceled"]},
-    ):
-        assert await leader.change(**selection) == "UPGRADE_INCOMPLETE"
-    assert leader.reader.counts("n")[State.CANCELED] == 2
-    for selection in (
-        {"task_id": leader.due},
-        {"task_ids": [leader.due]},
-        {"to": {"seconds": leader.log.now_us // 1_000_000}, "states": ["canceled"]},
-        {"all_tasks": True},
-    ):
-        assert await leader.change(**selection) == await leader.change("cancel", all_tasks=True) == 1
-    leader.log.cluster_version = 9
     assert await leader.change(task_id=leader.future) == 1
     task = leader.reader.get("n", leader.future)
     assert task.next_attempt_at_us == task.deliver_at_us > leader.log.now_us
@@ -93,7 +77,7 @@ async def test_redrive_needs_disk_space_only_if_it_permits_another_hook(tmp_path
     def reject() -> None:
         raise CallError(StatusCode.RESOURCE_EXHAUSTED, "the disks are full", reason="DISK_LOW")
 
-    leader = Leader(tmp_path, 9, reports=SimpleNamespace(check_disk_space=reject))
+    leader = Leader(tmp_path, reports=SimpleNamespace(check_disk_space=reject))
     leader.execute(leader.log.builder.set_namespace("n", SettingsChange(on_dead=True)))
     for selection in ({"task_id": leader.dead}, {"task_ids": [leader.dead]}, {"all_tasks": True}):
         assert await leader.change(**selection) == "DISK_LOW"

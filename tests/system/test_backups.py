@@ -207,7 +207,7 @@ def test_restore_rejects_an_invalid_backup_before_writing_anything(
         assert rejected.returncode == 1
         assert "nothing was written" in rejected.stderr
         assert not peer.directory.exists()
-    later = BackupInfo("0.9.0", "c", "peer1", 1, "2030-01-01", cluster_version=NEWEST + 1)
+    later = BackupInfo("9.9.9", "c", "peer1", 1, "2030-01-01", cluster_version=NEWEST + 1)
     with file.open("wb") as target:
         write_backup(target, later, ())
     rejected = restored(file, peer)

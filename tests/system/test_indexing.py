@@ -16,7 +16,7 @@ import pytest
 from raftcore import Batch, Store
 from tests.cli.runner import run_cli
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
-from tests.system.support.releases import LAST, ROOT, restart_with, run_source, source_of
+from tests.system.support.releases import ROOT, restart_with, run_source, write_patch
 from tests.tasks.search_index import audit_search_index
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
@@ -28,6 +28,13 @@ from z4sql.tasks.reading.search import count_pending, list_stale_runs
 
 _TASKS = 10_000
 _CUSTOMERS = 1_000
+_WITHOUT_INDEX = """
+import asyncio
+from z4sql.server.index_keeper import IndexKeeper
+
+IndexKeeper.run = lambda self: asyncio.Event().wait()
+"""
+"""Prolongs the moment in which a new cluster accepts tasks, but has not started its index."""
 
 
 def connect(cluster: FaultyCluster) -> Client:
@@ -84,10 +91,11 @@ def stop_and_audit(peer: FaultyPeer) -> closing[Store]:
 
 
 @pytest.mark.scenario
-def test_upgraded_cluster_is_indexed_through_a_leader_change(tmp_path: Path) -> None:
+def test_older_tasks_are_indexed_through_a_leader_change(tmp_path: Path) -> None:
+    without_index = write_patch(tmp_path / "patch", _WITHOUT_INDEX)
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
-            run_source(peer, source_of(LAST, tmp_path))
+            run_source(peer, without_index)
         cluster.form()
         ids = load(cluster, _TASKS)
         for peer in cluster.members:
@@ -116,9 +124,9 @@ def test_upgraded_cluster_is_indexed_through_a_leader_change(tmp_path: Path) -> 
 
 @pytest.mark.scenario
 @pytest.mark.skipif(not hasattr(os, "posix_fallocate"), reason="needs posix_fallocate")
-def test_restored_older_backup_is_indexed_once_the_disk_has_space(tmp_path: Path) -> None:
+def test_backup_without_an_index_is_indexed_once_the_disk_has_space(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path / "old", 1) as old:
-        run_source(old.members[0], source_of(LAST, tmp_path))
+        run_source(old.members[0], write_patch(tmp_path / "patch", _WITHOUT_INDEX))
         old.form()
         expected = set(load(old, _TASKS)[7::_CUSTOMERS])
         call_z4t(old.members[0], "backup", tmp_path / "backup")

@@ -15,9 +15,8 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.system.support.peers import FaultyCluster
-from tests.system.support.releases import ROOT, restart_with, run_source, source_of, versions_of
 from tests.waiting import HANG_TIMEOUT_S, until
-from z4sql.client import AsyncClient, Outcome
+from z4sql.client import AsyncClient
 from z4sql.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 
 pytestmark = [
@@ -210,22 +209,3 @@ async def test_release_waits_for_a_crashed_worker_but_not_for_one_that_shut_down
             else:
                 task = await worker.client.get(delivery.task.namespace, delivery.task.id, linearizable=True)
                 assert any("the worker stopped" in event.detail for event in task.events), task.events
-
-
-@pytest.mark.scenario
-async def test_open_stream_gets_the_longer_period_once_every_peer_is_upgraded(tmp_path: Path) -> None:
-    with FaultyCluster(tmp_path) as peers:
-        run_source(old := peers.members[-1], source := source_of("0.7.0", tmp_path))
-        run_source(peers.members[0], source)
-        peers.form()
-        restart_with(peers, peers.members[0].name, ROOT)
-        old.stop()
-        address = peers.leader(peers.others(old)).service_address
-        async with AsyncClient(address, rpc_timeout=HANG_TIMEOUT_S) as client, client.consume("n") as tasks:
-            await client.create("n")
-            delivery = await anext(tasks)
-            assert delivery.lost.remaining_s() <= 12
-            await asyncio.to_thread(restart_with, peers, old.name, ROOT)
-            await until(lambda: versions_of(peers) == {9}, "the new cluster version")
-            assert await delivery.extend() is Outcome.DONE
-            await until(lambda: delivery.lost.remaining_s() > OUTAGE_S, "the longer period")

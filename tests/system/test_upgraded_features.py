@@ -18,7 +18,6 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
 from tests.system.support.backups import restored
@@ -35,7 +34,6 @@ from z4sql.client import (
     Client,
     Dead,
     NewTask,
-    PreconditionFailed,
     Task,
     Worker,
     current_attempt,
@@ -153,14 +151,13 @@ class Load:
 
 
 def check_options(cluster: FaultyCluster) -> None:
-    """Check that the peers of both releases accept the previous release's options, but no new one."""
+    """Check that the peers of both releases accept the previous release's options."""
     for count, address in enumerate(addresses_of(cluster), start=1):
         with Client(address, rpc_timeout=HANG_TIMEOUT_S) as client:
             assert client.quotas.set("accepted*", max_keys=count).max_keys == count
             assert list(client.list("load", linearizable=True))
             assert client.namespaces.set(f"accepted{count}", on_dead=True).on_dead
-            with raises_api_error(PreconditionFailed, "UPGRADE_INCOMPLETE", "metadata"):
-                list(client.list("load", metadata={"customer": "1"}))
+            assert not list(client.list("load", metadata={"customer": "1"}))
 
 
 @contextmanager
@@ -197,6 +194,7 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
     """The previous release grants the leases, and compacts their log entries before the upgrade starts.
 
     Its typed producer and worker run throughout, and those of this release join them after the first peer.
+    Finally, one peer is rolled back if the releases share their cluster version.
     """
     source, starts = source_of(LAST, tmp_path), [tmp_path / "python", tmp_path / "old"]
     with FaultyCluster(tmp_path) as cluster:
@@ -248,6 +246,9 @@ def test_load_and_leases_survive_a_rolling_upgrade(tmp_path: Path) -> None:
             typed.wait_for_handovers()
             assert read_sleepers(cluster, typed) == sleepers
             typed.finish()
+            if OLDEST == NEWEST:
+                restart_with(cluster, cluster.leader().name, source)
+                load.wait_for_progress()
         assert [path.read_text() for path in starts] == ["started\n"] * 2
         assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
 
@@ -379,7 +380,7 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
     wait_for(lambda: query(peer.ports.sql, sql) == expected, "the failure and the change")
 
 
-@pytest.mark.system
+@pytest.mark.scenario
 @pytest.mark.failover
 def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
     backup = tmp_path / "backup"

@@ -16,7 +16,6 @@ from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.system.support.releases import (
     LAST,
     ROOT,
-    UNSUPPORTED,
     restart_with,
     run_source,
     source_of,
@@ -27,7 +26,7 @@ from tests.system.support.seeds import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.cluster.check import EQUAL, check
-from z4sql.client import Client, PreconditionFailed, Worker
+from z4sql.client import Client, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
 pytestmark = [pytest.mark.system, pytest.mark.failover]
@@ -49,27 +48,14 @@ def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
     cluster.revive()
 
 
-def test_consumer_rejects_a_cluster_of_an_unsupported_release(tmp_path: Path) -> None:
-    with FaultyCluster(tmp_path, 1) as cluster:
-        run_source(cluster.members[0], source_of(UNSUPPORTED, tmp_path))
-        cluster.form()
-        with Client(cluster.members[0].service_address) as client:
-            client.create("n")
-            with pytest.raises(PreconditionFailed) as raised, client.consume("n") as deliveries:
-                next(iter(deliveries))
-            assert raised.value.reason == "UPGRADE_INCOMPLETE"
-
-
-def test_two_releases_work_together_until_all_members_run_the_new_one(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.mark.scenario
+def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: Path) -> None:
     """Request IDs are also recognized through every path at every stage, and after the leader is killed."""
     last = source_of(LAST, tmp_path)
-    with FaultyCluster(tmp_path) as cluster:
-        first, second, late = cluster.members
+    with FaultyCluster(tmp_path, 2) as cluster:
+        first, second = cluster.members
         for peer in cluster.members:
             run_source(peer, last)
-        cluster.peers = cluster.members = [first, second]
         cluster.form()
         retries = Retries([first.service_address, second.service_address])
         retries.run()
@@ -90,12 +76,8 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(
                     delivery.ack()
             assert check(first.service_address, 20) == EQUAL
         old_z4t = [sys.executable, "-m", "z4sql.cli.z4t", "-t", second.service_address, "task", "create", "n"]
-        subprocess.run(old_z4t, env=os.environ | late.environment, timeout=HANG_TIMEOUT_S, check=True)
-        late.start()
-        cluster.members.append(late)
-        cluster.wait_healthy(late, leaderless=True)
-        adding = ["-t", first.service_address, "-p", late.peer_address, "-id", late.name, "add-peer"]
-        assert z4t.main(adding) != 0 and "runs an earlier release" in capsys.readouterr().err
+        environment = os.environ | {"PYTHONPATH": str(last), "PYTHONSAFEPATH": "1"}
+        subprocess.run(old_z4t, env=environment, timeout=HANG_TIMEOUT_S, check=True)
 
 
 @pytest.mark.scenario

@@ -20,12 +20,21 @@ from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, describe_required_
 
 pytestmark = pytest.mark.fast
 
+NEXT = NEWEST + 1
 
+
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the state machine support the next cluster version too."""
+    monkeypatch.setattr("z4sql.tasks.machine.NEWEST", NEXT)
+
+
+@pytest.mark.usefixtures("next_release")
 def test_cluster_version_is_taken_from_first_command_and_survives_restart(tmp_path: Path) -> None:
-    for version in (OLDEST, NEWEST):
+    for version in (NEWEST, NEXT):
         machine, log = opened(tmp_path / str(version)), TaskLog(version)
         machine.apply([log.add(kind=EntryKind.CONFIG)])
-        assert machine.cluster_version == NEWEST
+        assert machine.cluster_version == NEXT
         machine.close()
         machine.open()
         log.create(machine, [NewTask("n")])
@@ -35,20 +44,21 @@ def test_cluster_version_is_taken_from_first_command_and_survives_restart(tmp_pa
         assert machine.cluster_version == version
 
 
+@pytest.mark.usefixtures("next_release")
 def test_cluster_version_is_raised_by_command_and_never_decreases(tmp_path: Path) -> None:
-    log, machines = TaskLog(OLDEST), [opened(tmp_path / "a"), opened(tmp_path / "b")]
+    log, machines = TaskLog(NEWEST), [opened(tmp_path / "a"), opened(tmp_path / "b")]
     created = [log.builder.create_tasks([NewTask("n")]).data or b"" for _ in range(3)]
     entries = [
         log.add(created[0]),
-        log.add(created[1], log.builder.raise_cluster_version(NEWEST)),
+        log.add(created[1], log.builder.raise_cluster_version(NEXT)),
         log.add(created[2]),
     ]
     machines[0].apply(entries)
-    for entry, version in zip(entries, (OLDEST, NEWEST, NEWEST), strict=True):
+    for entry, version in zip(entries, (NEWEST, NEXT, NEXT), strict=True):
         machines[1].apply([entry])
         assert machines[1].cluster_version == version
     hashes = {TaskReader(machine.store).state_hash() for machine in machines}
-    assert len(hashes) == 1 and machines[0].cluster_version == NEWEST
+    assert len(hashes) == 1 and machines[0].cluster_version == NEXT
 
 
 def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path) -> None:
@@ -56,13 +66,13 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
     log.create(machine, [NewTask("n")])
     before = TaskReader(machine.store).state_hash()
     with pytest.raises(UnsupportedCommand, match="a release newer than"):
-        machine.apply([log.add(log.builder.raise_cluster_version(NEWEST + 1))])
+        machine.apply([log.add(log.builder.raise_cluster_version(NEXT))])
     assert TaskReader(machine.store).state_hash() == before
     for version, wrote in (
-        (b"%d" % (NEWEST + 1), "a release newer than"),
+        (b"%d" % NEXT, "a release newer than"),
         (b"%d" % (OLDEST - 1), "upgrade to z4"),
-        (b"1", "a release older than 0.1.0"),
-        (b"", "a release older than 0.1.0"),
+        (b"1", "a release older than 0.8.0"),
+        (b"", "a release older than 0.8.0"),
     ):
         batch = Batch()
         batch.put(FORMAT_KEY, version)
@@ -72,10 +82,16 @@ def test_unsupported_version_stops_machine_with_explanatory_error(tmp_path: Path
             machine.open()
 
 
-def test_older_data_names_the_last_release_that_reads_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    later = [Release(f"0.{number}.0", number + 1, 1) for number in range(1, 6)]
-    monkeypatch.setattr(versions, "RELEASES", later)
-    assert "upgrade to z4 0.3.0 first" in describe_required_release(3)
+@pytest.mark.parametrize(("version", "successor"), [(8, "0.8.0"), (9, "0.10.0"), (10, "0.12.0")])
+def test_older_data_names_the_release_that_upgrades_it(
+    monkeypatch: pytest.MonkeyPatch, version: int, successor: str
+) -> None:
+    """Each cluster version is shared by two releases, of which the second cannot read the version before."""
+    releases = [Release(f"0.{minor}.0", 5 + minor // 2, 1) for minor in range(8, 14)]
+    for name, value in (("RELEASES", releases), ("OLDEST", 11), ("NEWEST", 11)):
+        monkeypatch.setattr(versions, name, value)
+    assert f"upgrade to z4 {successor} first" in describe_required_release(version)
+    assert f"Restore it with z4 {successor}," in describe_required_release(version, is_backup=True)
 
 
 def test_consecutive_releases_use_the_same_peer_protocol() -> None:

@@ -25,23 +25,21 @@ from tests.system.support.releases import LAST, source_of
 from tests.tasks.random_log import RandomLog
 from tests.tasks.task_log import opened
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats import runs
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import OLDEST
 
 pytestmark = pytest.mark.system
 
 _GROUPS = 80
-_KNOWN_FAULTS = {
-    17: [
-        pytest.mark.xfail(reason="cluster version 8 can free the unique key of a redriven task", strict=True)
-    ]
-}
-"""The seeds for which the results of the previous release itself depend on the grouping of the entries."""
+_RUN_SLOTS = 16
+"""The size of a run of the search index, which is so small that runs are packed and packed again."""
 _STORED_ONLY = re.compile(r"z4\.command\.(CopyUsage\.|Archive\.(revision|older_copies|newer_copies))")
 """Matches the fields that only the state machine sets."""
 _REPLICA = """
 import pathlib, pickle, sys
 from z4sql.tasks._pb.command_pb2 import Command
+from z4sql.tasks.formats import runs
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import RELEASE
@@ -59,6 +57,7 @@ def send(value):
     pickle.dump(value, sys.stdout.buffer)
     sys.stdout.buffer.flush()
 
+runs.RUN_SLOTS = int(sys.argv[2])
 machine = TaskMachine(pathlib.Path(sys.argv[1]))
 machine.open()
 send((RELEASE, set(list_fields(Command.DESCRIPTOR))))
@@ -94,7 +93,7 @@ class PreviousReplica:
 def previous(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PreviousReplica]:
     source = source_of(LAST, tmp_path_factory.getbasetemp())
     with subprocess.Popen(
-        [sys.executable, "-c", _REPLICA, tmp_path / "previous"],
+        [sys.executable, "-c", _REPLICA, tmp_path / "previous", str(_RUN_SLOTS)],
         env=os.environ | {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -114,16 +113,18 @@ def list_used_fields(message: Message) -> Iterator[str]:
 
 @pytest.mark.parametrize(
     "seed",
-    [1, 2, *(pytest.param(n, marks=[pytest.mark.long, *_KNOWN_FAULTS.get(n, ())]) for n in range(3, 40))],
+    [1, 2, *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 40))],
 )
 def test_every_command_has_the_same_results_and_state_as_in_the_previous_release(
-    tmp_path: Path, previous: PreviousReplica, seed: int
+    tmp_path: Path, previous: PreviousReplica, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """The witness applies one entry at a time. The other machines apply groups, and one of them restarts."""
+    monkeypatch.setattr(runs, "RUN_SLOTS", _RUN_SLOTS)
     witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "state")
     log, sizes = RandomLog(seed, witness, OLDEST), random.Random(seed)
     used: set[str] = set()
-    for _ in range(_GROUPS):
+    for number in range(_GROUPS):
+        log.maintains_index = number >= _GROUPS // 10
         entries, witnessed = zip(*(log.grow() for _ in range(sizes.choice((1, 4, 15, 30)))), strict=True)
         groups = [decode_group(entry.data) for entry in entries if entry.kind is EntryKind.COMMANDS]
         commands = [pb.Command.FromString(bytes(data)) for group in groups for data in group]
@@ -141,6 +142,6 @@ def test_every_command_has_the_same_results_and_state_as_in_the_previous_release
     expected = {name for name in previous.fields if not _STORED_ONLY.match(name)}
     assert used <= expected, "the log must use only fields of the previous release"
     # An arbitrary seed may miss a rare field.
-    assert seed != 1 or used == expected, "the log must use every field of the previous release"
+    assert seed != 1 or not expected - used, f"the log never uses {expected - used}"
     witness.close()
     machine.close()

@@ -1,9 +1,9 @@
 """Tests that the commands of each release keep their effect, so that mixed replicas do not diverge.
 
-``recorded/RELEASE.json`` holds a log with every kind of command. For each part of the log, it has the hashes
-of the results and of the state that the release produced. The file of a published release must never change.
-If the test fails for such a release, make the change conditional on the cluster version
-(``z4sql/versions.py``).
+``recorded/RELEASE.json`` holds a log with every kind of command, for the first release of each cluster
+version. For each part of the log, it has the hashes of the results and of the state that the release
+produced. The file of a published release must never change. If the test fails for such a release, make the
+change conditional on a new cluster version (``z4sql/versions.py``).
 
 Only the release in development may be recorded again, after a change to the effect of its own commands or to
 resolve a merge conflict. To do so, run ``python -m tests.tasks.test_recorded_commands``.
@@ -37,6 +37,10 @@ SEED = 20
 PARTS = 12
 _ENTRIES_PER_PART = 60
 _WIDTH = 100
+FIRST_RELEASES = {
+    one.cluster_version: one.name for one in reversed(RELEASES) if one.cluster_version >= OLDEST
+}
+"""The release that introduced each supported cluster version."""
 
 
 @dataclass
@@ -63,10 +67,11 @@ def play(machine: TaskMachine, entries: Sequence[Entry]) -> tuple[str, str]:
 def record(directory: Path) -> Iterator[Part]:
     """Generate the log to record for this release, and yield it in sections.
 
-    The log starts at the oldest supported cluster version and is then upgraded.
+    The log starts at the oldest supported cluster version, without a search index, and is then upgraded.
     """
     machine, log = opened(directory / "state"), RandomLog(SEED, opened(directory / "witness"), OLDEST)
     for number in range(PARTS):
+        log.maintains_index = number >= PARTS // 6
         if number == PARTS // 6:
             log.log.cluster_version = NEWEST
         entries = [log.grow()[0] for _ in range(_ENTRIES_PER_PART)]
@@ -75,7 +80,7 @@ def record(directory: Path) -> Iterator[Part]:
         yield Part(lines, len(entries), *play(machine, entries))
 
 
-@pytest.mark.parametrize("release", [release.name for release in RELEASES[-2:]])
+@pytest.mark.parametrize("release", FIRST_RELEASES.values())
 def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, release: str) -> None:
     machine = opened(tmp_path / "state")
     parts = [Part(**part) for part in json.loads((RECORDED / f"{release}.json").read_text())]
@@ -91,6 +96,8 @@ def test_recorded_commands_produce_same_results_and_state(tmp_path: Path, releas
 
 
 if __name__ == "__main__":
+    if FIRST_RELEASES[NEWEST] != RELEASE:
+        raise SystemExit(f"cannot record cluster version {NEWEST} again, because it is published")
     with tempfile.TemporaryDirectory() as temporary:
         created = [asdict(part) for part in record(Path(temporary))]
     (RECORDED / f"{RELEASE}.json").write_text(json.dumps(created, indent=0) + "\n")

@@ -1,6 +1,6 @@
 """Tests that the encoding of commands and stored state is stable, so that data survives an upgrade.
 
-The file has the bytes that release 0.7.0 wrote at cluster version 8. When that version is no longer
+The file has the bytes that release 0.8.0 wrote at cluster version 9. When that version is no longer
 supported, record the next one with ``python -m tests.tasks.test_stored_bytes``.
 """
 
@@ -31,7 +31,7 @@ MINUTE_US = 60_000_000
 
 def stored(path: Path) -> Iterator[str]:
     """Yield the entries of a log with every kind of command, and then the resulting keys and values."""
-    log, machine = TaskLog(cluster_version=8), opened(path)
+    log, machine = TaskLog(cluster_version=9), opened(path)
     life = LifecycleCommands(log.builder)
 
     def lease_all() -> list[tuple[bytes, int]]:

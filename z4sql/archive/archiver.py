@@ -245,7 +245,7 @@ class Archiver:
     async def _get(self, namespace: str) -> pb.Archive:
         request = pb.GetArchiveRequest(namespace=namespace)
         archive = await self._connection.call(Rpc.GET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
-        # Peers of 0.2.0 stored both fields unchecked.
+        # A stored record is untrusted, so it must not name a file outside the namespace's folder.
         archive.location = strip_credentials(archive.location)
         if not is_partial_file(namespace, archive.file):
             archive.file = ""

@@ -108,7 +108,7 @@ _TEXTS_WITHOUT_KIND: Final[dict[type, dict[Any, str]]] = {
         ReasonKind.DELETED: r"the task was deleted\Z",
     },
 }
-"""The patterns of the texts that release 0.5.0 writes, in the order in which they apply."""
+"""The patterns of the texts that arrive without a kind, in the order in which they apply."""
 _TYPE: Final = re.compile(r"(?:[\w<>]+\.)*([A-Z_]\w*[a-z]\w*)(?:: |:?$)", re.MULTILINE)
 _PYTHON_FRAME: Final = re.compile(
     r'^[ |]+File "([^"\n]+)", line \d+, in (\S+)(?:\n[ |]{4,}(?!File ")(.*))?', re.MULTILINE
@@ -220,7 +220,7 @@ def classify(kinds: type[_Kind], text: str, recorded: str = "") -> _Kind:
     """Return the member of `kinds` that was `recorded` with an error or a reason.
 
     Only this function examines the wording of such a `text`, and only if no known kind came with it. That is
-    the case for the records of cluster version 6, and for the messages of release 0.5.0 and of other clients.
+    the case for the messages of other clients.
     """
     if recorded:
         with suppress(ValueError):

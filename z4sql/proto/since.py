@@ -20,8 +20,6 @@ from z4sql.proto.rpcs import DECLARATIONS
 
 FIELDS_SINCE: Final[Mapping[str, Mapping[str, int]]] = {
     "CreateTaskRequest": {row.name: row.since for row in TASK_OPTIONS},
-    "ChangeTasksRequest": {"metadata": 9},
-    "ListTasksRequest": {"metadata": 9},
     "Schedule": {row.name: row.since for row in SCHEDULE_OPTIONS},
     "UpdateNamespaceRequest": {row.name: row.since for row in SETTINGS},
 }

@@ -90,7 +90,6 @@ class ConsumeStream:
         self._own_address = own_address
         self._context = context
         self._end = StreamEnd()
-        self._is_long_reconnect_confirmed = False
 
     async def run(self) -> None:
         """Serve the stream until the client has stopped sending and all of its acks and nacks are confirmed.
@@ -120,8 +119,9 @@ class ConsumeStream:
                 leader_service_address=self._own_address,
                 cluster_version=consumer.cluster_version,
             )
-            response = pb.ConsumeResponse(started=started).SerializeToString()
-            await self._context.write(response + self._confirm_long_reconnect(consumer))
+            reconnect_ms = int(get_long_reconnect_s(consumer) * 1000)
+            response = pb.ConsumeResponse(started=started, reconnect_timeout_ms=reconnect_ms)
+            await self._context.write(response.SerializeToString())
             await self._process_message(consumer, settler, request)
             self._end.track_reader(call_task(self._read(consumer, settler)))
             await self._write(consumer, settler)
@@ -129,13 +129,6 @@ class ConsumeStream:
         finally:
             self._end.cancel()
             consumer.leave(broken=broken)
-
-    def _confirm_long_reconnect(self, consumer: Consumer) -> bytes:
-        """Return the field that confirms the request, once. An upgrade can grant it on an open stream."""
-        if self._is_long_reconnect_confirmed or not (timeout_s := get_long_reconnect_s(consumer)):
-            return b""
-        self._is_long_reconnect_confirmed = True
-        return pb.ConsumeResponse(reconnect_timeout_ms=int(timeout_s * 1000)).SerializeToString()
 
     async def _read(self, consumer: Consumer, settler: Settler) -> None:
         """Process the messages of the client until it closes its side of the stream."""
@@ -173,7 +166,7 @@ class ConsumeStream:
                     parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
                 parts.append(settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE))
                 if data := b"".join(parts):
-                    await self._context.write(data + self._confirm_long_reconnect(consumer))
+                    await self._context.write(data)
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():
                     self._on_sent(namespace, count)
             if self._end.is_input_closed() and not settler.pending:

@@ -150,7 +150,7 @@ class Namespaces:
         if request.linearizable:
             await self._forwarding.catch_up(context)
         reader, limit = require_open(self._state.reader()), page_limit(request.page_size)
-        reject_pattern(reader, request.namespace)
+        reject_pattern(request.namespace)
         if request.limit_key:
             keys = [validate_name("limit_key", request.limit_key).decode()]
         else:

@@ -126,7 +126,7 @@ class TaskReads:
         limit = page_limit(request.page_size)
         if request.linearizable:
             await self._forwarding.catch_up(context)
-        reject_pattern(require_open(self._state.reader()), request.namespace)
+        reject_pattern(request.namespace)
         wanted = parse_filter(request)
         candidates = await self._search.find_candidates(request.namespace, wanted.metadata)
         try:

@@ -30,7 +30,7 @@ from z4sql.rpc.paging import build_page, page_limit
 from z4sql.services.context import ServiceContext
 from z4sql.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands.calendar import MAX_CRON_LENGTH, Calendar
+from z4sql.tasks.commands.calendar import Calendar
 from z4sql.tasks.commands.creation import UniqueKeyHeld
 from z4sql.tasks.commands.schedules import (
     ScheduleCommands,
@@ -251,8 +251,6 @@ class Schedules:
             skipped=pb.SkippedOccurrences(**schedule.skipped),
             **{name: getattr(plan, name) for name in _PLANNED},
         )
-        # Release 0.2.0 stored expressions that are too large for a response.
-        message.cron = plan.cron[:MAX_CRON_LENGTH]
         set_timestamp(message.created_at, plan.created_at_us)
         if schedule.last_us is not None:
             set_timestamp(message.last_at, schedule.last_us)

@@ -97,5 +97,5 @@ def test_rejected_write_can_be_sent_again_and_leases_are_limited(
     driver.do(Delete(b"a"))
     assert first.done and apply(Set(b"a", b"1"), 0, b"id") == first
     assert [apply(Lease(name, 9), 0).done for name in (b"x", b"y", b"x")] == [True, False, True]
-    assert driver.do(Lease(b"y", 9)).done, "a command without the limit has the effect that it had in 0.3.0"
+    assert driver.do(Lease(b"y", 9)).done, "a command without the limit is not limited"
     driver.machine.close()

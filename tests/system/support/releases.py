@@ -9,15 +9,12 @@ import pytest
 
 from tests.git_history import COMMITS, extract_commit
 from tests.system.support.peers import FaultyCluster, info_of
-from tests.waiting import wait_for
-from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess
+from z4sql.cli.dev.local_cluster import PeerProcess
 from z4sql.versions import RELEASES
 
 ROOT = Path(__file__).resolve().parents[3]
 LAST = RELEASES[-2].name
 """The release from which this one can be upgraded."""
-UNSUPPORTED = RELEASES[-3].name
-"""The newest release whose data and peers this one rejects."""
 
 
 def source_of(release: str, directory: Path) -> Path:
@@ -44,16 +41,17 @@ def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:
     cluster.revive()
 
 
-def drop_older_entries(cluster: LocalCluster) -> None:
-    """Restart each peer, and wait until it has removed the applied entries from its log."""
-    for peer in cluster.peers:
-        peer.stop()
-        start, settings = peer.log.stat().st_size, peer.environment
-        peer.environment = settings | {"Z4_REWRITE_INTERVAL": "2s"}
-        peer.start()
-        has_rewritten = lambda log=peer.log, start=start: b"files_rewritten" in log.read_bytes()[start:]  # noqa: E731
-        wait_for(has_rewritten, f"{peer.name} to rewrite its files")
-        peer.environment = settings
+def write_patch(directory: Path, code: str) -> Path:
+    """Return a source for `run_source` that consists of this release, and `code` that runs before it."""
+    directory.mkdir()
+    (directory / "sitecustomize.py").write_text(f"import sys\nsys.path.insert(0, {str(ROOT)!r})\n{code}")
+    return directory
+
+
+def imitate_release(directory: Path, *, oldest: int, newest: int) -> Path:
+    """Return a source for `run_source` that behaves like this release, but has other cluster versions."""
+    code = f"from z4sql import versions\nversions.OLDEST, versions.NEWEST = {oldest}, {newest}\n"
+    return write_patch(directory / f"versions {oldest} to {newest}", code)
 
 
 def versions_of(cluster: FaultyCluster) -> set[int]:

@@ -236,7 +236,7 @@ def test_work_of_a_command_is_independent_of_the_namespaces_in_a_scope(
 def test_scoped_group_starts_exactly_its_first_task_in_random_histories(
     driver: Driver, tmp_path: Path, seed: int
 ) -> None:
-    """A task without a scope, as from a 0.3.0 client, is ordered with the others of its namespace."""
+    """A task without a scope is ordered with the others of its namespace."""
     chance, ids = random.Random(seed), list[str]()
     for step in range(300):
         unfinished = [task for task in map(driver.find, ids) if task and task.state not in FINISHED]

@@ -30,7 +30,7 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskFilter, TaskReader
 from z4sql.tasks.reading.search import count_pending, open_lookup
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange
-from z4sql.versions import NEWEST, OLDEST
+from z4sql.versions import NEWEST
 
 pytestmark = pytest.mark.fast
 
@@ -74,16 +74,16 @@ def _scan(store: Store) -> dict[tuple[str, str | None], set[bytes]]:
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
-def test_index_finds_the_tasks_of_a_scan_through_an_upgrade_restarts_and_snapshots(
+def test_index_finds_the_tasks_of_a_scan_through_a_backfill_restarts_and_snapshots(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """The witness applies one entry at a time, and the other machine applies groups of entries."""
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     monkeypatch.setattr(indexing, "BULK_STEP_ITEMS", 5)
     witness, machine = opened(tmp_path / "witness"), opened(tmp_path / "state")
-    log, chooser, seen = RandomLog(seed, witness, OLDEST), random.Random(seed), Counter[str]()
+    log, chooser, seen = RandomLog(seed, witness, NEWEST), random.Random(seed), Counter[str]()
     for step in range(60):
-        log.log.cluster_version = OLDEST if step < 8 else NEWEST
+        log.maintains_index = step >= 8
         machine.apply([log.grow()[0] for _ in range(chooser.choice((1, 4, 15, 30)))])
         assert TaskReader(machine.store).state_hash() == TaskReader(witness.store).state_hash()
         if step % 10 == 0:
@@ -175,10 +175,9 @@ def test_values_that_collide_under_one_secret_do_not_collide_under_another() -> 
 
 
 def test_costly_payloads_do_not_delay_the_end_of_a_backfill(tmp_path: Path) -> None:
-    machine, log = opened(tmp_path / "state"), TaskLog(OLDEST)
+    machine, log = opened(tmp_path / "state"), TaskLog()
     costly = NewTask("attacker", payload=json.dumps([0] * 10_000).encode())
     log.create(machine, [*[costly] * 20, NewTask("the.victim", {"to": "ana"})])
-    log.cluster_version = NEWEST
     for _ in range(2):
         assert _find(machine.store, "the.victim", "ana") is None
         log.execute_command(machine, log.builder.encode(next(list_next_commands(machine.store))))

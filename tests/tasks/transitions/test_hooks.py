@@ -121,15 +121,15 @@ def test_exhausted_quota_counts_the_hook_without_rejecting_it(driver: Driver) ->
 def test_repeated_deaths_stop_at_the_quota(
     driver: Driver, name: str, limit: dict[str, int], way: str
 ) -> None:
-    """The quota and the first two copies are older than cluster version 9."""
-    driver.log.cluster_version, task = 8, NewTask("app.n", payload=bytes(10_000), unique_key="k")
+    task = NewTask("app.n", payload=bytes(10_000), unique_key="k")
     driver.run(driver.log.builder.set_quota(name, max_records=9, **limit))
     driver.log.create(driver.machine, [task])
-    for deaths in range(1, 20):
+    deaths = 0
+    while deaths < 20:
+        deaths += 1
         driver.set_hook("app.n")
         driver.kill_tasks("app.n")
         driver.set_hook("app.n", is_on=False)
-        driver.log.cluster_version = 8 if deaths < 2 else 9
         (dead,) = driver.list_tasks("app.n")
         if way == "create":
             driver.change("app.n", dead.id, ChangeKind.REMOVE)

@@ -18,9 +18,6 @@ from z4sql.client.serialization.equality import to_json
 _NOT_STORED: Final = "z4_not_stored"
 _NOT_STORED_PREFIX: Final = f'{{"{_NOT_STORED}":'.encode()
 _MAX_REASON_CHARACTERS: Final = 2_000
-HAS_NOTE: Final = (
-    "z4 0.5.0 stored it with a note about its types; keep a worker or client of 0.5.0 for this task"
-)
 
 
 def dump_value(dumped: Any) -> bytes:
@@ -31,9 +28,7 @@ def dump_value(dumped: Any) -> bytes:
 
 
 def parse_value(data: bytes) -> Any:
-    """Return the JSON value in `data`, or raise `ValueError` if it is invalid or needs release 0.5.0."""
-    if b"\ntypes:" in data:
-        raise ValueError(HAS_NOTE)
+    """Return the JSON value in `data`, or raise `ValueError` if it is invalid."""
     return json.loads(data) if data else None
 
 

@@ -18,7 +18,7 @@ from z4sql.client.errors import PublicText
 from z4sql.client.runtime.hook_checks import read_signature
 from z4sql.client.serialization.annotations import is_record, walk
 from z4sql.client.serialization.equality import to_json
-from z4sql.client.serialization.results import HAS_NOTE, check_stored, dump_value, parse_value
+from z4sql.client.serialization.results import check_stored, dump_value, parse_value
 from z4sql.proto.fields import NOTE_SUFFIX
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ class Serializer:
                 members[name] = self._get_codec(name).encode(list(value) if is_variadic else value)
             except (TypeError, ValueError) as error:
                 raise TypeError(f"invalid argument {name!r}: {error}") from None
-            if name in self._confidential and _has_inner_note(members[name]):
+            if name in self._confidential and _is_escape(members[name]):
                 members[name] = {NOTE_SUFFIX: None, "value": members[name]}
         return to_json(members)
 
@@ -123,14 +123,12 @@ class Serializer:
         bound = inspect.BoundArguments(self._signature, OrderedDict())
         for name, value in members.items():
             if name not in self._signature.parameters:
-                if name.endswith(NOTE_SUFFIX):
-                    raise ValueError(f"invalid argument {name.removesuffix(NOTE_SUFFIX)!r}: {HAS_NOTE}")
                 raise TypeError(f"unknown argument {name!r}")
             if self._is_plain_scalar(name, value):
                 bound.arguments[name] = value
                 continue
             try:
-                content = _remove_escape(value) if name in decrypted else value
+                content = value["value"] if name in decrypted and _is_escape(value) else value
                 bound.arguments[name] = self._get_codec(name).decode(content, payload, name in decrypted)
             except ValueError as error:
                 raise ValueError(f"invalid argument {name!r}: {error}") from None
@@ -205,18 +203,9 @@ class Serializer:
             ) from error
 
 
-def _has_inner_note(value: Any) -> bool:
-    """Return True if `value` has the form in which release 0.5.0 encrypted an argument with its note."""
+def _is_escape(value: Any) -> bool:
+    """Return True if `value` has the keys that the format of encrypted arguments reserves for an escape."""
     return type(value) is dict and value.keys() == {NOTE_SUFFIX, "value"}
-
-
-def _remove_escape(value: Any) -> Any:
-    """Return a decrypted argument. One that resembles a note is stored inside an empty note."""
-    if not _has_inner_note(value):
-        return value
-    if value[NOTE_SUFFIX] is not None:
-        raise ValueError(HAS_NOTE)
-    return value["value"]
 
 
 def build_result_serializer(function: Callable[..., object], *, is_confidential: bool) -> Serializer:

@@ -30,8 +30,6 @@ from z4sql.client.serialization.serializer import Serializer, build_result_seria
 from z4sql.client.workers.deploys import postpone_incompatible
 from z4sql.proto.fields import ANNOTATION_ENDINGS, find_step_excess, find_step_name_problem
 
-_FAILED_STEP_PREFIX: Final = "z4failed:"
-"""The start of the stored value of a step whose exception a worker of release 0.5.0 has caught."""
 STEP_NOTE_PREFIX: Final = "in step "
 """The start of the note that names the step in which an exception was raised."""
 REFUSAL_NOTE_PREFIX: Final = "no step starts after a failed one"
@@ -283,8 +281,6 @@ class StepRunner:
         call = _Call(name, key in self._values)
         with self._lock:
             self._check_active()
-            if not self._used_names:
-                self._check_format()
             if (running := self._call) is not None:
                 if not running.is_canceled:
                     self._end_if(self._refuse_overlap(call, running))
@@ -326,17 +322,6 @@ class StepRunner:
                     f"a resumed task must pass its stored steps first, but {name!r} comes before "
                     f"{skipped!r}. Make decisions inside steps. To run the new step, even if it was only "
                     "renamed, use allow_step_changes"
-                )
-                self._end_if(postpone_incompatible(self._attempt.task, problem))
-
-    def _check_format(self) -> None:
-        """Postpone a task for which release 0.5.0 has stored an exception or an annotation."""
-        for key, value in self._values.items():
-            is_failure = value and self._decrypt(key).startswith(_FAILED_STEP_PREFIX.encode())
-            if is_failure or key.encode().endswith(ANNOTATION_ENDINGS):
-                problem = (
-                    f"z4 0.5.0 has stored step {key!r} in a form that this release cannot read. Keep a "
-                    f"worker with z4 {'0.5.0' if is_failure else '0.6.0'} until this task has finished"
                 )
                 self._end_if(postpone_incompatible(self._attempt.task, problem))
 

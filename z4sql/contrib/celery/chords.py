@@ -269,7 +269,7 @@ class Chord:
         return [get_result(member) for member in members]
 
     def _describe_absence(self) -> str:
-        return f"the chord {self._id} has finished, has expired, or was started by z4 0.3.0 and is polled"
+        return f"the chord {self._id} has finished or expired"
 
     # Keys
 

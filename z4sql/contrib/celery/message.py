@@ -21,7 +21,7 @@ LEASE: Final = "z4_lease"
 """The key for the `Lease` in a kombu message dictionary. Broadcast messages have none."""
 REVOKED: Final = "TaskRevokedError: "
 DISCARDED: Final = " (no result from Celery)"
-"""The end of an exception for which Celery has stored no result. Workers of release 0.5.0 rely on it."""
+"""The end of an exception for which Celery has stored no result."""
 DROPPED_KINDS: Final = (
     ErrorKind.CELERY_DROPPED,
     ErrorKind.CELERY_LOST_DROPPED,

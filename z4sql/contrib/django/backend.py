@@ -32,7 +32,6 @@ from z4sql.client.model import encode_result, to_arguments
 from z4sql.client.runtime.hook_checks import is_generator, read_signature
 from z4sql.client.serialization.equality import to_json
 from z4sql.client.serialization.results import (
-    HAS_NOTE,
     check_stored,
     dump_value,
     parse_value,
@@ -51,7 +50,6 @@ from z4sql.contrib.django.framework import (
 )
 from z4sql.contrib.django.stored_names import StoredError, import_stored_name
 from z4sql.contrib.django.transactions import defer_until_commit
-from z4sql.proto.fields import NOTE_SUFFIX
 
 if TYPE_CHECKING:
     from z4sql.client.workers.attempts import AttemptState
@@ -212,7 +210,7 @@ class Z4Backend(BaseTaskBackend):
         Raises:
             TaskResultDoesNotExist: The ID is unknown, or the task's retention has expired.
             ImportError: This version of the code does not have the task's function.
-            ValueError: The task has an unknown format, or a value that only z4 0.5.0 can read.
+            ValueError: The task has an unknown format.
         """
         client = run_blocking(_get_client(**self.connection).get_inline())
         return self._load_result(run_blocking(self._fetch(client, result_id)))
@@ -332,8 +330,6 @@ class Z4Backend(BaseTaskBackend):
         queue = stored.namespace.removeprefix(self.prefix)
         priority = int(stored.metadata.get("priority", task.priority))
         call = json.loads(stored.payload or b"{}")
-        if isinstance(call, dict) and any(name.endswith(NOTE_SUFFIX) for name in call):
-            raise ValueError(HAS_NOTE)
         expected = {"args": list, "kwargs": dict}
         if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
             raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')

@@ -209,7 +209,7 @@ def read_archive_progress(store: Store, ns_prefix: bytes) -> pb.Archive | None:
 
 def _decode(value: bytes) -> pb.Archive:
     archive = pb.Archive.FromString(value)
-    # 0.2.0 stored locations with their credentials.
+    # A stored record is untrusted, and its location must never reveal credentials.
     archive.location = strip_credentials(archive.location)
     return archive
 

@@ -72,7 +72,7 @@ class Quota:
         used_records: The number of records, or 0 if they are not limited.
         records_cursor: The first storage key whose record has not been counted, or empty if all have been.
         covers_hook: Whether the quota of a namespace also applies to ``NAME.on_dead``. The first task that
-            the cluster creates there turns this on, from cluster version 9.
+            the cluster creates there turns this on.
     """
 
     name: bytes

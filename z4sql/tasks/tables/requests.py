@@ -167,7 +167,7 @@ class RequestTable:
         oldest_us = self._oldest_us
         return oldest_us is not None and oldest_us <= clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
 
-    def expire(self, batch: Batch, clock_us: int, max_count: int, cluster_version: int) -> bool:
+    def expire(self, batch: Batch, clock_us: int, max_count: int) -> bool:
         """Delete up to ``max_count`` request IDs that have expired by ``clock_us``. Return True if any had.
 
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
@@ -183,7 +183,7 @@ class RequestTable:
             if not self._matches_expiry(key, expiry):
                 continue
             # A redrive reads even an expired unique key, so it must see the unwritten deletion.
-            if self._is_limited(key) or (cluster_version >= 9 and key.startswith(UNIQUE)):
+            if self._is_limited(key) or key.startswith(UNIQUE):
                 self.put(batch, key, None)
             else:
                 batch.delete(key)

@@ -112,16 +112,15 @@ class UniqueKeys:
         """
         return decode_holder(ns_prefix, self._requests.read(UNIQUE + ns_prefix + name))
 
-    def take(self, ns_prefix: bytes, name: bytes, suffix: bytes, until_us: int, cluster_version: int) -> None:
+    def take(self, ns_prefix: bytes, name: bytes, suffix: bytes, until_us: int) -> None:
         """Assign a unique key to the task whose 16-byte ID is ``suffix``.
 
         The key stays reserved until ``until_us`` even if the task finishes earlier. Pass 0 for no
         reservation.
         """
         key = UNIQUE + ns_prefix + name
-        if cluster_version >= 9:
-            # If the previous holder was deleted, the end of its reservation would otherwise free the key.
-            self._requests.cancel_expiry(self._batch, key)
+        # If the previous holder was deleted, the end of its reservation would otherwise free the key.
+        self._requests.cancel_expiry(self._batch, key)
         self._requests.put(self._batch, key, _VALUE.pack(until_us - WINDOW_US, suffix))
 
     def take_if_unused(self, claims: Sequence[tuple[bytes, bytes, int]]) -> bool:
@@ -139,11 +138,11 @@ class UniqueKeys:
             self._requests.put(self._batch, key, value)
         return True
 
-    def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes, cluster_version: int) -> None:
+    def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes) -> None:
         """Assign a unique key to a redriven task, without changing how long the key stays reserved."""
         value = self._requests.read(UNIQUE + ns_prefix + name)
         stamp_us = -WINDOW_US if value is None else _VALUE.unpack(value)[0]
-        self.take(ns_prefix, name, suffix, stamp_us + WINDOW_US, cluster_version)
+        self.take(ns_prefix, name, suffix, stamp_us + WINDOW_US)
 
     def deleted(self, id_key: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
         """Release the unique key of a deleted task, if that task still holds it.

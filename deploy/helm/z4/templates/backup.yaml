@@ -6,8 +6,6 @@ rm -f /backup/z4-*.backup.part
 file=/backup/z4-$(date -u +%Y%m%d-%H%M%S).backup
 z4t backup "$file" --record
 {{- if .Values.clientCertificates }} --cert /etc/z4/client.crt --key /etc/z4/client.key{{ end }} || failure=$?
-# The job of release 0.4.0 left only these unverified files, so they stay until there is a better backup.
-if [[ ! -v failure ]]; then rm -f /backup/z4-*.backup.new; fi
 # A degraded cluster provides a backup, but cannot record its time. The job's retries must not displace older backups.
 if [[ -v failure && -e $file ]]; then mv -v "$file" /backup/z4-unrecorded.backup; fi
 # Only verified backups have such a name.

@@ -151,3 +151,24 @@ async def test_low_disk_follower_resumes_writing_when_there_is_no_leader(
     follower.leader = 0
     await asyncio.to_thread(wait_for, lambda: not follower.is_held, "it writes again")
     running.cancel()
+
+
+@pytest.mark.parametrize(
+    ("is_low", "free_mib", "reserve_mib", "is_paused"),
+    [
+        (False, 200, 100, False),
+        (False, 199, 100, True),
+        (True, 200, 100, True),
+        (False, 6_024, 5_000, False),
+        (False, 6_023, 5_000, True),
+    ],
+)
+async def test_indexing_pauses_when_one_member_lacks_a_second_reserve(
+    is_low: bool, free_mib: int, reserve_mib: int, is_paused: bool
+) -> None:
+    unused: Any = None
+    reports = build_reports(Leader(), unused)
+    sizes = {"disk_free_bytes": free_mib << 20, "disk_reserve_bytes": reserve_mib << 20}
+    await reports.report_member(pb.MemberReport(member_id="peer2", disk_free_bytes=1 << 40), unused)
+    await reports.report_member(pb.MemberReport(member_id="peer3", disk_low=is_low, **sizes), unused)
+    assert reports.describe_indexing_pause().partition(" ")[0] == ("peer3" if is_paused else "")

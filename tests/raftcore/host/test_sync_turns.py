@@ -64,6 +64,9 @@ async def test_syncs_of_hosts_are_evenly_spaced_whenever_the_hosts_started(
         times_s = await list_sync_times_s(config, names, started_s)
         assert max(later - earlier for earlier, later in pairwise([started_s, *times_s])) <= 91
         all_s += [time_s for time_s in times_s if time_s > 200]
+        # Each process must derive the same turns, so they cannot depend on the order of a set.
+        turn_s = 60 * names.index(name) / len(names)
+        assert (WALL_START_S + times_s[-1] - turn_s) % 60 == pytest.approx(0.5, abs=0.6)
     gaps_s = [later - earlier for earlier, later in pairwise(sorted(all_s))]
     assert gaps_s
     assert gaps_s == pytest.approx([60 / len(names)] * len(gaps_s), abs=1)

@@ -1,0 +1,175 @@
+"""Tests the timeouts of a consumer's session with their production values, under a virtual clock.
+
+The consumer, the handler of its stream and the dispatcher are the real code. Only the network is simulated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.api_errors import raises_api_error
+from tests.delivery.world import Listener, World, run
+from tests.waiting import until
+from z4sql.client.consumer.consumer import AsyncConsumer
+from z4sql.client.consumer.credit import Credit
+from z4sql.proto import z4_pb2 as pb
+from z4sql.rpc.errors import CallError
+from z4sql.services.consume import ConsumeStream
+from z4sql.tasks.formats.model import NewTask
+
+LEASE_MS = 600_000
+SURVIVED_OUTAGE_S = 20
+STALE_CONTACT_S = 10
+"""How long a deposed leader, and then a follower that relays its stream, can confirm contact."""
+
+
+@pytest.fixture(autouse=True)
+def virtual_lease_clock() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        for module in ("lease_loss", "consumer.leases", "consumer.stream"):
+            patch.setattr(f"z4sql.client.{module}.lease_clock_s", lambda: asyncio.get_running_loop().time())
+        yield
+
+
+class Call:
+    """One Consume call, as the client sees it."""
+
+    def __init__(self, world: World) -> None:
+        self._requests, self._responses = asyncio.Queue[bytes](), asyncio.Queue[bytes | None]()
+        context: Any = SimpleNamespace(read=self._requests.get, write=self._responses.put)
+        self.handler = asyncio.create_task(
+            ConsumeStream(world.dispatcher, "", context, lambda *_: None).run()
+        )
+        self.handler.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self.write = self._requests.put
+        self.has_response = asyncio.Event()
+
+    async def read(self) -> pb.ConsumeResponse:
+        if (data := await self._responses.get()) is None:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        self.has_response.set()
+        return pb.ConsumeResponse.FromString(data)
+
+    def cancel(self) -> None:
+        """Break the call, which both ends notice immediately."""
+        self.handler.cancel()
+        self._responses.put_nowait(None)
+
+    def done(self) -> bool:
+        return False
+
+
+class Network:
+    """A substitute for a consumer's connection to the cluster, which the test can cut."""
+
+    cluster_id, verified_leader = "cluster", None
+    discovery = SimpleNamespace(search_failure="")
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.is_up = True
+        self.opened = asyncio.Queue[Call]()
+
+    async def leader(self, _timeout_s: float) -> str | None:
+        return "leader" if self.is_up else None
+
+    async def refresh_leader(self) -> None:
+        return None
+
+    async def stream(self, *_: object) -> Call:
+        self.opened.put_nowait(call := Call(self._world))
+        return call
+
+    async def ping(self, _call: Call) -> bool:
+        return self.is_up
+
+    def on_stream_failed(self, *_: object, **__: object) -> bool:
+        return True
+
+
+async def measure_release_s(world: World) -> float:
+    """Return the time until another consumer receives a task."""
+    started_s = world.loop.time()
+    await world.dispatcher.wait_for_session_recovery()
+    rival = world.dispatcher.register(["n"], "rival", credit=1, listener=Listener())
+    await until(lambda: rival.has_ready)
+    return world.loop.time() - started_s
+
+
+@pytest.mark.parametrize("last_contact", ["delivery", "ping", "reconnection"])
+@pytest.mark.parametrize("fault", ["reset", "silence", "failover"])
+def test_consumer_survives_an_outage_but_gives_up_its_task_before_a_rival_receives_it(
+    tmp_path: Path, fault: str, last_contact: str
+) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        network: Any = Network(world)
+        start = pb.ConsumeStart(namespaces=["n"], lease_ms=LEASE_MS)
+        consumer = await AsyncConsumer(network, start, Credit(1, None), 10).__aenter__()
+        call = await network.opened.get()
+        await asyncio.sleep(40)
+        await world.create([NewTask("n")])
+        delivery = await anext(consumer)
+        if last_contact != "delivery":
+            await asyncio.sleep(40)
+        if last_contact == "reconnection":
+            call.cancel()
+            call = await network.opened.get()
+            await call.has_response.wait()
+        if fault == "failover":
+            world.depose()
+            world.loop.call_later(STALE_CONTACT_S, setattr, network, "is_up", False)
+        else:
+            network.is_up = False
+            (call if fault == "reset" else call.handler).cancel()
+        releasing, started_s = asyncio.create_task(measure_release_s(world)), world.loop.time()
+        await delivery.lost.wait()
+        lost_s = world.loop.time() - started_s
+        assert lost_s > SURVIVED_OUTAGE_S
+        assert await releasing - lost_s > 0.9, "a handler needs time to stop"
+
+    run(check())
+
+
+@pytest.mark.parametrize(
+    ("fields", "confirmed_ms", "released_s"),
+    [
+        ({}, 0, 0),
+        ({"session": b"s" * 16, "session_stream": 1}, 0, 3),
+        ({"session": b"s" * 16, "session_stream": 1, "long_reconnect": True}, 30_000, 30),
+    ],
+    ids=["no session", "session", "long reconnect"],
+)
+def test_raw_stream_gets_the_long_reconnect_timeout_only_on_request(
+    tmp_path: Path, fields: dict[str, Any], confirmed_ms: int, released_s: int
+) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        await world.create([NewTask("n")])
+        call, start = Call(world), pb.ConsumeStart(namespaces=["n"], lease_ms=LEASE_MS, **fields)
+        await call.write(pb.ConsumeRequest(start=start, credit=1).SerializeToString())
+        started, delivered = await call.read(), await call.read()
+        assert delivered.deliveries
+        assert (started.reconnect_timeout_ms, delivered.reconnect_timeout_ms) == (confirmed_ms, 0)
+        call.cancel()
+        assert int(await measure_release_s(world)) == released_s
+
+    run(check())
+
+
+def test_long_reconnect_is_rejected_without_a_session(tmp_path: Path) -> None:
+    async def check() -> None:
+        call = Call(World(tmp_path / "state", seed=1))
+        start = pb.ConsumeStart(namespaces=["n"], long_reconnect=True)
+        await call.write(pb.ConsumeRequest(start=start).SerializeToString())
+        with raises_api_error(CallError, "INVALID_FIELD", "start.long_reconnect"):
+            await asyncio.wait_for(call.handler, 1)
+
+    run(check())

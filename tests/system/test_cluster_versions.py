@@ -70,6 +70,7 @@ def test_older_directory_and_backup_are_rejected_and_left_intact(tmp_path: Path)
     assert backup.read_bytes() == content
 
 
+@pytest.mark.failover
 def test_cluster_moves_to_the_next_version_and_then_rejects_this_release(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -80,12 +80,12 @@ class Query(NamedTuple):
 QUERIES: Final = {
     "README's statement": Query(
         FIND_TASKS.format(value="Customer77@Example.com"),
-        "SELECT namespace, COALESCE(payload, metadata), state FROM tasks"
+        "SELECT namespace, NULL AS id, namespace, COALESCE(payload, metadata), state, deliver_at FROM tasks"
         """ WHERE payload @> '{"email": "customer77@example.com"}' ORDER BY state = 'done', deliver_at""",
-        compared=(0, 2),
+        compared=(0, 4),
     ),
     "Click on the view": Query(
-        "SELECT * FROM recent_tasks LIMIT 200", "SELECT * FROM tasks LIMIT 200", compared=()
+        "SELECT * FROM all_tasks LIMIT 200", "SELECT * FROM tasks LIMIT 200", compared=()
     ),
     "Find a customer": Query(
         SEARCH + "'customer77@example.com' MEMBER OF (argument_values)",

@@ -27,7 +27,9 @@ _NEXT_DAY: Final = """
     SELECT state, metadata FROM tasks
     WHERE namespace = '{namespace}' AND deliver_at BETWEEN NOW() AND NOW() + INTERVAL 1 DAY
       AND JSON_EXTRACT(metadata, '$.user_id') = '{customer}'"""
-_FINISHED: Final = "SELECT COUNT(*) FROM recent_tasks WHERE state IN ('done', 'canceled')"
+_FINISHED: Final = """
+    SELECT COUNT(*) FROM tasks
+    WHERE namespace LIKE '%' AND deliver_at >= '1900-01-01' AND state IN ('done', 'canceled')"""
 _SUMMARY: Final = f"""
     SELECT COUNT(*), COALESCE(SUM(MOD((CAST(SUBSTRING(unique_key, {len(KEY_PREFIX) + 1}) AS SIGNED) + 1)
                                       * CAST(UNIX_TIMESTAMP(deliver_at) AS SIGNED), {MODULUS})), 0)
@@ -151,6 +153,7 @@ class Z4:
         self._connection = await asyncio.to_thread(_connect, peer)
 
     async def find_customer(self, customer: str) -> int:
+        # A run with an earlier release imports that release's own statement.
         return len(await self._search(FIND_TASKS.format(value=customer)))
 
     async def find_next_day(self, namespace: str, customer: str) -> int:

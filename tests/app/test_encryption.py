@@ -338,7 +338,7 @@ def test_marked_value_is_stored_nowhere(tmp_path: Path) -> None:
         failures = [failure for handle in handles for failure in handle.get().failures]
         assert not any(failure.log for failure in failures)
         places = {
-            **{table: query(table) for table in ("tasks", "task_events", "task_failures", "task_steps")},
+            **{table: query(table) for table in ("all_tasks", "task_events", "task_failures", "task_steps")},
             "tracebacks": [failure.traceback for failure in failures],
             "progress": [handle.get().progress for handle in handles],
             "worker log": log.read_text(),

@@ -121,7 +121,7 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
 
     for cancel in (guide.close_account, cancel_in_shell):
         guide.prepare_reminder(guide.Visit(1, "nora@example.com", starts_at)).enqueue()
-        assert ("clinic.send_reminder", "scheduled") in [row[::2] for row in query(cluster, *search)]
+        assert ("clinic.send_reminder", "scheduled") in [row[2:5:2] for row in query(cluster, *search)]
         guide.invite_to_checkup("nora@example.com", starts_at.year)
         assert [cancel("nora@example.com") for _ in range(2)] == [2, 0]
         assert list(list_waiting(cluster)) == ["visit-2"]

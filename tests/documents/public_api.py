@@ -39,7 +39,8 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.rpc import audit_log, auth
 from z4sql.rpc.audit_events import AuditEvent
 from z4sql.server.config import PREFIX, Settings
-from z4sql.sql.catalog.views import build_views
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.views import SEARCH, build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
 from z4sql.tasks.formats.record import RECORD_VERSION
 
@@ -209,13 +210,15 @@ def _list_audit_fields() -> Iterator[str]:
 
 
 def _list_columns() -> Iterator[str]:
-    for table in (*TABLES, ARCHIVED_TASKS):
+    for table in (*TABLES, ARCHIVED_TASKS, SEARCH):
         for column in table.columns:
             yield f"{table.name}.{column.name} {column.column_type}" + " not null" * (not column.nullable)
         yield from (f"{table.name}.{one.name} {one.column_type} computed" for one in table.computed)
     for view in build_views():
         assert len(view.columns) == len(view.base.columns) + len(view.base.computed)
         yield f"{view.name} is a view with all columns of {view.base.name}"
+    if Z4Catalog().table("z4", "recent_tasks"):
+        yield "recent_tasks is a view with all columns of tasks"
 
 
 def _list_formats() -> Iterator[str]:

@@ -31,7 +31,8 @@ def mask_output(text: str) -> str:
     # If the task started late, its explanation reports the delay, and possibly a cause on the next line.
     text = re.sub(r"It started .*? late, and took (.*\n)(?:(?!It was created).*\n)?", r"It took \1", text)
     variable = (
-        r"\d{4}-\d\d-\d\dT\S+Z|[\d.]+ (?:ms|s|min)\b|\b[0-9A-Z]{26}\b|(?<= on )[\w.-]+(?::\d+|\.$)|\[\d+\]"
+        r"\d{4}-\d\d-\d\d(?:T\S+Z| [\d:.]+)|[\d.]+ (?:ms|s|min)\b|\b[0-9A-Z]{26}\b"
+        r"|(?<= on )[\w.-]+(?::\d+|\.$)|\[\d+\]"
     )
     return " ".join(re.sub(r"(?:# )+#", "#", re.sub(variable, "#", text, flags=re.MULTILINE)).split())
 

@@ -27,7 +27,7 @@ from z4sql.client.runtime.command_line import Parser, format_value
 from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.server.config import PREFIX, Settings
 from z4sql.sql.catalog.help_topics import BOUNDS, RECIPES
-from z4sql.sql.catalog.views import build_views
+from z4sql.sql.catalog.views import SEARCH, build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
 
 # isort: split
@@ -230,7 +230,7 @@ def _link_type(full_name: str) -> str:
 
 
 def _render_sql_tables() -> Iterator[str]:
-    for table in TABLES:
+    for table in (SEARCH, *TABLES):
         yield f"## `{table.name}`"
         yield _escape(_capitalize(table.comment.removesuffix(" (read-only)"))) + "."
         rows = [
@@ -243,6 +243,8 @@ def _render_sql_tables() -> Iterator[str]:
             for column in table.columns
         ]
         yield _render_table(("Column", "Type", "Nullable", "Description"), rows)
+        if invisible := [f"`{one.name}`" for one in table.columns if one.name in table.invisible]:
+            yield f"`SELECT *` omits these invisible columns, which a query can name: {', '.join(invisible)}."
         if table.computed:
             yield "A query can also name these computed columns, which `SELECT *` omits."
             computed = [(f"`{one.name}`", one.column_type, _escape(one.comment)) for one in table.computed]
@@ -250,8 +252,8 @@ def _render_sql_tables() -> Iterator[str]:
     yield f"## `{ARCHIVED_TASKS.name}`"
     yield (
         "Finished tasks in the archive. This table exists only if the peer has the setting "
-        "`Z4_ARCHIVE_LOCATION`. It has the same columns and requires the same bounds as `tasks`. See "
-        "[Search the archive](../how-to/archive-tasks.md#search-the-archive)."
+        "`Z4_ARCHIVE_LOCATION`. It has the columns of `tasks`, all visible, and requires the same bounds. "
+        "See [Search the archive](../how-to/archive-tasks.md#search-the-archive)."
     )
     yield "## Views"
     yield "A view has all columns of its table, covers all namespaces and needs no bounds."

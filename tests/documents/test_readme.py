@@ -159,7 +159,7 @@ def test_demo_shows_the_same_steps_on_two_screens(terminal: Terminal) -> None:
 
 def test_demo_loads_the_documented_number_of_flights(terminal: Terminal) -> None:
     count = count_flights(whole_year=False)
-    statement = "SELECT COUNT(*) FROM recent_tasks WHERE namespace IN ('EWR', 'JFK', 'LGA')"
+    statement = "SELECT COUNT(*) FROM all_tasks WHERE namespace IN ('EWR', 'JFK', 'LGA')"
     assert f"| {count} " in terminal.query(statement)
     assert f"load {count:,} flights" in MAKE
 

@@ -27,15 +27,15 @@ with Session() as session:
 _ALL_COLUMNS = """
 SELECT cluster, namespace, id, toUnixTimestamp64Micro(deliver_at), state,
     toUnixTimestamp64Micro(finished_at), metadata
-FROM all_tasks(namespace = '{}', since = '2026-01-01', until = '2026-02-01')
+FROM combined_tasks(namespace = '{}', since = '2026-01-01', until = '2026-02-01')
 """
 
 
 def check_clickhouse_recipe(deployment: Deployment, archive_recipe: str) -> None:
     """Run the documented ClickHouse examples, and assert that they return the expected tasks.
 
-    The examples create the view ``all_tasks``, which combines live and archived tasks. `archive_recipe` is
-    the SQL that creates the view ``archive``, from which the archived tasks are read.
+    The examples create the view ``combined_tasks``, which combines live and archived tasks.
+    `archive_recipe` is the SQL that creates the view ``archive``, from which the archived tasks are read.
     """
     clusters, view, query = (
         deployment.read_recipe(f"clickhouse-{part}.sql") for part in ("clusters", "view", "query")

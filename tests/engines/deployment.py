@@ -38,7 +38,7 @@ _TIMEOUT_S = 300
 
 
 class Row(NamedTuple):
-    """A row of the view ``all_tasks``, which combines the live and archived tasks of both clusters.
+    """A row of the view ``combined_tasks``, which combines the live and archived tasks of both clusters.
 
     Times are in microseconds since the Unix epoch.
     """

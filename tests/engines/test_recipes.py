@@ -50,7 +50,8 @@ SPARK_JOB_END = f"""
 import json
 
 columns = "cluster, namespace, id, unix_micros(deliver_at), state, unix_micros(finished_at), metadata"
-rows = all_tasks({list(NAMESPACES)}, "2026-01-01", "2026-02-01").selectExpr(columns.split(", ")).collect()
+tasks = combined_tasks({list(NAMESPACES)}, "2026-01-01", "2026-02-01")
+rows = tasks.selectExpr(columns.split(", ")).collect()
 with open("rows.json", "w") as file:
     json.dump(rows, file)
 """
@@ -60,7 +61,7 @@ TRINO_MICROSECONDS = "CAST(round(to_unixtime(with_timezone({}, 'UTC')) * 1e6) AS
 TRINO_ALL_COLUMNS = f"""
 SELECT cluster, namespace, id, {TRINO_MICROSECONDS.format("deliver_at")}, state,
     {TRINO_MICROSECONDS.format("finished_at")}, metadata
-FROM lake.z4.all_tasks WHERE namespace IN ({TRINO_NAMESPACES})
+FROM lake.z4.combined_tasks WHERE namespace IN ({TRINO_NAMESPACES})
 """
 
 
@@ -126,9 +127,13 @@ def test_clickhouse_returns_each_task_once_from_s3(
 def test_spark_returns_each_task_once(
     deployment: Deployment, archive_directory: Path, tmp_path: Path, format: str
 ) -> None:
-    titles = ["all_tasks.py", "all_tasks.py (Delta Lake)"] if format == "delta" else ["all_tasks.py"]
+    titles = (
+        ["combined_tasks.py", "combined_tasks.py (Delta Lake)"]
+        if format == "delta"
+        else ["combined_tasks.py"]
+    )
     replacements = {ARCHIVE_ROOT: str(archive_directory / format)}
-    (tmp_path / "all_tasks.py").write_text(
+    (tmp_path / "combined_tasks.py").write_text(
         "".join(deployment.read_recipe(title, replacements) for title in titles)
     )
     (tmp_path / "job.py").write_text(deployment.read_recipe("job.py") + SPARK_JOB_END)

@@ -72,4 +72,4 @@ def test_statement_shows_every_stored_task_with_its_metadata_a_week_later(cluste
         assert not cursor.execute("SELECT error FROM recent_failures WHERE namespace = 'refund'")
         cursor.execute(FIND_TASKS.format(value="Bob"))
         names = ["refund", *["remind"] * 10, "receipt"]
-        assert [row[:2] for row in cursor] == [(name, '{"user": "bob"}') for name in names]
+        assert [row[2:4] for row in cursor] == [(name, '{"user": "bob"}') for name in names]

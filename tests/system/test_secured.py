@@ -465,7 +465,7 @@ def test_sql_tables_hide_rows_of_namespaces_without_permission(secured: Secured)
             with secured.sql("grafana", "seen", peer=peer) as connection:
                 assert not _rows_about(connection, "other")
                 assert {"consumers", "leases", "namespaces"} <= set(_rows_about(connection, "mail_out"))
-        seen = {"backlog", "consumers", "leases", "metrics", "namespaces", "recent_tasks", "running"}
+        seen = {"all_tasks", "backlog", "consumers", "leases", "metrics", "namespaces", "running"}
         # `changes` and `alerts` also name the namespace if its tasks have been overdue for long enough.
         assert set(everything) - {"changes", "alerts"} == seen, "it was there to be seen"
 
@@ -477,6 +477,7 @@ def _rows_about(connection: pymysql.Connection, namespace: str) -> Counter[str]:
         cursor.execute("SET SESSION z4_consistency = 'linearizable'")
         cursor.execute("SHOW TABLES")
         tables = {name for (name,) in cursor.fetchall()} - {
+            "search",
             "tasks",
             "task_events",
             "task_explanations",

@@ -100,9 +100,51 @@ async def test_every_column_is_sent_in_its_declared_type(server: Server) -> None
                 assert bool(flags & FieldFlag.UNSIGNED) == ("unsigned" in column_type), (table, name)
 
 
+async def test_star_omits_exactly_the_invisible_columns(server: Server) -> None:
+    counts = {}
+    for table in (*(name for (name,) in await server.rows("SHOW TABLES")), "recent_tasks"):
+        visible = [row[0] for row in await server.rows(f"DESCRIBE {table}") if row[-1] != "INVISIBLE"]
+        for star in ("*", "t.*"):
+            description, _ = await server.run(f"SELECT {star} FROM {table} t LIMIT 0")
+            assert [column[0] for column in description] == visible
+        counts[table] = len(visible)
+    assert [counts[name] for name in ("search", "tasks", "all_tasks", "recent_tasks")] == [8, 12, 48, 48]
+    assert await server.rows("SHOW TABLES LIKE 'recent_tasks'") == []
+
+
+async def test_natural_join_ignores_invisible_columns(server: Server) -> None:
+    sql = f"SELECT COUNT(*) FROM tasks {{}} WHERE {ALL}"
+    assert await server.rows(sql.format("NATURAL JOIN (SELECT -1 priority) p")) == await server.rows(
+        sql.format("")
+    )
+    assert await server.rows(sql.format("JOIN (SELECT -1 priority) p USING (priority)")) == [(0,)]
+
+
+async def test_search_accepts_parameters_and_variables(server: Server) -> None:
+    def search() -> list[Any]:
+        with mysql.connector.connect(
+            port=server.port, user="root", database="z4", use_pure=True
+        ) as connection:
+            cursor, found = connection.cursor(prepared=True), []
+            for value in ("142", 142, b"142"):
+                cursor.execute("SELECT * FROM search WHERE value = ? AND namespace = 'many'", [value])
+                found += cursor.fetchall()
+                cursor.execute("SET @v = ?", [value])
+                cursor.execute("SELECT * FROM search WHERE value = @v AND namespace = 'many'")
+                found += cursor.fetchall()
+            return found
+
+    assert [row[3] for row in await asyncio.to_thread(search)] == ["142"] * 6
+
+
+async def test_error_about_bounds_leads_to_the_search(server: Server) -> None:
+    with pytest.raises(mysql.connector.Error, match="SELECT . FROM search WHERE value = .*Suggested query"):
+        await server.rows("SELECT * FROM tasks")
+
+
 async def test_narrow_numbers_have_the_same_values_in_both_protocols(server: Server) -> None:
     for sql in (
-        "SELECT attempts, priority, deliver_at FROM recent_tasks",
+        "SELECT attempts, priority, deliver_at FROM all_tasks",
         "SELECT * FROM (SELECT attempts, id FROM dead) d",
         "SELECT paused, name FROM namespaces",
         "SELECT help_topic_id, help_category_id, name FROM mysql.help_topic",
@@ -133,7 +175,7 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         " ORDER BY finished_at DESC LIMIT 20",
     ):
         with pytest.raises(
-            mysql.connector.Error, match=r"1104.*view recent_.*Suggested query: .* 7 DAY"
+            mysql.connector.Error, match=r"1104.*view (all|recent)_.*Suggested query: .* 7 DAY"
         ) as caught:
             await server.rows(sql)
         assert len(caught.value.msg.encode()) <= 511
@@ -145,7 +187,7 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         "JSON_VALUE(payload, '$')",
     ):
         with pytest.raises(mysql.connector.Error, match=r"3144.*payload_json"):
-            await server.rows(f"SELECT {value} FROM recent_tasks")
+            await server.rows(f"SELECT {value} FROM all_tasks")
 
 
 @pytest.mark.parametrize(
@@ -154,6 +196,7 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         "SELECT 1 FROM tasks `a ``t` JOIN task_events `order` ON task_id = `a ``t`.id",
         "SELECT t.Arguments, t.task_name FROM dead d LEFT JOIN tasks t USING (id)",
         "SELECT f.explanation, f.queue FROM (SELECT '' task_id) d NATURAL LEFT JOIN task_failures f",
+        "SELECT t.Lease_Owner FROM dead d LEFT JOIN tasks t USING (request_id)",
         "SELECT id FROM tasks WHERE Created_At < NOW() - INTERVAL 3 DAY",
     ],
 )
@@ -165,7 +208,7 @@ async def test_suggested_query_runs(server: Server, sql: str) -> None:
 
 async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
     names = [name for name, _ in await server.rows("HELP 'contents'")]
-    assert names == ["bounds", "recipes", "tables"] and await server.rows("HELP 'zebra'") == []
+    assert names == ["bounds", "recipes", "search", "tables"] and await server.rows("HELP 'zebra'") == []
     for name in names:
         (topic,) = await server.rows(f"HELP {name.upper()}")
         assert topic in await server.rows("SELECT name, description, example FROM mysql.help_topic")
@@ -179,7 +222,7 @@ async def test_help_describes_every_table_and_column(server: Server) -> None:
         " GROUP BY 1 UNION SELECT table_name, MAX(column_comment) FROM information_schema.columns"
         " WHERE table_schema = 'z4' GROUP BY 1"
     )
-    for name, comment in (*comments, ("explanation", "Why the task failed"), ("recent_tasks", "explanation")):
+    for name, comment in (*comments, ("explanation", "Why the task failed"), ("all_tasks", "explanation")):
         (topic,) = find_help_topics(Z4Catalog(), name)
         assert topic.name == name and comment in topic.description
     ((_, _, example),) = await server.rows("HELP 'Explanation'")
@@ -191,7 +234,7 @@ async def test_join_on_the_task_key_inherits_bounds_without_losing_rows(server: 
     key = "f.namespace = d.namespace AND f.task_id = d.id"
     ((namespace, task_id),) = await server.rows("SELECT namespace, id FROM dead LIMIT 1")
     sources = (
-        *("dead", "recent_tasks", "(SELECT namespace, id FROM finished_last ORDER BY id LIMIT 9)"),
+        *("dead", "all_tasks", "(SELECT namespace, id FROM finished_last ORDER BY id LIMIT 9)"),
         f"(SELECT namespace, id FROM tasks WHERE namespace = '{namespace}' AND id = '{task_id}')",
     )
     shapes = (

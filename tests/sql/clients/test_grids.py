@@ -33,7 +33,7 @@ from z4sql.app import App
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import current_attempt
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.views import RECENT_VIEWS
+from z4sql.sql.catalog.views import BROWSING_VIEWS, SEARCH
 from z4sql.sql.catalog.z4_tables import TASK_EXPLANATIONS
 from z4sql.sql.values.types import Kind, TableDefinition
 from z4sql.testing import TestCluster
@@ -122,6 +122,8 @@ def choose_search(shop: TestCluster, table: TableDefinition) -> Search:
     column = (second if second.type.kind is Kind.STRING else first).name
     if table.bounded:
         filters = [("namespace", "=", "shop.charge"), ("deliver_at", ">", "2020-01-01")]
+    elif table is SEARCH:
+        filters = [("value", "=", "ada@example.com")]
     elif table is TASK_EXPLANATIONS:
         filters = [("namespace", "=", "shop.charge"), ("task_id", "=", query(shop, "SELECT id FROM dead")[0])]
     elif table.name == "metrics":
@@ -139,7 +141,9 @@ def choose_search(shop: TestCluster, table: TableDefinition) -> Search:
 def get_remedy(table: TableDefinition) -> str | None:
     """Return the advice that a tool must display if it cannot open ``table`` without a filter."""
     if table.bounded:
-        return RECENT_VIEWS.get(table.name, "HELP 'bounds'")
+        return BROWSING_VIEWS.get(table.name, "HELP 'bounds'")
+    if table is SEARCH:
+        return "WHERE value = "
     return "task_id = " if table is TASK_EXPLANATIONS else None
 
 

@@ -135,6 +135,7 @@ def test_mysql_client_works_interactively(peer: MatrixPeer) -> None:
                     f"--ignore-table=z4.{name}"
                     for name in ("tasks", "task_events", "task_failures", "task_steps", "task_explanations")
                 ),
+                "--ignore-table=z4.search",
                 "z4",
             ),
             "CREATE TABLE `members`",

@@ -178,7 +178,7 @@ async def test_default_settings_allow_one_row_of_selected_namespaces(server: Ser
     dataset = DATASET.format("= 'mail'")
     assert await run_query(service, f"{dataset} LIMIT 1") == [(None, "mail", "scheduled")]
     for sql in (f"{dataset} LIMIT 2", f"{dataset} LIMIT 1, 1", "SELECT * FROM tasks LIMIT 1"):
-        with pytest.raises(Unbounded, match="recent_tasks"):
+        with pytest.raises(Unbounded, match="all_tasks"):
             await run_query(service, sql)
     service.close()
 
@@ -206,7 +206,7 @@ async def test_namespace_list_needs_no_bounds(server: Server, sql: str, names: l
 
 async def test_documented_query_finds_a_task_of_the_current_second(server: Server) -> None:
     text = (Path(__file__).parents[3] / "docs/quickstart.md").read_text()
-    sql = text.split("```sql")[1].split(";")[0].replace(", explanation", "")
+    sql = text.split("```sql")[1].split(";")[0]
     assert NOW_US % 10**6
     add_tasks(server.machine, [NewTask("demo.greet", {}, b'{"name": "Ada"}', NOW_US)])
     assert len(await server.rows(sql)) == 1
@@ -265,6 +265,7 @@ async def test_recent_view_follows_its_setting_and_the_clock_when_cached(tmp_pat
     for expected in ([(task_id,)], []):
         sql = f"SELECT id FROM recent_tasks WHERE namespace = 'a' AND id = '{task_id}'"
         assert await server.rows(sql) == expected
+        assert await server.rows(sql.replace("recent_", "all_")) == [(task_id,)]
         now_us += 1_000_000
     service.close()
     machine.close()
@@ -283,15 +284,15 @@ async def test_keyword_finds_arguments_and_metadata_in_any_case_at_any_future_ti
             ],
         )
     for constant in ("LOWER('aDA_1@example.COM')", f"LOWER('{values[1]}')", "'42'", "42"):
-        sql = f"SELECT task_name FROM recent_tasks WHERE {constant} MEMBER OF (keywords)"
+        sql = f"SELECT task_name FROM all_tasks WHERE {constant} MEMBER OF (keywords)"
         assert sorted(await server.rows(sql)) == [("mail",), ("remind",)], constant
         assert "search index" in str(await server.rows(f"EXPLAIN {sql}"))
-    assert not await server.rows("SELECT id FROM recent_tasks WHERE 'ada' MEMBER OF (keywords)")
+    assert not await server.rows("SELECT id FROM all_tasks WHERE 'ada' MEMBER OF (keywords)")
 
 
 async def test_advice_on_numeric_metadata_gives_the_right_range(server: Server) -> None:
     add_tasks(server.machine, [NewTask("mail", {"n": n}, deliver_at_us=NOW_US) for n in ("7", "60", "600")])
-    sql = "SELECT metadata->>'$.n' FROM recent_tasks WHERE {} ORDER BY 1"
+    sql = "SELECT metadata->>'$.n' FROM all_tasks WHERE {} ORDER BY 1"
     for condition, expected in (("BETWEEN 5 AND 100", ["60", "7"]), ("> 50", ["60", "600"])):
         result = await server.run(sql.format(f"metadata->'$.n' {condition}"))
         await rows_of(result)
@@ -303,7 +304,7 @@ async def test_advice_on_numeric_metadata_gives_the_right_range(server: Server) 
 
 async def test_keywords_ignore_accents_only_with_a_collation(server: Server) -> None:
     add_tasks(server.machine, [NewTask("mail", {"user": "José"}, deliver_at_us=NOW_US)])
-    sql = "SELECT id FROM recent_tasks WHERE "
+    sql = "SELECT id FROM all_tasks WHERE "
     assert not await server.rows(sql + "'jose' MEMBER OF (keywords)")
     assert await server.rows(sql + """keywords LIKE '%"jose"%' COLLATE utf8mb4_0900_ai_ci""")
 
@@ -320,7 +321,7 @@ async def test_value_that_a_column_cannot_have_gives_a_warning(server: Server) -
         ("(SELECT 'x' state) t WHERE state = 'x'", []),
         (f"task_events WHERE {bounds} AND kind = 'failed'", ["created, leased, acked"]),
         ("changes WHERE kind = 'pause'", ["paused, resumed"]),
-        ("recent_tasks WHERE 'Ada' MEMBER OF (keywords)", ["Use LOWER('Ada')"]),
+        ("all_tasks WHERE 'Ada' MEMBER OF (keywords)", ["Use LOWER('Ada')"]),
         *(
             (f"tasks WHERE {bounds} AND {condition}", ["Metadata values are strings"] * is_mistake)
             for condition, is_mistake in (
@@ -350,9 +351,9 @@ def test_enumerations_have_the_values_that_the_peer_reports() -> None:
 
 
 async def test_conditions_on_a_view_reach_its_scan(server: Server) -> None:
-    sql = "SELECT * FROM recent_tasks WHERE namespace LIKE 'shop.%' AND 'ada' MEMBER OF (argument_values)"
+    sql = "SELECT * FROM all_tasks WHERE namespace LIKE 'shop.%' AND 'ada' MEMBER OF (argument_values)"
     assert await server.scanned(sql) == SHOPS and await server.scanned(sql, "ann") == ["shop.eu"]
     assert "search index" in str(await server.rows(f"EXPLAIN {sql}"))
     add_tasks(server.machine, [NewTask("a", deliver_at_us=NOW_US)] * 1_000)
-    first_page = await server.run("SELECT * FROM recent_tasks LIMIT 10")
+    first_page = await server.run("SELECT * FROM all_tasks LIMIT 10")
     assert len(await rows_of(first_page)) == 10 and first_page.scanned_rows() < 1_000

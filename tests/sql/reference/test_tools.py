@@ -20,20 +20,22 @@ from tests.sql.front_driver import NOW_US
 from tests.sql.reference.reference_server import ReferenceServer
 from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled_machine, statements
 from z4sql.sql.catalog.catalog import SYSTEM_TABLES
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.statements.frontend import Front
 
 pytestmark = pytest.mark.system
 
 FILLED = {
-    "tasks": "SELECT * FROM tasks WHERE namespace IN ('welcome_emails', 'other')"
-    " AND deliver_at > '2000-01-01'",
+    "tasks": f"SELECT {', '.join(column.name for column in TASKS.columns)} FROM tasks"
+    " WHERE namespace IN ('welcome_emails', 'other') AND deliver_at > '2000-01-01'",
     "namespaces": "SELECT * FROM namespaces",
 }
 NOT_COMPARED = re.compile(
     # Statements that need a binary log or replicas, use older syntax, or are specific to z4.
     r"(?i)\s*(flush|explain|help|prepare|set statement|show (binary|slave|master|replica))\b"
     r"|.*\b(mysql\.proc|show grants|get_lock|explain (extended|partitions)|tx_isolation|tx_read_only|"
-    r"max_statement_time|have_partitioning|savepoint|session_track_system_variables|select \$\$)|.*\{fn ",
+    r"max_statement_time|have_partitioning|savepoint|session_track_system_variables|select \$\$)|.*\{fn "
+    r"|.*`search`",
     re.DOTALL,
 )
 """A pattern for the statements whose results are not compared with MySQL's.
@@ -85,7 +87,7 @@ class Reference:
         self.run("DROP DATABASE IF EXISTS z4")
         listed = await drain(await front.execute(session, "SHOW FULL TABLES"))
         assert listed is not None
-        # Create views last, because they depend on a table, and recent_failures depends on recent_tasks.
+        # Create views last, because they depend on a table, and recent_failures depends on all_tasks.
         for table, _ in sorted(listed[1], key=lambda row: (row[1], row[0] == "recent_failures")):
             displayed = await drain(await front.execute(session, f"SHOW CREATE TABLE z4.{table}"))
             assert displayed is not None
@@ -94,9 +96,10 @@ class Reference:
         for table, query in FILLED.items():
             found = await drain(await front.execute(session, query))
             assert found is not None and found[1]
-            placeholders = ", ".join(["%s"] * len(found[0]))
+            names, placeholders = ", ".join(one.name for one in found[0]), ", ".join(["%s"] * len(found[0]))
+            insert = f"INSERT INTO z4.{table} ({names}) VALUES ({placeholders})"  # noqa: S608
             with self._server.connect() as connection, connection.cursor() as cursor:
-                cursor.executemany(f"INSERT INTO z4.{table} VALUES ({placeholders})", found[1])  # noqa: S608
+                cursor.executemany(insert, found[1])
 
     def run_query(self, statement: Statement) -> QueryOutcome:
         with self._server.connect() as connection, connection.cursor() as cursor:

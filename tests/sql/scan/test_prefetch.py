@@ -118,7 +118,7 @@ async def test_first_troubleshooting_queries_scan_no_tasks(tmp_path: Path, engin
     for sql, path in {
         "SELECT fingerprint, task_name, state, worker, MAX(error), MIN(first_at) FROM recent_failures"
         " GROUP BY 1, 2, 3, 4": "failure summaries",
-        "SELECT task_name, SUM(attempts), COUNT(error_fingerprint), MEDIAN(duration_ms) FROM recent_tasks"
+        "SELECT task_name, SUM(attempts), COUNT(error_fingerprint), MEDIAN(duration_ms) FROM all_tasks"
         " GROUP BY 1": "column cache",
     }.items():
         steps = dict(await service.explain(parse(sql), sql, StatementContext(10**15), True))

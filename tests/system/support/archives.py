@@ -15,6 +15,7 @@ import pymysql
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
+from z4sql.sql.catalog.z4_tables import TASKS
 
 NAMESPACE = "mail/ü=1"
 METADATA = {"user_id": "ada@example.com", "é": "ü", "b": '"', "aa": "", "template": "welcome"}
@@ -66,6 +67,7 @@ def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str
 def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
     archive_three_tasks(peer, location, kind)
     assert query(peer, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
-    live = query(peer, f"SELECT * FROM tasks WHERE {BOUNDS} ORDER BY id")
+    columns = ", ".join(column.name for column in TASKS.columns)
+    live = query(peer, f"SELECT {columns} FROM tasks WHERE {BOUNDS} ORDER BY id")
     assert len(live) == 3
     assert query(peer, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live

@@ -13,6 +13,7 @@ import pytest
 from tests.node import NODE
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.planner import Planner
@@ -169,3 +170,9 @@ def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> No
         (plan,) = planner.plan().references.values()
         assert plan.search and ("last_error" in where) == text.startswith("error:"), text
         assert all(one.from_us == 0 and one.to_us > MAX_DELIVER_AT_US - 1_000 for one in plan.ranges)
+
+
+def test_export_and_task_page_select_every_stored_column(module_dir: Path) -> None:
+    sql = f"SELECT {run_script(module_dir, 'api.js', 'return module.TASK_COLUMNS;', None)} FROM tasks"
+    (block,) = bind(parse(sql), Z4Catalog(), "z4").blocks
+    assert sorted(block.headers) == sorted(column.name for column in TASKS.columns)

@@ -323,7 +323,7 @@ def test_long_names_and_recent_history_are_legible_and_mistakes_are_visible(
     cell = page.locator(".name-cell", has_text=name)
     expect(cell.locator("> *")).to_have_count(2, timeout=HANG_TIMEOUT_S * 1000)
     assert cell.locator("a").evaluate("link => link.scrollWidth <= link.clientWidth")
-    open_view(page, "#/sql?q=" + quote("SELECT id FROM recent_tasks WHERE state = 'failed'"))
+    open_view(page, "#/sql?q=" + quote("SELECT id FROM all_tasks WHERE state = 'failed'"))
     page.get_by_role("button", name="Run").first.click()
     expect(page.get_by_text("Unknown value 'failed' for column 'state'")).to_be_visible()
     cluster.client.namespaces.delete(name)

@@ -31,6 +31,7 @@ _PEERS = 3
 _BATCH_SIZE = 500
 _CALLERS = 4
 _SCREEN_COLUMNS = 100
+_ERROR_LINES = 2
 _INCIDENT_TIMEOUT_S = 120
 
 _FIND_EMAILS = """SELECT id, deliver_at, state FROM tasks
@@ -212,11 +213,12 @@ def _run_queries(port: int, loaded: int, email: str) -> None:
 def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
     print("mysql>", statement.replace("\n", "\n       "))
     output = run_statement(cursor, statement)
-    # The demo must fit on two screens, so it shows only one of the tasks that a statement explains.
+    # The demo must fit on two screens, so it shows only one explained task, and the start of an error.
     rows = re.split(r"\n(?=\*+ \d+\. row)", output)
     shown = next((row for row in rows if expected in row), output)
     for line in (*shown.splitlines(), *["..."] * (shown != output)):
-        print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False))
+        max_lines = _ERROR_LINES if line.startswith("ERROR") else None
+        print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False, max_lines=max_lines))
     if expected not in output:
         raise DemoFailed(f"the result of the last statement lacks {expected!r}")
 
@@ -244,7 +246,7 @@ def run_statement(cursor: Cursor, statement: str) -> str:
 
 def _print_next_steps(cluster: LocalCluster) -> None:
     peer = cluster.peers[0]
-    print("\n5. Connect as root, without a password, and open the view recent_tasks.")
+    print("\n5. Connect as root, without a password, and open the view all_tasks.")
     print(f"Shell:    mysql -h 127.0.0.1 -P {peer.ports.sql} -u root z4 --auto-vertical-output")
     print(f"DBeaver:  jdbc:mysql://127.0.0.1:{peer.ports.sql}/z4?connectionTimeZone=UTC")
     print(f"Console:  http://{peer.service_address}/")

@@ -17,7 +17,7 @@ from typing import Final, Self, TypeAlias, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.catalog.views import View
+from z4sql.sql.catalog.views import SEARCH, View
 from z4sql.sql.context import Catalog
 from z4sql.sql.errors import (
     NoDatabase,
@@ -29,6 +29,7 @@ from z4sql.sql.errors import (
 )
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.nodes import (
+    aggregates,
     column_header,
     has_aggregate,
     join_with_and,
@@ -146,6 +147,8 @@ class TableReference(_Shared):
     """Whether the table is on the nullable side of an outer join."""
     engine_alias: str = ""
     """The table's alias in the generated SQL. It is unique in the statement, so no subquery can shadow it."""
+    invisible: frozenset[str] = frozenset()
+    """The `columns` that ``*`` and NATURAL JOIN omit."""
 
     def __post_init__(self) -> None:
         self.engine_alias = self.alias
@@ -156,7 +159,7 @@ class TableReference(_Shared):
 
     @property
     def visible(self) -> list[BoundColumn]:
-        """All of the table's columns, in the order in which ``*`` expands them."""
+        """The columns that a query can name, apart from `computed`, in the order in which ``*`` uses them."""
         return [BoundColumn(self, name) for name in self.columns]
 
     @property
@@ -180,6 +183,10 @@ class BoundColumn(_Shared):
 
     table: TableReference
     name: str
+
+    @property
+    def is_in_star(self) -> bool:
+        return self.name not in self.table.invisible
 
 
 @dataclass(slots=True, frozen=True)
@@ -600,7 +607,7 @@ class _Binder:
             block.from_, block.tables = item, item.tables
         for at, listed in enumerate(select.expressions):
             if isinstance(listed, (exp.Star, exp.Column)) and listed.is_star:
-                columns = _expand_star(listed, names)
+                columns = [column for column in _expand_star(listed, names) if column.is_in_star]
                 block.headers += [column.name for column in columns]
                 block.items += map(build_column_node, columns)
                 continue
@@ -609,6 +616,7 @@ class _Binder:
                 block.named.setdefault(listed.alias_or_name.lower(), []).append(len(block.items))
             block.headers.append(_header(select, at))
             block.items.append(listed.unalias())
+        _add_search_order(block)
         where, group, having, order = map(select.args.get, ("where", "group", "having", "order"))
         if where is not None:
             self._expression(where, replace(names, clause="where clause"))
@@ -725,12 +733,16 @@ class _Binder:
             return reference
         definition = self._definition(node)
         columns = tuple(column.name for column in definition.columns)
-        view = None
+        view, invisible = None, definition.invisible
         if isinstance(definition, View):
             view, definition = definition, definition.base
+            omitted = tuple(column.name for column in definition.columns if column.name not in columns)
+            columns, invisible = columns + omitted, invisible.union(omitted)
         relation = f"{definition.name.lower()}_{len(self.tables) + 1}"
         self.tables.append(
-            TableReference(alias, node, block, columns, definition, relation=relation, view=view)
+            TableReference(
+                alias, node, block, columns, definition, relation=relation, view=view, invisible=invisible
+            )
         )
         return self.tables[-1]
 
@@ -785,6 +797,16 @@ class _Binder:
             seen = _NameScope(names.block, join.tables, join.visible, names.outer, clause="on clause")
             self._expression(join.on, seen)
         return join
+
+
+def _add_search_order(block: QueryBlock) -> None:
+    """Sort the rows of the table ``search`` if the SELECT lists them without an ORDER BY clause."""
+    select, table = block.select, next((one for one in block.tables if one.view is SEARCH), None)
+    if table is None or select.args.get("order") or select.args.get("distinct") or aggregates(select):
+        return
+    state, *others = (build_column_node(BoundColumn(table, name)) for name in ("state", "deliver_at", "id"))
+    keys = (exp.EQ(this=state, expression=exp.Literal.string("done")), *others)
+    select.set("order", exp.Order(expressions=[exp.Ordered(this=key, nulls_first=True) for key in keys]))
 
 
 def _derive(table: TableReference, arms: Sequence[QueryBlock]) -> None:
@@ -885,8 +907,8 @@ def is_same_expression(one: exp.Expression, other: exp.Expression) -> bool:
 
 
 def _shared(left: FromItem, right: FromItem) -> list[str]:
-    earlier = {column.name.lower() for column in left.visible}
-    return [column.name for column in right.visible if column.name.lower() in earlier]
+    earlier = {column.name.lower() for column in left.visible if column.is_in_star}
+    return [column.name for column in right.visible if column.is_in_star and column.name.lower() in earlier]
 
 
 def _common(side: FromItem, name: str) -> BoundColumn:
@@ -911,7 +933,7 @@ def build_column_node(column: BoundColumn) -> exp.Column:
 
 
 def _expand_star(star: exp.Expression, names: _NameScope) -> Sequence[BoundColumn]:
-    """Return the columns that ``*`` or ``table.*`` expands to."""
+    """Return the columns that ``*`` or ``table.*`` covers, including the invisible ones."""
     if isinstance(star, exp.Column):
         table = _find_by_name({each.alias: each for each in names.tables}, star.table)
         if table is None:

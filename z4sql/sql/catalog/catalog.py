@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import Final
 
 from z4sql.sql.catalog.definitions import read_tables
-from z4sql.sql.catalog.views import build_views
+from z4sql.sql.catalog.views import ALL_TASKS, SEARCH, build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TABLE_ALIASES, TABLES
 from z4sql.sql.values.types import TableDefinition
 
@@ -52,7 +52,7 @@ class Z4Catalog:
 
     def __init__(self, *, has_archive: bool = False, recent_hours: int = 0) -> None:
         """Build the catalog. It includes the table ``archived_tasks`` only if ``has_archive`` is true."""
-        own = (*TABLES, *build_views(recent_hours), *[ARCHIVED_TASKS] * has_archive)
+        own = (SEARCH, *TABLES, *build_views(recent_hours), *[ARCHIVED_TASKS] * has_archive)
         self._tables = {**SYSTEM_TABLES, DATABASE: own}
         self._by_name = {
             (database, table.name.lower()): table
@@ -61,6 +61,8 @@ class Z4Catalog:
         }
         for alias, name in TABLE_ALIASES.items():
             self._by_name[DATABASE, alias] = self._by_name[DATABASE, name]
+        # This former view is not listed. It differs from all_tasks only if a window is configured.
+        self._by_name[DATABASE, "recent_tasks"] = replace(ALL_TASKS, window_hours=recent_hours)
 
     def databases(self) -> list[str]:
         """Return the database names, sorted as in SHOW DATABASES."""

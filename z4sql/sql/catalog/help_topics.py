@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.views import View
+from z4sql.sql.catalog.views import SEARCH, View
 from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.values.like_patterns import LikePattern
+from z4sql.sql.values.types import ColumnDefinition
 
 
 class HelpTopic(NamedTuple):
@@ -20,11 +21,12 @@ class HelpTopic(NamedTuple):
     example: str
 
 
-FIND_TASKS: Final = """\
-SELECT task_name, IFNULL(NULLIF(arguments, ''), metadata) AS input, state, explanation
-FROM recent_tasks
-WHERE LOWER('{value}') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at"""
-"""The statement that finds tasks by an argument or a metadata value. Completed tasks come last.
+def _describe_columns(columns: Iterable[ColumnDefinition]) -> str:
+    return "".join(f"  {column.name:24} {column.comment}\n" for column in columns)
+
+
+FIND_TASKS: Final = "SELECT * FROM search WHERE value = '{value}'"
+"""The statement that finds and explains tasks.
 
 It has no LIMIT, because any order would then hide some task that the reader might be looking for.
 """
@@ -34,8 +36,8 @@ BOUNDS: Final = HelpTopic(
     """\
 A query on tasks, task_events, task_failures or task_steps must select namespaces, and
 either a range of deliver_at or task IDs. Otherwise, it fails with error 1104.
-Views such as recent_tasks need no bounds. Neither does a table that is joined to a view
-or to a bounded table on the namespace and the task ID.
+The table search and views such as all_tasks need no bounds. Neither does a table that is
+joined to one of them, or to a bounded table, on the namespace and the task ID.
 The bounds that error 1104 suggests omit other namespaces and older tasks, so edit them as
 needed. To read everything, use the bounds of the second example. Such a query fails once
 it exceeds the peer's Z4_SQL_STATEMENT_TIMEOUT or Z4_SQL_MAX_SCANNED_ROWS.
@@ -55,8 +57,8 @@ RECIPES: Final = HelpTopic(
     "recipes",
     """\
 These queries explain the tasks of one customer, group failures by their cause, and list
-the conditions that need attention. The column explanation is expensive, so SELECT * and
-DESCRIBE omit it. Select it by name, and only for the tasks that you are investigating.
+the conditions that need attention. The column explanation is expensive, so only the table
+search shows it. Elsewhere, select it by name, for the tasks that you are investigating.
 """,
     FIND_TASKS.format(value="ada@example.com")
     + """;
@@ -67,12 +69,28 @@ GROUP BY fingerprint ORDER BY tasks DESC LIMIT 10;
 SELECT kind, message FROM alerts;
 """,
 )
+SEARCHING: Final = HelpTopic(
+    SEARCH.name,
+    """\
+Find a task by one of its values, in any letter case, and explain why it failed or waits.
+The table covers every namespace that you may read, and has one row for each task.
+Without ORDER BY, completed tasks come last, and the others are ordered by due time.
+"""
+    + _describe_columns(SEARCH.columns),
+    FIND_TASKS.format(value="ada@example.com")
+    + """;
+
+SELECT * FROM search WHERE value IN (42, 'order-42') AND state = 'dead';
+
+SELECT id, value, input FROM search WHERE value LIKE 'ada%' LIMIT 20;
+""",
+)
 
 
 def list_help_topics(catalog: Z4Catalog) -> list[HelpTopic]:
     """Return the topics in the table of contents, sorted by name."""
     tables = "".join(f"{table.name:18} {table.comment}\n" for table in catalog.tables(DATABASE))
-    return [BOUNDS, RECIPES, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
+    return [BOUNDS, RECIPES, SEARCHING, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
 
 
 def find_help_topics(catalog: Z4Catalog, search: str) -> list[HelpTopic]:
@@ -83,7 +101,7 @@ def find_help_topics(catalog: Z4Catalog, search: str) -> list[HelpTopic]:
     topics, search = list_help_topics(catalog), search.lower()
     if search == "contents":
         return topics
-    topics += _describe_names(catalog)
+    topics += (topic for topic in _describe_names(catalog) if topic.name != SEARCHING.name)
     pattern = LikePattern(search, "\\")
     return [topic for topic in topics if pattern.matches(topic.name)] or [
         topic for topic in topics if f" {search}" in f" {topic.name} {topic.description}".lower()
@@ -95,19 +113,20 @@ def _describe_names(catalog: Z4Catalog) -> Iterator[HelpTopic]:
     tables: dict[str, str] = {}
     meanings: dict[str, dict[str, list[str]]] = {}
     for table in catalog.tables(DATABASE):
-        tables[table.name] = f"{table.comment}\n"
-        unlisted = (table.base if isinstance(table, View) else table).unlisted
-        for column in (*table.columns, *table.computed, *unlisted):
-            tables[table.name] += f"  {column.name:24} {column.comment}\n"
+        unlisted = (table.base if isinstance(table, View) and table.view else table).unlisted
+        listed = (*table.columns, *table.computed, *unlisted)
+        tables[table.name] = f"{table.comment}\n{_describe_columns(listed)}"
+        for column in listed:
             meanings.setdefault(column.name, {}).setdefault(column.comment, []).append(table.name)
     for name in sorted({*tables, *meanings}):
         columns = (
             f"Column of {', '.join(owners)}:\n  {comment}\n"
             for comment, owners in meanings.get(name, {}).items()
         )
-        examples = (
-            f"{query.strip()}\n"
-            for query in RECIPES.example.split("\n\n")
-            if name in re.findall(r"\w+", query)
+        # The first recipe is the search, which selects its columns without naming them.
+        search, *others = RECIPES.example.split("\n\n")
+        queries = (
+            [search] if SEARCH.column(name) else [one for one in others if name in re.findall(r"\w+", one)]
         )
-        yield HelpTopic(name, tables.get(name, "") + "".join(columns), next(examples, ""))
+        example = f"{queries[0].strip()}\n" if queries else ""
+        yield HelpTopic(name, tables.get(name, "") + "".join(columns), example)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
-from z4sql.sql.catalog.z4_tables import DATABASE, TASK_FAILURES, TASKS
+from z4sql.sql.catalog.z4_tables import DATABASE, SEARCH_ADDITIONS, TASK_FAILURES, TASKS
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.formats.record import STATE_NAMES, State
@@ -25,7 +25,7 @@ _LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_j
 
 @dataclass(slots=True, frozen=True, kw_only=True)
 class View(TableDefinition):
-    """A view that selects the rows of ``base`` either by their recency or by their state.
+    """A view that selects the rows of ``base`` by their recency or by their state, or else all of them.
 
     Attributes:
         window_hours: The maximum time since a finished task's ``finished_at``, or 0 for no maximum.
@@ -58,7 +58,7 @@ class View(TableDefinition):
         select = f"select {columns} from {table}"  # noqa: S608 - displayed
         is_recent = f"(`finished_at` is null or `finished_at` >= (now() - interval {self.window_hours} hour))"
         if self.base is TASK_FAILURES:
-            terms = [f"`task_id` in (select `id` from `z4`.`recent_tasks` where {is_recent})"]  # noqa: S608
+            terms = [f"`task_id` in (select `id` from `z4`.`all_tasks` where {is_recent})"]  # noqa: S608
         elif not self.states:
             return f"{select} where {is_recent}" if self.window_hours else select
         else:
@@ -88,18 +88,36 @@ STATE_VIEWS: Final = {
         ("finished_last", _FINISHED, "finished_at", "Finished tasks, regardless of their outcome"),
     )
 }
-RECENT_VIEWS: Final = {TASKS.name: "recent_tasks", TASK_FAILURES.name: "recent_failures"}
-"""The names of the views of recent tasks, keyed by the name of their base table."""
+ALL_TASKS: Final = _define("all_tasks", "All stored tasks")
+BROWSING_VIEWS: Final = {TASKS.name: ALL_TASKS.name, TASK_FAILURES.name: "recent_failures"}
+"""The names of the views in which to browse a table, keyed by the name of that table."""
+VALUE: Final = "value"
+_SEARCH_COLUMNS: Final = (
+    *("namespace", "id", "task_name", "input", "state", "deliver_at", "attempts", "explanation", VALUE),
+)
+
+
+def _define_search() -> View:
+    base = replace(TASKS, unlisted=(*TASKS.unlisted, *SEARCH_ADDITIONS.columns))
+    columns = tuple(replace(column, key="") for name in _SEARCH_COLUMNS if (column := base.column(name)))
+    comment = SEARCH_ADDITIONS.comment
+    return View(
+        DATABASE, SEARCH_ADDITIONS.name, columns, comment=comment, invisible=frozenset({VALUE}), base=base
+    )
+
+
+SEARCH: Final = _define_search()
+"""The view that finds tasks by value. See `z4sql.sql.binder.value_matches`.
+
+Clients see it as a table, because MySQL's views have neither a comment nor invisible columns.
+"""
 
 
 def build_views(recent_hours: int = 0) -> list[View]:
-    """Return all views. The recent ones omit the tasks that finished more than ``recent_hours`` ago.
-
-    If that is 0, ``recent_tasks`` omits nothing, and ``recent_failures`` covers `DEFAULT_RECENT_HOURS`.
-    """
+    """Return all listed views. ``recent_failures`` covers ``recent_hours``, or a default if that is 0."""
     hours = recent_hours or DEFAULT_RECENT_HOURS
     condition = f"that are unfinished, or finished in the last {hours} hours"
-    tasks = _define(RECENT_VIEWS[TASKS.name], f"Tasks {condition}" if recent_hours else "All stored tasks")
-    failures = _define(RECENT_VIEWS[TASK_FAILURES.name], f"Failures of the tasks {condition}", TASK_FAILURES)
-    recent = replace(tasks, window_hours=recent_hours), replace(failures, window_hours=hours)
-    return [*recent, *STATE_VIEWS.values()]
+    failures = _define(
+        BROWSING_VIEWS[TASK_FAILURES.name], f"Failures of the tasks {condition}", TASK_FAILURES
+    )
+    return [ALL_TASKS, replace(failures, window_hours=hours), *STATE_VIEWS.values()]

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from z4sql.sql.lowering.explanations import explain_key
-from z4sql.sql.lowering.tree import Constant, Node, call, sql
+from z4sql.sql.lowering.tree import Constant, Node, call, comma_list, sql
+from z4sql.sql.lowering.typed import Typed, as_text
 
 PAYLOAD_COLUMNS: Final = frozenset(
-    {"arguments", "argument_values", "keywords", "payload_json", "result_json", "value_json"}
+    {"arguments", "argument_values", "input", "keywords", "payload_json", "result_json", "value_json"}
 )
 """The computed columns that parse the payload or another stored document."""
 
@@ -37,6 +38,10 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             return sql("lower(my_keywords({}, {}::varchar))::json", read("payload"), read("metadata"))
         case "arguments":
             return call("my_arguments", read("payload"))
+        case "input":
+            return sql(
+                "coalesce(nullif({}, ''), {}::varchar)", compute_column("arguments", read), read("metadata")
+            )
         case "result_json":
             return sql("{}::json", call("my_payload_json", read("result")))
         case "value_json":
@@ -44,3 +49,17 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
         case "argument_values" | "payload_json":
             return sql("{}::json", call(f"my_{name}", read("payload")))
     raise NotImplementedError(f"the computed column {name} has no expression")
+
+
+def list_values(read: Callable[[str], Node]) -> Node:
+    """Return the DuckDB list of the lowercase strings by which the table ``search`` finds a task."""
+    keys = comma_list(sql("lower({}::varchar)", read(name)) for name in ("id", "unique_key", "request_id"))
+    return sql("list_concat({}::varchar[], list_value({}))", compute_column("keywords", read), keys)
+
+
+def compare_value(constants: Sequence[Typed], *, is_pattern: bool) -> Node:
+    """Return a condition on ``value_``, which is the parameter of a lambda function over `list_values`."""
+    texts = [sql("lower({}::varchar)", as_text(constant)) for constant in constants]
+    if is_pattern:
+        return sql("(value_ like my_pattern({0}, {1}) escape {1})", *texts, Constant("\\"))
+    return sql("(value_ in ({}))", comma_list(texts))

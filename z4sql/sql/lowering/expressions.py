@@ -20,13 +20,15 @@ from z4sql.sql.binder.bind import (
     list_item,
 )
 from z4sql.sql.binder.expression_types import Rule, Types, define
+from z4sql.sql.binder.value_matches import ValueMatch, find_matches, parse_match
+from z4sql.sql.catalog.views import SEARCH, VALUE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.lowering.computed_columns import compute_column
+from z4sql.sql.lowering.computed_columns import compare_value, compute_column, list_values
 from z4sql.sql.lowering.explanations import explain_key, has_explanation
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
-from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
+from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, to_datetime, to_local, with_arguments_once
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.values.types import Kind, SqlType, TableDefinition
@@ -281,7 +283,7 @@ class Lowering:
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=ErrorCode.STACK_OVERRUN_NEED_MORE)
-        result = handler(self, node)
+        result = self._lower_match(node) or handler(self, node)
         self.depth -= 1
         lowered = result if isinstance(result, Typed) else Typed(result, self.result_type)
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
@@ -293,6 +295,24 @@ class Lowering:
                 del self.scopes[-1].ungrouped[ungrouped_count:]
                 return grouped.after_grouping
         return lowered
+
+    def _lower_match(self, node: exp.Expression) -> Node | None:
+        """Translate ``node`` if it is a match on the table ``search``, and return None otherwise."""
+        match = parse_match(node)
+        # After grouping, `value` is the key of the group.
+        if match is None or (self.scopes[-1].aggregated and not self.in_aggregate):
+            return None
+        values = list_values(partial(self.read_stored, match.table))
+        return sql("list_bool_or(list_transform({}, lambda value_: {}))", values, self._compare_value(match))
+
+    def _find_matching_value(self, table: TableReference) -> Node:
+        """Return the first of a task's values that satisfies a match on ``table``."""
+        condition = join_operands(" or ", ["false", *map(self._compare_value, find_matches(table))])
+        values = list_values(partial(self.read_stored, table))
+        return sql("list_extract(list_filter({}, lambda value_: {}), 1)", values, condition)
+
+    def _compare_value(self, match: ValueMatch) -> Node:
+        return compare_value(list(map(self.expression, match.constants)), is_pattern=match.is_pattern)
 
     def _lower_list_item(self, item: ListItem) -> Typed:
         """Translate a reference to a select list item of this query or of an enclosing query."""
@@ -312,7 +332,9 @@ class Lowering:
         if column in self.columns:
             return self.columns[column]
         node: Node = Column(column.table.engine_alias, column.name)
-        if column in column.table.computed:
+        if column.table.view is SEARCH and column.name == VALUE:
+            node = self._find_matching_value(column.table)
+        elif column in column.table.computed:
             node = compute_column(column.name, partial(self.read_stored, column.table))
             self.has_explanations |= has_explanation(node)
         elif column in self.task_keys:

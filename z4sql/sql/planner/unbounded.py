@@ -10,7 +10,8 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import BoundQuery, Join, TableReference
-from z4sql.sql.catalog.views import RECENT_VIEWS, View
+from z4sql.sql.catalog.help_topics import FIND_TASKS
+from z4sql.sql.catalog.views import BROWSING_VIEWS, View
 from z4sql.sql.errors import Unbounded
 from z4sql.sql.parser.nodes import SOURCE_SPAN
 from z4sql.sql.parser.tokens import RESERVED_KEYWORDS
@@ -18,6 +19,7 @@ from z4sql.sql.planner.predicates import DELIVER_AT
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 SUGGESTED_RANGE: Final = "deliver_at >= NOW() - INTERVAL 7 DAY"
+_EXAMPLE_SEARCH: Final = FIND_TASKS.format(value="ada@example.com")
 _MAX_MESSAGE_BYTES: Final = 511
 """The length at which MySQL's client library truncates an error message."""
 _MAX_ALIAS_CHARS: Final = 32
@@ -98,20 +100,31 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
         others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
         corrected = _apply_edits(text, _edits(references))
     advice = ". See HELP 'bounds'"
-    view = bound.catalog.table(table.database, RECENT_VIEWS.get(table.name, ""))
+    view = bound.catalog.table(table.database, BROWSING_VIEWS.get(table.name, ""))
     if isinstance(view, View) and DELIVER_AT in first.missing:
         advice = f". To browse, open the view {view.name}{advice}"
     advice = f". Any suggested namespace or range is an example to edit{advice}"
+    search = f". To find a task by a value or ID, run {_EXAMPLE_SEARCH}"
     query = f". Suggested query: {corrected}" if corrected else ""
-    messages = (
-        problem + branches + example + others + advice + query,
-        problem + branches + advice + query,
-        problem + branches + example + others + advice,
-        problem + example + advice,
-        problem + advice,
+    parts = (
+        (branches + example + others, query),
+        (branches, query),
+        (branches + example + others, ""),
+        (example, ""),
+        ("", ""),
     )
+    messages = (problem + one + hint + advice + other for one, other in parts for hint in (search, ""))
     fitting = (one for one in messages if len(one.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)
+
+
+def invalid_search() -> Unbounded:
+    """Create MySQL error 1104 for a query on the table ``search`` without a valid condition on its value."""
+    return Unbounded(
+        "Query on 'search' requires a filter that compares the column value itself with constants, using =, "
+        f"IN or LIKE without COLLATE or ESCAPE. Letter case is ignored. For example: {_EXAMPLE_SEARCH}. "
+        "To browse, open the view all_tasks. See HELP 'search'"
+    )
 
 
 def _apply_edits(text: str, edits: Sequence[tuple[int, int, str]]) -> str:
@@ -159,7 +172,10 @@ def _list_hidden_columns(table: TableReference) -> list[str]:
         for column in table.block.select.find_all(exp.Column)
         if column.table.lower() in ("", table.alias.lower())
     }
-    return sorted(name for name in names.difference(table.columns) if table.column(name) is not None)
+    joins = table.block.select.find_all(exp.Join)
+    names.update(one.name.lower() for join in joins for one in join.args.get("using") or ())
+    in_star = {column.name for column in table.visible if column.is_in_star}
+    return sorted(name for name in names - in_star if table.column(name) is not None)
 
 
 def _owner(table: TableReference) -> exp.Expression | None:

@@ -367,7 +367,7 @@ class Show:
         if kind in NO_SUCH_PROGRAM:
             raise NO_SUCH_PROGRAM[kind](name)
         table = self.table(database, name)
-        if isinstance(table, View):
+        if isinstance(table, View) and table.view:
             return _create_view(table)
         if kind == "VIEW":
             raise mysql_error(ErrorCode.WRONG_OBJECT, table.database, table.name)
@@ -452,7 +452,8 @@ def quoted(name: str) -> str:
 def create_table(table: TableDefinition) -> str:
     """Return the CREATE TABLE statement for `table`, as MySQL's SHOW CREATE TABLE formats it."""
     lines = [
-        _column(column, is_invisible=column in table.computed) for column in (*table.columns, *table.computed)
+        _column(column, is_invisible=table.is_invisible(column))
+        for column in (*table.columns, *table.computed)
     ]
     for name, unique, columns in table.keys:
         names = ",".join(quoted(column) for column in columns)

@@ -141,7 +141,7 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
         *("def", table.database, table.name, column.name, position, None),
         *("YES" if column.nullable else "NO", data_type, characters, octets, digits, scale, fraction),
         *(None if collation is None else collation.partition("_")[0], collation, column.column_type),
-        *(column.key, "INVISIBLE" if column in table.computed else "", "select", column.comment, "", None),
+        *(column.key, "INVISIBLE" if table.is_invisible(column) else "", "select", column.comment, "", None),
     )
 
 
@@ -177,7 +177,7 @@ def _plugins(_: Z4Catalog) -> Iterator[Row]:
 
 def _views(catalog: Z4Catalog) -> Iterator[Row]:
     for view in catalog.tables(DATABASE):
-        if isinstance(view, View):
+        if isinstance(view, View) and view.view:
             named = ("def", DATABASE, view.name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""))
             yield *named, "INVOKER", "utf8mb4", Collation.AI_CI.value
 

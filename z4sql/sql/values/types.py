@@ -158,6 +158,8 @@ class TableDefinition:
     """
     comment: str = ""
     aliases: dict[str, str] = field(default_factory=dict, hash=False)
+    invisible: frozenset[str] = frozenset()
+    """The names of the `columns` that ``SELECT *`` omits. MySQL manual: Invisible Columns."""
     computed: tuple[ColumnDefinition, ...] = ()
     """The columns whose values are derived from other columns at query time.
 
@@ -177,6 +179,10 @@ class TableDefinition:
     is_public: bool = False
     has_row_limit: bool = False
     """Whether the reader limits the rows, after applying the grants and the query's namespace filter."""
+
+    def is_invisible(self, column: ColumnDefinition) -> bool:
+        """Return whether ``SELECT *`` omits a column that the catalog lists."""
+        return column.name in self.invisible or column in self.computed
 
     def column(self, name: str) -> ColumnDefinition | None:
         """Return the column with this name or alias, ignoring case, or None if there is none."""

@@ -2,7 +2,7 @@
 
 import { showDialog, h, reasonField } from "./dom.js";
 import { download } from "./download.js";
-import { LONG_TIMEOUT_MS, call, placeholders, queryRows } from "./api.js";
+import { LONG_TIMEOUT_MS, TASK_COLUMNS, call, placeholders, queryRows } from "./api.js";
 import { stateFilter, fetchTasks } from "./search.js";
 import { formatCount, plural, parseTimestamp } from "./times.js";
 
@@ -146,7 +146,7 @@ export async function formatTasks(tasks) {
     let left = batch;
     while (left.length) {
       const page = await queryRows(
-        `SELECT * FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
+        `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace = ? AND id IN (${placeholders(left)}) ORDER BY id`,
         [left[0].namespace, ...left.map(({ id }) => id)],
         { timeout_ms: LONG_TIMEOUT_MS },
       );

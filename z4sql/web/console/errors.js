@@ -206,7 +206,7 @@ async function fetchWorkers(failures, fingerprint) {
     names = found.map(({ namespace }) => namespace),
     [clauses, params] = failures.clauses([fingerprint]),
     { bounds, boundParams, recentFilter } = failures.search,
-    onlyRecent = recentFilter ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM recent_tasks WHERE namespace IN (${placeholders(names)})${recentFilter})` : "";
+    onlyRecent = recentFilter ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM all_tasks WHERE namespace IN (${placeholders(names)})${recentFilter})` : "";
   if (!found.length) return found;
   return queryRows(
     `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})

@@ -7,11 +7,9 @@ import { LONG_TIMEOUT_MS, call, queryRows, runQuery, abortViewRequests, decodeTe
 import { formatCount, plural } from "./times.js";
 
 const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY";
+const FIND_TASKS = "SELECT * FROM search WHERE value = 'ada@example.com'";
 const exampleQueries = (name) => [
-  [
-    "Find a user's tasks",
-    `SELECT task_name, IFNULL(NULLIF(arguments, ''), metadata) AS input, state, explanation\nFROM recent_tasks\nWHERE LOWER('ada@example.com') MEMBER OF (keywords) ORDER BY state = 'done', deliver_at`,
-  ],
+  ["Find a user's tasks", FIND_TASKS],
   [
     "List overdue tasks",
     `SELECT id, next_attempt_at, TIMESTAMPDIFF(SECOND, next_attempt_at, NOW()) AS overdue_s\nFROM tasks\nWHERE namespace = '${name}' AND deliver_at <= NOW(6)\n  AND state = 'scheduled' AND next_attempt_at <= NOW(6)\nORDER BY next_attempt_at LIMIT 50`,
@@ -60,7 +58,9 @@ export async function sqlView({ query: params }, { session, copy }) {
   const name = (first?.name ?? "welcome_emails").replaceAll("'", "''"),
     examples = exampleQueries(name);
   const previewQuery = (table_, tableColumns) =>
-    `SELECT * FROM ${table_}${kindOf.get(table_) && tableColumns.some(({ c }) => c === "deliver_at") ? `\nWHERE namespace = '${name}' AND ${TIME_RANGE}` : ""} LIMIT 100`;
+    table_ === "search"
+      ? FIND_TASKS
+      : `SELECT * FROM ${table_}${kindOf.get(table_) && tableColumns.some(({ c }) => c === "deliver_at") ? `\nWHERE namespace = '${name}' AND ${TIME_RANGE}` : ""} LIMIT 100`;
   const field = createEditor(params.get("q") ?? draft ?? examples[3][1], {
     onChange: (text) => {
       draft = text;

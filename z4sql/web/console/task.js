@@ -18,7 +18,16 @@ import {
 } from "./dom.js";
 import { failureOutput } from "./errors.js";
 import { encodeListItem, toError, toNamespace, toTask, toTasks } from "./links.js";
-import { encodeBase64, decodeBytes, call, fetchExplanation, inlineParams, queryRows, decodeText } from "./api.js";
+import {
+  TASK_COLUMNS,
+  encodeBase64,
+  decodeBytes,
+  call,
+  fetchExplanation,
+  inlineParams,
+  queryRows,
+  decodeText,
+} from "./api.js";
 import { missingTaskView } from "./missing.js";
 import { displayed } from "./patch.js";
 import { relatedPanel } from "./related.js";
@@ -39,7 +48,7 @@ import {
   zoneName,
 } from "./times.js";
 
-const TASK_QUERY = "SELECT task_name, arguments, tasks.* FROM tasks WHERE namespace = ? AND id = ?";
+const TASK_QUERY = `SELECT task_name, arguments, ${TASK_COLUMNS}\nFROM tasks WHERE namespace = ? AND id = ?`;
 // The changes that can affect a task but are not among its events. An outage belongs to no namespace.
 const OTHER_CHANGES = `(namespace = ? OR namespace IS NULL) AND (task_id = ? AND kind IN ('skipped', 'replaced')
     OR kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up', 'outage') AND at BETWEEN ? AND ?)`;

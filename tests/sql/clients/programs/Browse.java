@@ -4,7 +4,7 @@ import java.sql.*;
 public class Browse {
     public static void main(String[] arguments) throws SQLException {
         try (Connection connection = DriverManager.getConnection(arguments[0], "root", "")) {
-            ResultSet rows = connection.createStatement().executeQuery("SELECT * FROM recent_tasks");
+            ResultSet rows = connection.createStatement().executeQuery("SELECT * FROM all_tasks");
             while (rows.next()) System.out.println(rows.getString("arguments"));
         }
     }

@@ -24,6 +24,7 @@ _NOT_VERBATIM: Final = re.compile(r"-?(?:i?n?f?|[0-9]*(?:\.[0-9]*)?(?:e?[-+]?[0-
 _COLUMNS: Final = {
     TermSource.FIELDS: ("metadata", *INDEXED_COLUMNS),
     TermSource.NAME: ("metadata", "namespace"),
+    TermSource.ID: ("id",),
     TermSource.ERROR: ("last_error",),
     TermSource.ARGUMENTS: ("payload",),
     TermSource.PAYLOAD: ("payload",),

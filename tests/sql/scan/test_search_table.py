@@ -1,0 +1,218 @@
+"""Tests that the table ``search`` finds every task that has a value, or else fails with a remedy."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.sql.scan.test_search_index import FIRST_US, World
+from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
+from tests.sql.service import run_query
+from tests.tasks.search_index import catch_up
+from z4sql.access.users import Grant
+from z4sql.sql.context import StatementContext
+from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.sql.parser.grammar import parse
+from z4sql.tasks.formats import runs
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.search import count_pending
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    with closing(World(tmp_path)) as created:
+        yield created
+
+
+@pytest.fixture(scope="module")
+def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+    with closing(World(tmp_path_factory.mktemp("orders"))) as created:
+        created.create_orders()
+        created.create(NewTask("c", {"k": "x" * 900}, b'[-7, -2.5, true, ""]', FIRST_US, request_id="Once"))
+        yield created
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.long_after(1)
+@pytest.mark.system
+async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_change(
+    world: World, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """The store first has no index, then an incomplete one, and then a complete one."""
+    prefer_index(monkeypatch)
+    monkeypatch.setattr(runs, "RUN_SLOTS", 16)
+    choose, found_by_index = random.Random(seed), 0
+    for step in range(40):
+        text, argument = choose.choice(VALUES), choose.choice(SCALARS)
+        world.write_randomly(choose, text, argument)
+        world.create(NewTask(choose.choice("abc"), unique_key=f"Key {step}"))
+        if step == 3:
+            world.log.execute_command(world.machine, world.log.builder.start_index(b"secret"))
+        if step and step % 8 == 0:
+            catch_up(world.machine, world.log)
+        ids = [str(row[0]) for row in await run_query(world.plain, "SELECT id FROM all_tasks")]
+        spelled = argument.replace("\ud800", "?") if isinstance(argument, str) else json.dumps(argument)
+        candidates = (text, spelled, choose.choice(ids), choose.choice(ids), f"key {step // 2}")
+        values = [
+            quote(choose.choice((one, one.upper(), one.lower())))
+            for one in choose.sample(candidates, choose.randint(1, 3))
+        ]
+        expected = " OR ".join(
+            f"LOWER({one}) MEMBER OF (keywords)"
+            f" OR LOWER({one}) IN (LOWER(id), LOWER(unique_key), LOWER(request_id))"
+            for one in values
+        )
+        condition = choose.choice(
+            (f"value IN ({', '.join(values)})", " OR ".join(f"{one} = value" for one in values))
+        )
+        context = StatementContext(world.log.now_us, grant=Grant(choose.choice((("*",), ("a", "c")))))
+        outcome = await world.compare(f"SELECT namespace, id, input FROM search WHERE {condition}", context)
+        sql = (
+            "SELECT namespace, id, IFNULL(NULLIF(arguments, ''), metadata) FROM all_tasks"
+            f" WHERE {expected} ORDER BY state = 'done', deliver_at, id"
+        )
+        assert outcome.rows == await run_query(world.plain, sql, context), condition
+        assert all(context.grant.allows(str(row[0])) for row in outcome.rows)
+        found_by_index += outcome.used_index and bool(outcome.rows)
+    assert found_by_index >= 12
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "value = 'ANA7'",
+        "('ana7') <=> (Value)",
+        "value = LOWER('Ana7')",
+        "value = 42",
+        "value = 42.0e0",
+        "value = -7",
+        "value = -2.5",
+        "value = TRUE",
+        "value = ''",
+        f"value = '{'X' * 900}'",
+        "value IN ('Ana7', 7, NULL, 'absent')",
+        "value = 'absent' OR value = 'Ana7'",
+        "value = 'free' AND value = 'Ana7'",
+        "value = 'ana7' AND NOT value = 'r8' AND state = 'scheduled' AND created_at IS NOT NULL",
+        "value = 'VISIT'",
+        "value = 'once'",
+        "value = '{id}'",
+        "value = LOWER('{id}') AND value = 'free'",
+        "value IN ('{id}', 'ana7') AND namespace = 'b'",
+    ],
+    ids=lambda condition: condition[:40],
+)
+async def test_search_reads_only_its_task(orders: World, condition: str) -> None:
+    ((task_id,),) = await run_query(orders.service, "SELECT id FROM search WHERE value = 'Ana7'")
+    rows, scanned_rows, used_index = await orders.compare(
+        f"SELECT * FROM search WHERE {condition.format(id=task_id)}"
+    )
+    assert (len(rows), scanned_rows, used_index) == (1, 1, True)
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("SELECT COUNT(*) FROM search WHERE value IN ('r7', 'ana7')", [(194,)]),
+        ("SELECT COUNT(*) FROM search WHERE value = 'ana7' OR namespace = 'c'", [(3,)]),
+        ("SELECT input FROM search WHERE value = 'r7' LIMIT 1, 2", [("order=38",), ("order=69",)]),
+        ("SELECT input FROM search WHERE value = 'r7' ORDER BY deliver_at DESC LIMIT 1", [("order=5990",)]),
+        ("SELECT input FROM (SELECT * FROM search WHERE value = 'r7') s LIMIT 1", [("order=7",)]),
+        (
+            "SELECT value, input FROM search WHERE value IN ('Ana7', 8)",
+            [("ana7", "order=7"), ("8", "order=8")],
+        ),
+        ("SELECT value FROM search WHERE value LIKE 'ANA_99' AND value LIKE '%' LIMIT 1", [("199",)]),
+        ("SELECT value FROM search WHERE value LIKE 'VIS%' OR value LIKE 'ana7\\\\'", [("visit",)]),
+        (
+            "SELECT value, COUNT(*) FROM search WHERE value IN ('r7', 'ana8') GROUP BY value"
+            " HAVING value <> '' ORDER BY value",
+            [("ana8", 1), ("r7", 194)],
+        ),
+        ("SELECT value FROM search WHERE value IN ('r7', 'r8') GROUP BY 1 HAVING value = 'r8'", [("r8",)]),
+        ("SELECT SUM(value = 'ana7'), SUM(value = 'r7') FROM search WHERE value = 'r7'", [(1, 194)]),
+        ("SELECT DISTINCT state FROM search WHERE value = 'r7'", [("scheduled",)]),
+        ("SELECT input FROM search WHERE value = CONCAT('Ana', 7) AND value = x'7237'", [("order=7",)]),
+        ("SELECT id FROM search WHERE value = NULL", []),
+        ("SELECT id FROM search WHERE value = 'ana'", []),
+        ("SELECT * FROM search LIMIT 0", []),
+        ("SELECT value FROM search WHERE 1 = 0", []),
+        (
+            "SELECT kind FROM search s JOIN task_events e ON e.namespace = s.namespace AND e.task_id = s.id"
+            " WHERE value = 'ana7'",
+            [("created",)],
+        ),
+        ("SELECT b.input FROM search a, search b WHERE a.value = 1 AND b.value = 2", [("order=2",)]),
+        (
+            "SELECT name, input FROM namespaces LEFT JOIN search ON namespace = name AND value = 7"
+            " ORDER BY 1",
+            [("a", None), ("b", "order=7"), ("c", None)],
+        ),
+        (
+            "SELECT arguments FROM tasks WHERE (namespace, id) IN (SELECT namespace, id FROM search"
+            " WHERE value = 7) UNION ALL SELECT input FROM search WHERE value = 8 ORDER BY 1",
+            [("order=7",), ("order=8",)],
+        ),
+    ],
+)
+async def test_search_works_in_any_form_of_query(orders: World, sql: str, expected: list[Any]) -> None:
+    assert await run_query(orders.service, sql) == expected
+
+
+@pytest.mark.parametrize(
+    "clauses",
+    [
+        "",
+        "LIMIT 0, 200",
+        "WHERE namespace = 'a' AND state = 'dead'",
+        "HAVING value = 'ana7'",
+        "WHERE LOWER(value) = 'ana7'",
+        "WHERE value = 'ana7' COLLATE utf8mb4_0900_ai_ci",
+        "WHERE value LIKE 'ana!7' ESCAPE '!'",
+        "WHERE value IN (SELECT 'ana7')",
+        "WHERE value = 'r7' AND value <> 'ana7'",
+        "WHERE value = 'r7' AND (value, state) = ('ana7', 'dead')",
+        "JOIN namespaces ON value = name WHERE value = 'r7'",
+        "LEFT JOIN namespaces ON value = 'r7'",
+    ],
+)
+async def test_search_without_a_usable_condition_shows_an_example(orders: World, clauses: str) -> None:
+    with pytest.raises(Unbounded) as caught:
+        await run_query(orders.service, f"SELECT value FROM search {clauses}")
+    assert await run_query(orders.service, re.findall("SELECT .*?'.*?'", str(caught.value))[0]) == []
+
+
+async def test_star_has_eight_columns_and_explains_at_most_a_thousand_tasks(orders: World) -> None:
+    sql = "SELECT * FROM search WHERE value = 'free'"
+    columns = await orders.service.describe(parse(sql), sql, StatementContext(0))
+    assert [column.name for column in columns] == [
+        *("namespace", "id", "task_name", "input", "state", "deliver_at", "attempts", "explanation")
+    ]
+    with pytest.raises(SqlError, match="Add LIMIT 100"):
+        await run_query(orders.service, sql)
+    assert len(await run_query(orders.service, f"{sql} LIMIT 100")) == 100
+
+
+async def test_search_finds_a_task_that_waits_for_the_index(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prefer_index(monkeypatch)
+    catch_up(world.machine, world.log)
+    task = NewTask("a", {"k": "Ana"}, json.dumps(["late", "x" * 100_000]).encode(), unique_key="visit")
+    (task_id,) = world.log.create(world.machine, [task]).ids
+    world.create(replace(task, namespace="b"))
+    assert count_pending(world.machine.store) == {"a": 1, "b": 1}
+    for value in ("ana", "LATE", "visit", task_id):
+        sql = f"SELECT id FROM search WHERE value = '{value}'"
+        outcome = await world.compare(sql, StatementContext(0, grant=Grant(("a",))))
+        assert (outcome.rows, outcome.used_index) == ([(task_id,)], True)
+    sql = f"SELECT id FROM search WHERE value = '{task_id}'"
+    assert await run_query(world.service, sql, StatementContext(0, grant=Grant(("b",)))) == []

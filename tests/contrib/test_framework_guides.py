@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -45,13 +45,23 @@ def run_worker(*command: str) -> Iterator[None]:
                 os.killpg(worker.pid, signal.SIGKILL)
 
 
-def test_celery_guide_runs_a_task_and_returns_its_result(cluster: TestCluster) -> None:
+def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: TestCluster) -> None:
     module, send = find_opening_blocks("run-celery-on-z4.md", "python")
     _, worker = find_opening_blocks("run-celery-on-z4.md", "bash")
+    *_, reminder, beat = re.findall(
+        r"```python\n(.*?)```", (GUIDES / "run-celery-on-z4.md").read_text(), re.DOTALL
+    )
     Path("tasks.py").write_text(module)
-    with run_worker(sys.executable, "-m", *shlex.split(worker)):
-        subprocess.run([sys.executable, "-c", send], check=True, timeout=HANG_TIMEOUT_S)
-    assert sum(cluster.client.namespaces.get("shop.celery").tasks.values()) == 1
+    Path("beat.py").write_text(beat)
+    client, beat_worker = cluster.client, [str(Path(sys.executable).with_name("z4-worker")), "beat:app"]
+    with run_worker(sys.executable, "-m", *shlex.split(worker)), run_worker(*beat_worker):
+        subprocess.run([sys.executable, "-c", send + reminder], check=True, timeout=HANG_TIMEOUT_S)
+        (schedule,) = wait_for(lambda: list(client.schedules.list("beat.greet_the_team")), "the schedule")
+        client.schedules.run_now(schedule.namespace)
+        wait_for(lambda: client.namespaces.get("shop.celery").tasks["done"] == 2, "the periodic task")
+    moved = client.get("shop.celery", unique_key="visit-7")
+    assert moved.state == "canceled"
+    assert (moved.deliver_at - moved.created_at).days == 36
 
 
 def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None:

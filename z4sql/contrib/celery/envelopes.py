@@ -138,8 +138,7 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
         task.deliver_at.FromDatetime(
             max(now, eta if eta.tzinfo else eta.replace(tzinfo=UTC) - _MAX_ZONE_OFFSET)
         )
-        # The key lets a revocation cancel the task. A member of a group must reach a worker even if it is
-        # revoked, because its chord would otherwise wait forever.
+        # The key lets the application find the task by its ID, and a client of z4 0.8.0 revoke it.
         task_id = task.metadata.get("task_id", "")
         if not headers.get("group") and len(task_id.encode()) <= _MAX_UNIQUE_KEY_BYTES:
             task.unique_key = task_id

@@ -1,8 +1,7 @@
 """Stores Celery's task revocations in z4. Celery itself only notifies the workers that are running.
 
-If a revoked task is waiting for its ETA, it is canceled in z4. The ID of every revoked task is also stored
-for a day, and workers load these IDs at startup. Workers can then discard revoked tasks that were already
-due, were prefetched, or are sent later as part of a chain.
+Every waiting task with a revoked ID is canceled in z4. The ID is also stored for a day, and workers load
+these IDs at startup. They can then discard revoked tasks that were prefetched, or are sent later by a chain.
 """
 
 from __future__ import annotations
@@ -45,20 +44,15 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
 
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
-    """Store the revocation, and cancel the task if it is waiting with an ETA in one of `namespaces`."""
+    """Store the revocation, and cancel every task with that ID that is waiting in one of `namespaces`."""
     reason = ": ".join(filter(None, (f"{_REASON} by {build_worker_name()}", current_reason.get()[0])))
     reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
     for namespace in namespaces:
         with (
-            suppress(InvalidArgument, NotFound, PreconditionFailed),
+            suppress(InvalidArgument, NotFound),
             set_reason(reason, ReasonKind.CELERY_REVOKE),
         ):
-            task = cluster.call(
-                Rpc.GET_TASK, pb.GetTaskRequest(namespace=namespace, unique_key=task_id), pb.Task
-            )
-            # The worker that has leased a task decides whether to discard it.
-            if task.state == "scheduled":
-                cluster.change_task(namespace, task.id, etag=task.etag, cancel={})
+            _cancel_waiting(cluster, namespace, task_id)
     # This comes last because it fails if the key-value store is full.
     request = pb.WriteKeysRequest(request_id=new_request_id())
     for prefix, value in (
@@ -68,6 +62,23 @@ def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
         key = cluster.prefix + prefix + task_id
         request.operations.add(set=pb.KeySet(key=key, value=value.encode(), ttl_ms=_TTL_MS))
     cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
+
+
+def _cancel_waiting(cluster: Cluster, namespace: str, task_id: str) -> None:
+    """Cancel the scheduled tasks with a Celery ID. A leased task is left to its worker."""
+    request = pb.ListTasksRequest(
+        namespace=namespace, metadata={"task_id": task_id}, states=["scheduled"], linearizable=True
+    )
+    while True:
+        page = cluster.call(Rpc.LIST_TASKS, request, pb.ListTasksResponse)
+        try:
+            for task in page.tasks:
+                cluster.change_task(namespace, task.id, etag=task.etag, cancel={})
+        except (NotFound, PreconditionFailed):
+            continue  # The task has changed, so the page is read again.
+        request.page_token = page.next_page_token
+        if not request.page_token:
+            return
 
 
 def list_revoked_ids(cluster: Cluster) -> list[str]:

@@ -33,7 +33,7 @@ from z4sql.archive.parquet import SCHEMA
 from z4sql.backup.format import BackupInfo
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.client.blocking import Blocking
-from z4sql.client.runtime.command_line import Parser, format_value
+from z4sql.client.runtime.command_line import Parser, format_value, get_commands
 from z4sql.proto import z4_pb2
 from z4sql.proto.rpcs import Rpc
 from z4sql.rpc import audit_log, auth
@@ -131,7 +131,7 @@ def _list_commands() -> Iterator[str]:
             flags = flags - common | {"[CONNECTION OPTIONS]"}
         yield name + parser.synopsis.removeprefix(parser.prog)
         yield from (f"{name} {flag}" for flag in flags)
-        for word, command in parser._get_commands().items():
+        for word, command in get_commands(parser).items():
             yield from list_command(f"{name} {word}", command)
 
     for name, parser in build_parsers().items():

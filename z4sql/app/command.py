@@ -49,7 +49,14 @@ def build_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("target", metavar="MODULE:APP", help="module and variable of the App (default variable: app)")
     add("-c", "--concurrency", type=int, default=10, metavar="N", help="concurrent tasks (default: 10)")
-    add("--only", nargs="+", default=(), metavar="TASK", help="names of the tasks to run (default: all)")
+    add(
+        "--only",
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="TASK",
+        help="names of the tasks to run (default: all)",
+    )
     add("--reload", action="store_true", help="restart when a Python file in the current directory changes")
     add("--no-apply-policies", action="store_true", help="leave retry policies and schedules unchanged")
     add("--no-processes", action="store_true", help="run tasks with process=True in the worker's own process")

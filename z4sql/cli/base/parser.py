@@ -191,7 +191,8 @@ def add_range_flags(
             dest="states",
             metavar="STATE[,...]",
             type=_parse_states,
-            default=(),
+            action="extend",
+            default=[],
             help=f"task states to select: {', '.join(STATES)} (default: {default_states})",
         )
 

@@ -85,7 +85,8 @@ def add(commands: Commands) -> None:
         parser.add_argument(
             "--on",
             type=_parse_tags,
-            default=(),
+            action="extend",
+            default=[],
             metavar="TAG,...|any",
             help=f"tags that a peer must have to host a replica, or 'any' (default: {tags})",
         )
@@ -218,7 +219,7 @@ def _parse_tags(text: str) -> tuple[str, ...]:
 def _build_shard_request(options: argparse.Namespace, *, change: bool = False) -> pb.CreateShardRequest:
     from z4sql.proto import z4_pb2 as pb
 
-    is_any = options.on == (_ANY,)
+    is_any = options.on == [_ANY]
     return pb.CreateShardRequest(
         name=options.shard,
         replicas=options.replicas,

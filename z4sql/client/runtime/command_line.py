@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
+from itertools import takewhile
 from typing import Any, Final, NoReturn
 
 _FLAG: Final = re.compile(r"(-[^\d= ][^= ]*)(=.*)?", re.DOTALL)
@@ -46,6 +47,7 @@ class Parser(argparse.ArgumentParser):
         """Parse all arguments, or exit with an error. argparse also calls this method for a subcommand."""
         words = list(sys.argv[1:] if args is None else args)
         self._check_names(words)
+        reject_repeated_flags(self, words)
         try:
             options, rest = super().parse_known_args(words, namespace)
         except argparse.ArgumentError as problem:
@@ -70,17 +72,14 @@ class Parser(argparse.ArgumentParser):
             self.add_argument_group(title)._group_actions.extend(entries[name] for name in names)
             self._action_groups.insert(position, self._action_groups.pop())
 
-    def _get_commands(self) -> dict[str, Parser]:
-        return next((one.choices for one in self._actions if isinstance(one, argparse._SubParsersAction)), {})
-
     def _collect_flags(self) -> set[str]:
         """Return the flags of this command and of all its subcommands."""
-        nested = (command._collect_flags() for command in self._get_commands().values())
+        nested = (command._collect_flags() for command in get_commands(self).values())
         return set(self._option_string_actions).union(*nested)
 
     def _check_names(self, words: list[str]) -> None:
         """Exit if a flag or the subcommand is unknown or incomplete. A subcommand checks its own words."""
-        commands, remaining = self._get_commands(), iter(words)
+        commands, remaining = get_commands(self), iter(words)
         for word in remaining:
             if word == "--":
                 return
@@ -107,6 +106,27 @@ class Parser(argparse.ArgumentParser):
         if flag in (known := self._collect_flags()):
             self.error(f"{flag!r} must come after the command")
         self.error(_describe_unknown("flag", flag, known))
+
+
+def get_commands(parser: argparse.ArgumentParser) -> dict[str, Parser]:
+    """Return the parser of each subcommand, by name."""
+    return next((one.choices for one in parser._actions if isinstance(one, argparse._SubParsersAction)), {})
+
+
+def reject_repeated_flags(parser: argparse.ArgumentParser, words: Iterable[str]) -> None:
+    """Exit if a flag with a single value is given twice, because argparse would ignore the first value."""
+    seen = set[str]()
+    for word in takewhile(lambda word: word != "--", words):
+        if not (flag := _FLAG.fullmatch(word)):
+            parser = get_commands(parser).get(word, parser)
+            continue
+        own = parser._option_string_actions
+        abbreviated = (own[name] for name in own if parser.allow_abbrev and name.startswith(flag[1]))
+        action = own.get(flag[1]) or own.get(word[:2]) or next(abbreviated, None)
+        if isinstance(action, argparse._StoreAction):
+            if (name := action.option_strings[-1]) in seen:
+                parser.exit(2, f"{parser.prog}: {name} can be given only once; see {parser.prog} --help\n")
+            seen.add(name)
 
 
 def format_value(action: argparse.Action) -> str:

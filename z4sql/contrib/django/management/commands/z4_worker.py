@@ -17,6 +17,7 @@ from django.db import connections
 from django.utils.autoreload import run_with_reloader
 
 from z4sql.client import Worker, Z4Error
+from z4sql.client.runtime.command_line import reject_repeated_flags
 from z4sql.client.workers.deploys import watch_unserved
 from z4sql.client.workers.options import (
     add_worker_arguments,
@@ -85,6 +86,7 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         """Run the command, and make sure that the process then exits."""
+        reject_repeated_flags(self.create_parser(*argv[:2]), argv[2:])
         self._program = _find_program(argv)
         with nullcontext() if Program.is_loading else ensure_exit():
             super().run_from_argv(argv)

@@ -128,6 +128,55 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
         assert not list_waiting(cluster, "clinic.invite_to_checkup")
 
 
+def test_closing_an_account_deletes_its_schedules_without_listing_others(
+    cluster: TestCluster, guide: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    schedules, namespace = cluster.client.schedules, guide.send_reminder.namespace
+    for email in ("ada", "bob"):
+        schedules.set(namespace, name=f"customer-{email}", every=DAY, metadata={"customer": email})
+        schedules.run_now(namespace, f"customer-{email}")
+    with monkeypatch.context() as patch:
+        patch.delattr(type(schedules), "list")
+        assert [guide.close_account("ada") for _ in range(2)] == [1, 0]
+    assert [one.name for one in schedules.list(namespace)] == ["customer-bob"]
+
+
+async def test_canceling_and_undoing_keep_the_order_while_a_worker_runs(
+    cluster: TestCluster, guide: Any, tmp_path: Path
+) -> None:
+    client, started, customers = cluster.client, list[str](), ("python", "shell")
+
+    @guide.app.task
+    def charge() -> None: ...
+
+    @guide.app.task
+    def ship(what: str) -> None:
+        started.append(what)
+
+    async def wait_until_idle() -> None:
+        await ship.enqueue("marker").wait_async(HANG_TIMEOUT_S)
+
+    tasks = {}
+    for customer in customers:
+        options = {"metadata": {"customer": customer}, "deliver_at": cluster.clock.now()}
+        tasks[customer] = [
+            f"{charge.namespace}/{charge.using(group=customer, batch=customer, **options).enqueue().id}",
+            f"{ship.namespace}/{ship.using(group=customer, **options).enqueue('successor').id}",
+            f"{ship.namespace}/{ship.using(after_batch=customer, **options).enqueue('callback').id}",
+        ]
+    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
+    command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
+    (tmp_path / "mistake.tsv").write_text("\n".join(reversed(tasks["python"] + tasks["shell"])))
+    async with run_worker(guide, only=["ship"]):
+        await wait_until_idle()
+        assert await asyncio.to_thread(guide.close_account, "python") == 3
+        assert (await asyncio.to_thread(run_cli, "z4t", "task", "cancel", *tasks["shell"])).returncode == 0
+        await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True, timeout=HANG_TIMEOUT_S)
+        await wait_until_idle()
+    assert started == ["marker"] * 2
+    assert [task.attempts for task in client.list(ship.namespace, states=["scheduled"])] == [0] * 4
+
+
 def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
     cluster: TestCluster, guide: Any, tmp_path: Path
 ) -> None:

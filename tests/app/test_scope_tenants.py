@@ -10,6 +10,7 @@ from itertools import islice
 import httpx
 import pytest
 
+from tests.cli.runner import run_cli
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
@@ -21,6 +22,7 @@ pytestmark = pytest.mark.system
 
 GRANTS = ("shop*", "shop.*", "shop.eu.*", "shop.eu.charge", "shop.charge", "shop", "shopping.*")
 TOKENS = {grant: new_token() for grant in GRANTS}
+PRODUCER_TOKEN = new_token()
 Connect = Callable[[str], Client]
 
 
@@ -30,6 +32,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
     access = directory / "access.toml"
     access.write_text(
         f'peer_token = "{new_token()}"\n'
+        f'[users.producer]\nroles = ["produce"]\ntokens = ["{token_hash(PRODUCER_TOKEN).hex()}"]\n'
         + "".join(
             f'[users.user{number}]\nroles = ["operate"]\nnamespaces = ["{grant}"]\n'
             f'tokens = ["{token_hash(TOKENS[grant]).hex()}"]\n'
@@ -156,6 +159,20 @@ def test_explanation_cites_no_task_of_a_namespace_that_the_reader_may_not_read(
             assert "The task" in text and not any(secret in text for secret in ("hidden", *ids))
         assert all(member in text for text in explain("shop.eu.*", tasks[2])), "a hidden member displaced it"
         running.ack()
+
+
+def test_ordered_cancellation_needs_no_further_role_or_grant(
+    peer: PeerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    task, client = (
+        NewTask("shop.eu.charge", metadata={"customer": "ada"}, group="ada"),
+        connect("shop.eu.charge"),
+    )
+    ids = client.create_many([task] * 5)
+    monkeypatch.setenv("Z4_TOKEN", PRODUCER_TOKEN)
+    result = run_cli("z4t", "-t", peer.service_address, "task", "cancel", task.namespace, *ids[3:])
+    assert result.stdout == f"{ids[4]} canceled\n{ids[3]} canceled\n"
+    assert client.change_tasks("shop.*", "cancel", metadata={"customer": "ada"}) == 3
 
 
 def test_callback_is_released_when_its_members_are_canceled_or_purged(connect: Connect) -> None:

@@ -97,7 +97,6 @@ def test_bulk_change_needs_exactly_one_selection(
         ({"task_name": "send"}, "task_ids"),
         ({"dry_run": True}, "task_ids"),
         ({"metadata": {"a": "b"}, "all_tasks": True}, "metadata"),
-        ({"metadata": {"a": "b"}, "task_ids": ["0" * 26]}, "metadata"),
         ({"metadata": {"a": "b"}, "from": "2020-01-01T00:00:00Z"}, "metadata"),
         ({"from": EMPTY}, "from"),
         ({"from": EMPTY, "to": LATER}, "from"),

@@ -140,6 +140,7 @@ class TaskReads:
                 wanted=wanted,
                 candidates=candidates,
                 with_payload=request.with_payload,
+                order_sensitive=request.order_sensitive,
             )
         except InvalidTask as problem:
             field = "page_token" if problem.field == "task_id" else problem.field

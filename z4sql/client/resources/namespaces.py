@@ -231,6 +231,8 @@ class AsyncNamespaces:
     ) -> int:
         """Delete a namespace with its tasks, schedules and settings.
 
+        If its tasks can block each other, the namespace is paused first, and stays paused after an error.
+
         Args:
             name: The namespace.
             force: Whether to delete Celery tasks that have no result yet (default: False).

@@ -35,7 +35,7 @@ export const BULK_ACTIONS = {
     done: "canceled",
     danger: true,
     states: PENDING_STATES,
-    describe: () => "These tasks will not be delivered. You can redrive them later to undo this.",
+    describe: () => "These tasks will not be delivered. To undo this, pause their namespaces and redrive them.",
   },
   purge: {
     button: "Purge",
@@ -66,7 +66,8 @@ export async function findEligibleTasks(searches, state, change) {
   const isDeadOnly = change === "redrive" && !REDRIVABLE_STATES.includes(state),
     states = isDeadOnly ? ["dead"] : BULK_ACTIONS[change].states;
   const filter = `${stateFilter(state)} AND state IN (${placeholders(states)})`;
-  const tasks = await fetchTasks(searches, "namespace, id, state, deliver_at", MAX_IDS, filter, states);
+  const columns = "namespace, id, state, deliver_at, group_name, batch, after_batch, batch_result, scope";
+  const tasks = await fetchTasks(searches, columns, MAX_IDS, filter, states);
   if (isDeadOnly && !tasks.length)
     throw new Error("No matching task is dead. To redrive canceled or expired tasks, filter by that state.");
   return tasks;
@@ -137,6 +138,38 @@ function orderCallbacksLast(tasks) {
   }
   // Batches that wait for each other come last.
   return [...new Set([...ordered, ...tasks])];
+}
+
+// Split an action into calls. A cancellation or a purge must not unblock a task that it selects, so it follows the order
+// of z4sql/client/bulk_changes.py: callbacks, each group from its end, the other tasks, and finally the leased ones.
+export function planCalls(change, tasks) {
+  if (change !== "cancel" && change !== "purge") return splitIntoBatches(tasks, CHANGE_BATCH_SIZE);
+  const stageOf = ({ state, after_batch, batch_result, group_name }) => {
+    if (state !== "scheduled") return state === "leased" ? "leased" : "other";
+    return after_batch && !batch_result ? "callback" : group_name ? "group" : "other";
+  };
+  const stages = groupBy(tasks, stageOf),
+    position = ({ deliver_at, id }) => `${deliver_at} ${id.slice(-12)}`,
+    grouped = (stages.get("group") ?? []).sort((a, b) => (position(a) < position(b) ? 1 : -1));
+  return [
+    ...splitIntoRounds(orderCallbacksLast(stages.get("callback") ?? []).reverse(), () => ""),
+    ...splitIntoRounds(grouped, ({ group_name }) => group_name),
+    stages.get("other") ?? [],
+    stages.get("leased") ?? [],
+  ].flatMap((round) => splitIntoBatches(round, CHANGE_BATCH_SIZE));
+}
+
+// Split tasks into rounds, in each of which the tasks with the same key have one namespace.
+function splitIntoRounds(tasks, keyOf) {
+  const rounds = [];
+  for (const sequence of groupBy(tasks, keyOf).values()) {
+    let number = -1;
+    for (const [at, task] of sequence.entries()) {
+      if (task.namespace !== sequence[at - 1]?.namespace) number++;
+      (rounds[number] ??= []).push(task);
+    }
+  }
+  return rounds;
 }
 
 // Read the tasks, and return them as JSON Lines in the input format of `z4t produce`.
@@ -230,7 +263,7 @@ export async function runBulkAction(change, tasks) {
       const skipped = `${submissions++ ? `already ${done} or ` : ""}skipped because their state changed`;
       let changed = 0,
         seen = 0;
-      for (const batch of splitIntoBatches(eligible, CHANGE_BATCH_SIZE)) {
+      for (const batch of planCalls(change, eligible)) {
         if (!dialog.open) break;
         changed += Number(
           (

@@ -60,7 +60,7 @@ const PAGE_SIZE = 50,
   MIN_CHART_MARGIN_MS = 30_000;
 // The columns that `taskTable` needs.
 export const TASK_COLUMNS =
-  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, after_batch, progress, last_step";
+  "namespace, id, task_name, arguments, state, deliver_at, metadata, attempts, next_attempt_at, lease_owner, lease_until, last_error, lateness_ms, duration_ms, group_name, limit_key, batch, after_batch, batch_result, scope, progress, last_step";
 const EXPORTED_COLUMNS = [
   ...["namespace", "id", "task_name", "arguments", "state", "deliver_at", "metadata", "attempts"],
   ...["next_attempt_at", "last_error", "finished_at", "lateness_ms"],

@@ -30,15 +30,13 @@ ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
 
 @pytest.fixture
-async def world(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[World]:
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     monkeypatch.setattr(change_tasks, "_PART_S", 0)
     monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 2)
     monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
     monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
-    world = World(tmp_path, 1, getattr(request, "param", 9))
+    world = World(tmp_path, 1)
     world.log_delay_s = (0, 0)
     yield world
     await world.dispatcher.close()
@@ -71,9 +69,7 @@ async def move(world: World, *ids: str) -> None:
     await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
 
 
-@pytest.mark.parametrize(
-    ("world", "path"), [(8, "ids"), (9, "ids"), (9, "scan"), (9, "index")], indirect=["world"]
-)
+@pytest.mark.parametrize("path", ["ids", "scan", "index"])
 async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: World, path: str) -> None:
     if path == "index":
         await world.execute_command(world.builder.start_index(b"secret"))
@@ -87,9 +83,7 @@ async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: 
     assert [one for one in ids if world.reader.get("n", one).state is State.CANCELED] == ids[::5]
 
 
-@pytest.mark.parametrize(
-    ("world", "field"), [(8, "states"), (9, "states"), (9, "metadata"), (9, "task_name")], indirect=["world"]
-)
+@pytest.mark.parametrize("field", ["states", "metadata", "task_name"])
 async def test_task_that_stops_matching_before_its_change_is_not_purged(world: World, field: str) -> None:
     ids = await world.create([NewTask("n", ADA | {"task": "send"})] * 2)
     kind = ChangeKind.CANCEL if field == "states" else ChangeKind.UPDATE

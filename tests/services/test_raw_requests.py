@@ -201,7 +201,7 @@ async def test_bulk_change_accepts_exactly_one_kind_of_selection(leader: Leader)
     for count in range(len(selectors) + 1):
         for names in combinations(selectors, count):
             call = leader.change_tasks("purge", dry_run=True, **{name: selectors[name] for name in names})
-            if count == 1 or names == ("from", "to"):
+            if count == 1 or set(names) in ({"from", "to"}, {"task_ids", "metadata"}):
                 assert await call == 1, names
             else:
                 with pytest.raises(CallError) as raised:

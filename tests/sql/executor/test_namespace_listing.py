@@ -19,7 +19,7 @@ from z4sql.tasks.formats.model import NewTask
 
 NAMES = ["mail", "mailer", "shop"]
 READABLE = {("mail",): NAMES[:1], ("mail*",): NAMES[:2], ("mail", "shop"): NAMES[::2], ("*",): NAMES}
-ALL_TASKS = "SELECT namespace FROM recent_tasks ORDER BY 1"
+ALL_TASKS = "SELECT namespace FROM all_tasks ORDER BY 1"
 
 
 async def test_repeated_statement_covers_exactly_the_grant_of_each_user(tmp_path: Path) -> None:

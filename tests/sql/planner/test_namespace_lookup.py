@@ -27,6 +27,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import CHANGES, MEMBERS
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.sql.executor.constants import Evaluation
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.result import ResultSet
 from z4sql.sql.statements.frontend import Front
@@ -90,6 +91,9 @@ def server(tmp_path: Path) -> Iterator[Server]:
     [
         ("WHERE namespace LIKE 'shop.%'", SHOPS),
         ("WHERE queue LIKE 'shop_%'", [*SHOPS, "shop_x"]),
+        (r"WHERE namespace LIKE 'shop\_%'", ["shop_x"]),
+        (r"WHERE namespace LIKE 'shop\\'", []),
+        ("WHERE namespace LIKE '_hop.eu'", ["Shop.eu", "shop.eu"]),
         ("WHERE namespace LIKE 'shop|_%' ESCAPE '|'", ["shop_x"]),
         ("WHERE (namespace LIKE 'Shop%' OR namespace LIKE 'shop%')", ["Shop.eu", *SHOPS, "shop_x"]),
         ("WHERE namespace LIKE 'SHOP.EU' COLLATE utf8mb4_0900_ai_ci", ["Shop.eu", "shop.eu"]),
@@ -121,6 +125,14 @@ async def test_repeated_query_sees_new_namespaces_and_its_own_grant(server: Serv
     assert await server.rows(sql, user="ann") == [(3,)]
     server.add("shop.uk")
     assert await server.rows(sql) == [(9,)]
+
+
+async def test_plain_namespace_pattern_is_planned_without_the_engine(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(Evaluation, "find_namespaces")
+    sql = f"SELECT COUNT(*) FROM tasks WHERE namespace LIKE 'shop.%' AND {ANY_TIME}"
+    assert await server.rows(sql) == [(6,)]
 
 
 async def test_suggested_query_reads_a_week_of_one_namespace_that_the_user_may_read(server: Server) -> None:

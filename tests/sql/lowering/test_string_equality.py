@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 
+import pyarrow as pa
 import pytest
 
+from tests.sql.front_driver import engine
+from tests.sql.searches import VALUES
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.errors import Unsupported
@@ -55,3 +59,15 @@ async def test_json_search_rejects_a_collation_that_it_would_ignore(service: Que
     assert await run_query(service, query.format("utf8mb4_bin")) == [(None,)]
     with pytest.raises(Unsupported, match="case-insensitive"):
         await run_query(service, query.format("utf8mb4_0900_ai_ci"))
+
+
+@pytest.mark.parametrize(
+    "texts", [[None], [""], [*VALUES, None, *map(chr, range(128))] * 30], ids=["null", "empty", "mixed"]
+)
+def test_sort_key_of_a_column_equals_its_plain_sql_definition(texts: list[str | None]) -> None:
+    order = "\t\n\v\f\r _-,;:!?.''\"()[]{}@*/\\&#%`^+<=>|~$"
+    codes = "||".join(f"chr({code})" for code in range(10, 48))
+    sql = f"select reorder_punctuation(my_ci_column(s)), translate(my_ci(s), '{order}', {codes}) from input"
+    with closing(engine().run(sql, {"input": pa.table({"s": pa.array(texts, pa.string())})})) as query:
+        actual, expected = pa.Table.from_batches(query.batches()).columns
+    assert actual.to_pylist() == expected.to_pylist()

@@ -37,9 +37,10 @@ create or replace macro my_located(found,start,size) as case when found>0 and st
 -- strip_accents and nfc_normalize truncate a string at NUL, so other characters stand in for NUL during those calls.
 create or replace macro my_ci(s) as replace(replace(replace(replace(lower(replace(strip_accents(replace(replace(s,'ß','ss'),chr(0),'ß')),'ß',chr(0))),'ø','o'),'ł','l'),'đ','d'),'ς','σ');
 create or replace macro my_nfc(s) as replace(replace(nfc_normalize(replace(replace(s,e'\x01',e'\x01\x03'),chr(0),e'\x01\x02')),e'\x01\x02',chr(0)),e'\x01\x03',e'\x01');
-create or replace macro my_ci_order(s) as translate(my_ci(s),e'\x09\x0A\x0B\x0C\x0D _-,;:!?.\x27"()[]{}@*/\x5C&#%`^+<=>|~$',e'\x0A\x0B\x0C\x0D\x0E\x0F\x10\x11\x12\x13\x14\x15\x16\x17\x18\x19\x1A\x1B\x1C\x1D\x1E\x1F\x20\x21\x22\x23\x24\x25\x26\x27\x28\x29\x2A\x2B\x2C\x2D\x2E\x2F');
+-- An ASCII string needs only `lower`. This variant repeats its operand, so it is meant for plain columns.
+create or replace macro my_ci_column(s) as case when strlen(s)=length(s) then lower(s) else my_ci(s) end;
 create or replace macro my_as_ci(s) as lower(my_nfc(s));
-create or replace macro my_as_ci_order(s) as replace(my_ci_order(s),chr(0),chr(2))||chr(1)||my_as_ci(s);
+create or replace macro my_as_ci_order(s) as replace(reorder_punctuation(my_ci(s)),chr(0),chr(2))||chr(1)||my_as_ci(s);
 create or replace macro my_as_cs_order(s) as my_as_ci_order(s)||chr(1)||regexp_replace(regexp_replace(my_nfc(s),'\P{Lu}','0','g'),'\p{Lu}','1','g');
 create or replace macro my_upper(s) as replace(upper(s),'ẞ','ß');
 create or replace macro my_json_text(j) as case when json_type(j)='VARCHAR' then json_extract_string(j,'$') else j::varchar end;

@@ -16,10 +16,12 @@ from numpy.typing import NDArray
 from raftcore import Item, Store
 from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.keys import FREED, MARKED, SUFFIX_BYTES, namespace_prefix
-from z4sql.tasks.formats.terms import PENDING, PENDING_TERMS
+from z4sql.tasks.formats.terms import PENDING, PENDING_TERMS, encode_digests
 
 _STEP_ROWS: Final = 512
 _STEP_BYTES: Final = 256 << 10
+_MAX_PROBES: Final = 8
+"""The number of digests up to which searching a slot for their bytes is faster than decoding the slot."""
 _release_gil: Final = partial(time.sleep, 0)
 
 
@@ -117,9 +119,17 @@ class Lookup:
     def read_keys(self, slots: Iterable[int], check: Callable[[], None] = _release_gil) -> Iterator[bytes]:
         """Yield the keys of the matching tasks in ``slots`` and in the run that is not packed yet."""
         packed = ((key, self.snapshot.get(key) or b"") for key in map(runs.slot_key, slots))
-        for rows in _divide(chain(packed, self._open_run)):
+        fewest = min((one.digests for one in self._clauses), key=len)
+        probes = [encode_digests([digest]) for digest in fewest.tolist()]
+        for step in _divide(chain(packed, self._open_run)):
             check()
-            task_keys, terms = runs.split_slots([*filter(None, rows.values())])
+            if len(probes) <= _MAX_PROBES:
+                rows = {row for probe in probes for row in step.values() if probe in row}
+            else:
+                rows = {row for row in step.values() if row}
+            if not rows:
+                continue
+            task_keys, terms = runs.split_slots(rows)
             digests, owners = runs.flatten_terms(terms)
             matches = (owners[np.isin(digests, one.digests, kind="sort")].tolist() for one in self._clauses)
             found = (task_keys[row] for row in set.intersection(*map(set, matches)))

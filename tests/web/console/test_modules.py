@@ -11,13 +11,16 @@ from pathlib import Path
 import pytest
 
 from tests.node import NODE
+from tests.sql.service import create_service, run_query
+from tests.tasks.stores import add_tasks, open_machine
 from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TASKS
 from z4sql.sql.context import StatementContext
 from z4sql.sql.parser.grammar import parse
+from z4sql.sql.planner.mistakes import find_mistakes
 from z4sql.sql.planner.planner import Planner
-from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 18 is not installed")]
 MODULES = Path(__file__).parents[3] / "z4sql" / "web" / "console"
@@ -153,18 +156,68 @@ def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> 
     assert work[1] < 4.2 * work[0]
 
 
-def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
+def build_conditions(module_dir: Path, inputs: list[str]) -> dict[str, str]:
+    """Return the SQL condition of each input of the Find box, for the namespaces a and b."""
     planned = """
         const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));
         return Promise.all([import("./api.js"), ...given.map(plan)]).then(([{ inlineParams }, ...plans]) =>
           plans.map(({ parts: [{ where, params }] }) => inlineParams(where, params)));
     """
+    conditions = run_script(module_dir, "search.js", planned, inputs)
+    assert isinstance(conditions, list)
+    return dict(zip(inputs, conditions, strict=True))
+
+
+async def test_find_matches_arguments_and_metadata_by_the_same_wildcards(
+    module_dir: Path, tmp_path: Path
+) -> None:
+    values = [
+        "ana",
+        "Ana@x.org",
+        "diana@x.org",
+        "diana",
+        'say "ana',
+        "\nada",
+        "nada",
+        "a, b",
+        "an_",
+        "José\n",
+    ]
+    expected = {
+        "ana": ["ana"],
+        "ANA*": ["ana", "Ana@x.org"],
+        "*ana": ["ana", "diana", 'say "ana'],
+        "*ana@*": ["Ana@x.org", "diana@x.org"],
+        "*nada*": ["nada"],
+        "*,*": ["a, b"],
+        "*[*": [],
+        "an_*": ["an_"],
+        "jose*": ["José\n"],
+    }
+    machine = open_machine(tmp_path)
+    tasks = [NewTask("a", {"other": "z"}, json.dumps([value]).encode()) for value in values]
+    tasks += [NewTask("b", {"other": "z", "k": value}) for value in values]
+    add_tasks(machine, tasks)
+    service, _ = create_service(machine)
+    conditions = build_conditions(module_dir, [key + text for text in expected for key in ("", "k:")])
+    for text, where in conditions.items():
+        sql = f"SELECT COALESCE(metadata->>'$.k', payload_json->>'$[0]') FROM tasks WHERE {where}"
+        key, _, pattern = text.rpartition(":")
+        wanted = [(value,) for value in expected[pattern]] * (1 if key else 2)
+        assert sorted(await run_query(service, sql)) == sorted(wanted), text
+        assert not list(find_mistakes(bind(parse(sql), Z4Catalog(), "z4").query)), text
+        assert ("keywords" in where) == (not key or "*" not in text), "a key and a wildcard need no payload"
+    service.close()
+    machine.close()
+
+
+def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
     inputs = [
         *("ana@example.com", "user_id:ana@example.com", 'user_id:"Ana B"', "order:1234567", "1234567"),
         *("error:refused", '"Ana"', "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
         *("task:shop.charge", 'task:"shop.charge"', "400SHRWTA0TWT00000000S0000"),
     ]
-    for text, where in zip(inputs, run_script(module_dir, "search.js", planned, inputs), strict=True):
+    for text, where in build_conditions(module_dir, inputs).items():
         sql = f"SELECT id FROM tasks WHERE {where}"
         planner = Planner(bind(parse(sql), Z4Catalog(), "z4"), sql, StatementContext(0))
         (plan,) = planner.plan().references.values()

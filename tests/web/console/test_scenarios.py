@@ -975,6 +975,9 @@ def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, conso
         find(page, "finder-host:7")
         expect(rows(page)).to_contain_text([leased[-7:]])
         delivery.ack()
+    find(page, "inder*")
+    expect(page.locator("main")).to_contain_text("To find an argument, enter only its value.")
+    open_view(page, "#/cluster")
     find(page, "finder")
     page.get_by_role("link", name="Search for values that contain finder").click()
     expect(rows(page)).to_have_count(1)
@@ -1099,7 +1102,9 @@ def test_search_matches_arbitrary_values_and_errors_literally(
           const { queryRows } = await import(new URL("api.js", src));
           const missed = [], options = { timeout_ms: 30_000 };
           const search = async (ns, q, id) => {
-            const query = new URLSearchParams({ ns, q, ...(ns === "odd_errors" && { errors: 1 }) });
+            // Text with a key and a wildcard is taken literally only by the slower search.
+            const errors = ns === "odd_errors" || /:.*\\*/s.test(q);
+            const query = new URLSearchParams({ ns, q, ...(errors && { errors: 1 }) });
             const { parts: [{ where, params }] } = await planSearch(query);
             const found = await queryRows(`SELECT id FROM tasks WHERE ${where}`, params, options);
             if (!found.some((task) => task.id === id)) missed.push([ns, q]);

@@ -54,7 +54,8 @@ const CASE_INSENSITIVE = " COLLATE utf8mb4_0900_ai_ci";
 // In an unquoted term, a leading or trailing `*` is a wildcard.
 const parseWildcards = (value) => {
   const [, before, text, after] = /^(\*?)(.*?)(\*?)$/s.exec(value) ?? [];
-  return { text, isPartial: Boolean(before || after), pattern: `${before && "%"}${escapeLike(text)}${after && "%"}` };
+  const pattern = `${before && "%"}${escapeLike(text)}${after && "%"}`;
+  return { text, before, after, isPartial: Boolean(before || after), pattern };
 };
 const anyOf = (...conditions) => [
   `(${conditions.map(([item]) => item).join(" OR ")})`,
@@ -66,27 +67,37 @@ const allOf = (...conditions) => [
 ];
 
 export const SEARCHED_FIELDS =
-  "Plain text must equal a whole argument value, task name, metadata value, request ID, unique key, group, limit key, batch or worker, or be part of the last error.";
+  "Plain text must equal a whole argument value, task name, metadata value, request ID, unique key, group, limit key, batch or worker, or be part of the last error. In key:value, the key is a metadata key. To find an argument, enter only its value.";
 
 // Match a value of the arguments or the metadata. The column `keywords` has both, but only in lowercase.
-function matchValue(text, isPartial, isQuoted) {
-  const encoded = JSON.stringify(text),
-    pattern = `%${escapeLike(isPartial ? encoded.slice(1, -1) : encoded)}%`,
+function matchValue({ text, before, after, isPartial, pattern }, isQuoted) {
+  const encoded = JSON.stringify(text).slice(1, -1),
     keyword = ["LOWER(?) MEMBER OF (keywords)", [text]];
-  if (isQuoted) return allOf(keyword, anyOf(["metadata LIKE ?", [pattern]], ["? MEMBER OF (argument_values)", [text]]));
-  // A pattern also ignores accents, but the index supports it only if the value needs no escapes in JSON.
-  return isPartial || encoded === `"${text}"` ? [`keywords LIKE ?${CASE_INSENSITIVE}`, [pattern]] : keyword;
+  if (isQuoted)
+    return allOf(keyword, anyOf(["? MEMBER OF (metadata->'$.*')", [text]], ["? MEMBER OF (argument_values)", [text]]));
+  // The index supports a pattern only if the value needs no escapes in JSON.
+  if (!isPartial && encoded !== text) return keyword;
+  // LIKE on the array's text is fast and ignores accents. It is ambiguous if the text may be the array's punctuation,
+  // or if the match starts within an escape sequence, so JSON_SEARCH decides those cases.
+  const like = `keywords LIKE ?${CASE_INSENSITIVE}`,
+    quoted = escapeLike(`${before ? "" : '"'}${encoded}${after ? "" : '"'}`),
+    exact = "JSON_SEARCH(keywords, 'one', LOWER(?)) IS NOT NULL";
+  return allOf(
+    [like, [`%${quoted}%`]],
+    /^[ ,[\]]*$/.test(text) ? [exact, [pattern]] : [`IF(${like}, ${exact}, TRUE)`, [`%\\\\${quoted}%`, pattern]],
+  );
 }
 
 // Unless the input has wildcards, the search index supports every alternative below. A single unsupported alternative
 // would make the server read all tasks, so the namespace is compared only if it is one of the searched `names`. Errors
 // are optional, because the server must read every task that has failed. See `listSlowerSearches`.
 function matchAnyField({ names, withErrors }, input, isQuoted = false) {
-  const { text, isPartial } = isQuoted ? { text: input } : parseWildcards(input),
+  const value = isQuoted ? { text: input } : parseWildcards(input),
+    { text } = value,
     end = !isQuoted && ID_END.exec(text)?.[1].toUpperCase();
   if (end) return isId(end) ? ["id = ?", [end]] : ["id LIKE ?", [`%${end}`]];
   return anyOf(
-    matchValue(text, isPartial, isQuoted),
+    matchValue(value, isQuoted),
     ...KEY_COLUMNS.map((column) => [`${column} = ?${isQuoted ? "" : CASE_INSENSITIVE}`, [text]]),
     ["task_name = ?", [text]],
     ...(names.includes(text) ? [["namespace = ?", [text]]] : []),
@@ -94,8 +105,15 @@ function matchAnyField({ names, withErrors }, input, isQuoted = false) {
   );
 }
 
-function termCondition(search, { key, text: value, isQuoted }) {
-  const { bounds, boundParams } = search;
+// Return true if a term may also be meant as plain text. A search for a worker, or with a key and a wildcard, has no
+// index, so that reading would parse the payload of every task. A search of the errors is slow in any case.
+const mayBeLiteral = ({ withErrors }, { key, text, isQuoted }) =>
+  key !== "owner" &&
+  (withErrors || key === undefined || key.startsWith("*") || isQuoted || !parseWildcards(text).isPartial);
+
+function termCondition(search, term) {
+  const { key, text: value, isQuoted } = term,
+    { bounds, boundParams } = search;
   if (key === undefined) return matchAnyField(search, value, isQuoted);
   if (key === "error") return ["last_error LIKE ?", [`%${escapeLike(value)}%`]];
   if (key === "owner") return ["lease_owner = ?", [value]];
@@ -121,7 +139,7 @@ function termCondition(search, { key, text: value, isQuoted }) {
   const parts = words.slice(1, MAX_SPLIT_WORDS).map((_, index) => [words.slice(0, index + 1), words.slice(index + 1)]);
   return anyOf(
     valueEquals(value),
-    matchAnyField(search, `${key}:${value}`),
+    ...(mayBeLiteral(search, term) ? [matchAnyField(search, `${key}:${value}`)] : []),
     ...parts.map(([first, rest]) => allOf(valueEquals(first.join(" ")), matchAnyField(search, rest.join(" ")))),
   );
 }
@@ -131,9 +149,8 @@ function searchCondition(search, typed) {
   const text = typed.trim(),
     terms = parseTerms(text),
     combined = allOf(...terms.map((term) => termCondition(search, term)));
-  // A search for a worker has no index, so the literal reading would parse the payload of every task.
-  const [{ key, text: value }] = terms;
-  return terms.length === 1 && (key === "owner" || (key === undefined && value === text))
+  const [first] = terms;
+  return terms.length === 1 && (!mayBeLiteral(search, first) || (first.key === undefined && first.text === text))
     ? combined
     : anyOf(combined, matchAnyField(search, text));
 }

@@ -39,10 +39,8 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from glob import glob
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -50,7 +48,7 @@ import pymysql
 import pymysql.cursors
 import uvloop
 
-from benchmarks.support.reference import Reference
+from benchmarks.support.reference import COLUMNS, Reference
 from benchmarks.support.stored_tasks import store_tasks
 from tests.sql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -68,8 +66,8 @@ HOURS: Final = "namespace = 'bench' AND deliver_at >= '2030-01-03' AND deliver_a
 NARROW: Final = "namespace = 'bench' AND deliver_at >= '2030-01-03 00:00:00' AND deliver_at < '{until}'"
 KEY: Final = "JSON_EXTRACT(metadata, '$.user_id') = 'user77@example.com'"
 QUERIES: Final = {
-    "10 rows": f"SELECT * FROM tasks WHERE {NARROW}",
-    "10 rows, one key": f"SELECT * FROM tasks WHERE {NARROW} AND {KEY}",
+    "10 rows": f"SELECT {COLUMNS} FROM tasks WHERE {NARROW}",
+    "10 rows, one key": f"SELECT {COLUMNS} FROM tasks WHERE {NARROW} AND {KEY}",
     "top 20": f"SELECT id, deliver_at FROM tasks WHERE {RANGE} ORDER BY deliver_at LIMIT 20",
     "newest 20 of key": (
         f"SELECT id, deliver_at FROM tasks WHERE {RANGE} AND {KEY} ORDER BY deliver_at DESC LIMIT 20"
@@ -78,7 +76,7 @@ QUERIES: Final = {
     "count of key": (
         f"SELECT COUNT(*) FROM tasks WHERE {RANGE} AND JSON_EXTRACT(metadata, '$.tenant') = 'tenant7'"
     ),
-    "filtered rows": f"SELECT * FROM tasks WHERE {RANGE} AND {KEY}",
+    "filtered rows": f"SELECT {COLUMNS} FROM tasks WHERE {RANGE} AND {KEY}",
     "grouped by key": (
         "SELECT JSON_UNQUOTE(JSON_EXTRACT(metadata, '$.region')) AS region, COUNT(*) FROM tasks"
         f" WHERE {RANGE} GROUP BY region ORDER BY region"
@@ -217,7 +215,7 @@ def distinct_queries(count: int) -> Iterator[str]:
     for n in range(LATENCY_RUNS):
         since = datetime(2030, 1, 4) + n * task_interval(count)
         yield (
-            f"SELECT * FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
+            f"SELECT {COLUMNS} FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
             f" AND deliver_at < '{since + 10 * task_interval(count)}'"
         )
 
@@ -323,22 +321,6 @@ def measure_dashboards(server: Server, panels: list[str], *, shifted: bool) -> s
     )
 
 
-def find_listener(port: int) -> int:
-    """Return the ID of the process that listens on a local TCP port."""
-    inodes = {
-        line.split()[9]
-        for table in ("/proc/net/tcp", "/proc/net/tcp6")
-        for line in Path(table).read_text().splitlines()[1:]
-        if line.split()[1].endswith(f":{port:04X}") and line.split()[3] == "0A"
-    }
-    sockets = {f"socket:[{inode}]" for inode in inodes}
-    for file in glob("/proc/[0-9]*/fd/*"):
-        with suppress(OSError):  # The process may have closed this file in the meantime.
-            if os.readlink(file) in sockets:
-                return int(file.split("/")[2])
-    raise LookupError(f"no process listens on port {port}")
-
-
 def measure(server: Server, count: int, name: str) -> dict[str, Timing]:
     queries = build_queries(count)
     time.sleep(QUIET_S)
@@ -386,7 +368,10 @@ def z4_server(cluster: LocalCluster) -> Server:
     def connect() -> Connection:
         return pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4")
 
-    server = Server(connect, find_listener(port), lambda: restart_sql_process(cluster, server))
+    peer_id = cluster.peers[0].pid
+    children = map(int, Path(f"/proc/{peer_id}/task/{peer_id}/children").read_text().split())
+    (process_id,) = (one for one in children if b"z4sql.sql" in Path(f"/proc/{one}/cmdline").read_bytes())
+    server = Server(connect, process_id, lambda: restart_sql_process(cluster, server))
     return server
 
 
@@ -498,7 +483,7 @@ def mysql_server(reference: Reference) -> Server:
         reference.restart()
         return mysql_server(reference)
 
-    return Server(reference.connect, find_listener(reference.port), restart)
+    return Server(reference.connect, reference.process_id, restart)
 
 
 def print_comparison(z4_timings: dict[str, Timing], name: str, other: dict[str, Timing]) -> None:
@@ -548,7 +533,7 @@ def measure_idle(directory: Path, count: int) -> None:
                 # The offset skips a task that `benchmarks.search` may have added to a reused directory.
                 since = START.replace(tzinfo=None) + (count * number // IDLE_ROUNDS + 1) * STORED_INTERVAL
                 query = (
-                    f"SELECT * FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
+                    f"SELECT {COLUMNS} FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
                     f" AND deliver_at < '{since + 10 * STORED_INTERVAL}'"
                 )
                 cpu_before_ms = peer_process.cpu_ms()

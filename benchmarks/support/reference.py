@@ -11,6 +11,8 @@ import pymysql
 
 from z4sql.testing.ports import free_ports
 
+COLUMNS = "namespace, id, deliver_at, metadata, payload, state"
+"""The columns of `TABLE`. Queries name them, because ``SELECT *`` returns more columns in z4."""
 TABLE = (
     "CREATE TABLE z4.tasks (namespace VARCHAR(255) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin NOT NULL,"
     " id VARCHAR(26) CHARACTER SET ascii COLLATE ascii_bin NOT NULL, deliver_at DATETIME(6) NOT NULL,"
@@ -32,6 +34,10 @@ class Reference:
             *(f"--pid-file={directory}/reference.pid", f"--tmpdir={directory}"),
         ]
         self._process = self._start()
+
+    @property
+    def process_id(self) -> int:
+        return self._process.pid
 
     def restart(self) -> None:
         """Shut the server down cleanly, and start it again with an empty buffer pool."""

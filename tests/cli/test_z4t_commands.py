@@ -8,7 +8,6 @@ import os
 import pty
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -24,6 +23,7 @@ import pytest
 from tests.api_errors import raises_api_error
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import BatchResult, Client, InvalidArgument, NewTask, UniqueKeyHeld
 from z4sql.testing import TestCluster
 
@@ -216,11 +216,6 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
 
 
 def query(cluster: TestCluster, sql: str) -> tuple[tuple[object, ...], ...]:
-    def is_listening() -> bool:
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
-
-    wait_for(is_listening, "the SQL port")
     with (
         pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
         connection.cursor() as cursor,
@@ -844,11 +839,7 @@ def test_unreachable_cluster_prints_one_line_and_exits_4(run: Run, monkeypatch: 
 
 
 def test_wrong_port_and_malformed_endpoint_are_reported(run: Run, cluster: TestCluster) -> None:
-    def is_listening() -> bool:
-        with socket.socket() as connection:
-            return connection.connect_ex(("127.0.0.1", cluster.sql_port)) == 0
-
-    wait_for(is_listening, "the SQL port")
+    wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
     for command in (["info"], ["check"], ["health"]):
         code, out, err = run("-t", f"127.0.0.1:{cluster.sql_port}", *command)
         assert (code, out) == (4, "") and "check the port" in err and err.count("\n") == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
 from datetime import datetime
@@ -161,9 +162,11 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
             former = supervisor.process_id
             assert former is not None
             os.kill(former, signal.SIGKILL)
+            await until(lambda: not supervisor.running)
+            # The client connects while no process is ready, and must wait instead of being refused.
+            assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
             await until(lambda restarts=restarts: supervisor.restarts == restarts and supervisor.running)
             assert supervisor.process_id != former
-            assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
         assert '"sql_replica_reused"' in capfd.readouterr().err
 
 
@@ -205,15 +208,17 @@ def test_process_exits_cleanly_when_its_peer_exits_during_startup(tmp_path: Path
     reading, writing = os.pipe()
     os.close(reading)
     words = [sys.executable, "-m", "z4sql.sql"]
-    environment = os.environ | {OPTIONS_VARIABLE: ProcessOptions(tmp_path / "feed").encode()}
-    done = subprocess.run(
-        words,
-        env=environment,
-        input=b"",
-        stdout=writing,
-        stderr=subprocess.PIPE,
-        timeout=HANG_TIMEOUT_S,
-        check=False,
-    )
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = ProcessOptions(tmp_path / "feed", (listener.fileno(),))
+        done = subprocess.run(
+            words,
+            env=os.environ | {OPTIONS_VARIABLE: options.encode()},
+            pass_fds=options.listener_fds,
+            input=b"",
+            stdout=writing,
+            stderr=subprocess.PIPE,
+            timeout=HANG_TIMEOUT_S,
+            check=False,
+        )
     os.close(writing)
     assert done.returncode == 0 and b"Traceback" not in done.stderr, done.stderr

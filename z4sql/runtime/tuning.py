@@ -6,9 +6,10 @@ Entry points import this module before any library, so it must stay cheap to imp
 from __future__ import annotations
 
 import gc
+import signal
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final, Self
 
 # Parameter numbers from mallopt(3).
@@ -16,6 +17,7 @@ _M_TRIM_THRESHOLD: Final = -1
 _M_TOP_PAD: Final = -2
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
+_PR_SET_PDEATHSIG: Final = 1
 
 
 class ImportBlocker:
@@ -89,3 +91,12 @@ def _retain_freed_memory() -> None:
     ):
         if mallopt(ctypes.c_int(name), ctypes.c_int(value)) != 1:
             return
+
+
+def exit_with_parent() -> None:
+    """Request SIGTERM from the kernel when the parent process exits. This has an effect only on Linux."""
+    if sys.platform.startswith("linux"):
+        import ctypes
+
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)

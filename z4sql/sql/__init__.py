@@ -4,6 +4,5 @@ The subpackages are layers. From the bottom up they are `values`, `parser`, `cat
 `lowering`, `engine`, `scan`, `executor`, `statements` and `wire`. Each may import only the layers below it
 and the shared modules `errors`, `memory` and `context`. ``tests/test_architecture.py`` has the exact rules.
 
-`process` connects the layers. `supervisor` runs in the peer, starts the process, and imports no other
-module of this package.
+`process` connects the layers. `supervisor` and `port` run in the peer, and import none of the layers.
 """

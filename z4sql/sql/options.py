@@ -28,7 +28,7 @@ class ProcessOptions:
 
     Attributes:
         feed_socket: The Unix socket on which the peer serves its change feed.
-        port: The port for MySQL clients, or 0 for any free port.
+        listener_fds: The inherited file descriptors of the sockets on which MySQL clients connect.
         memory_limit_mb: The engine's memory limit, shared by all running queries.
         idle_s: The time without queries after which replication from the peer is paused, or 0 for never.
         preview_rows: The largest LIMIT allowed in a query that reads tasks without a filter.
@@ -39,8 +39,7 @@ class ProcessOptions:
     """
 
     feed_socket: Path
-    host: str = "127.0.0.1"
-    port: int = 0
+    listener_fds: tuple[int, ...] = ()
     caches: CacheSizes = _DEFAULT_CACHES
     memory_limit_mb: int = MAX_DEFAULT_QUERY_BYTES // 1_000_000
     max_queries: int = 8
@@ -69,6 +68,7 @@ class ProcessOptions:
         values = json.loads(text)
         tls, access_file = values["tls"], values["access_file"]
         values["feed_socket"] = Path(values["feed_socket"])
+        values["listener_fds"] = tuple(values["listener_fds"])
         values["caches"] = CacheSizes(**values["caches"])
         values["access_file"] = access_file and Path(access_file)
         values["tls"] = tls and TlsFiles(**{name: Path(path) for name, path in tls.items() if path})

@@ -8,15 +8,21 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 import structlog
 
+from h2rpc.sockets import CannotListen
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
+from z4sql.sql.port import SqlPort
 
 _INITIAL_BACKOFF_S: Final = 0.2
 _MAX_BACKOFF_S: Final = 10.0
 _STABLE_S: Final = 30.0
+_START_TIMEOUT_S: Final = 60.0
+"""How long clients wait for a process that is starting. After that, they get an error until it is ready."""
+_LISTEN_RETRY_S: Final = 0.1
 _STOP_TIMEOUT_S: Final = 5.0
 ALLOCATOR_ENVIRONMENT: Final = {
     "DUCKDB_JE_MALLOC_CONF": "retain:false,dirty_decay_ms:1000,muzzy_decay_ms:0",
@@ -32,11 +38,17 @@ _log = structlog.get_logger()
 
 
 class SqlSupervisor:
-    """Runs ``python -m z4sql.sql`` and restarts it with exponential backoff whenever it exits."""
+    """Runs ``python -m z4sql.sql`` and restarts it with exponential backoff whenever it exits.
+
+    Clients wait while the process starts or restarts. If a start fails or takes too long, they get an error
+    until a process is ready.
+    """
 
     def __init__(
         self,
         options: ProcessOptions,
+        host: str = "127.0.0.1",
+        port: int = 0,
         *,
         command: Sequence[str] = (sys.executable, "-P", "-m", "z4sql.sql"),
         on_counts: Callable[[Mapping[str, Any]], None] | None = None,
@@ -45,6 +57,8 @@ class SqlSupervisor:
 
         Args:
             options: The options of the process.
+            host: The address on which to listen for MySQL clients.
+            port: The port for MySQL clients, or 0 for any free port.
             command: The command that starts the process.
             on_counts: A callback that receives statistics on client activity since its previous call (see
                 `z4sql.sql.statements.metering.Meter.take`), and the bytes of memory in use by purpose.
@@ -52,13 +66,16 @@ class SqlSupervisor:
         self._on_counts = on_counts
         self.options = options
         self._command = command
-        self._environment = ALLOCATOR_ENVIRONMENT | {OPTIONS_VARIABLE: options.encode()}
+        self._port = SqlPort(host, port)
         self._task: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._ready = asyncio.Event()
-        self.port = options.port
-        """The port for MySQL clients. If 0 was requested, this is the actual port once `running` is true."""
         self.restarts = 0
+
+    @property
+    def port(self) -> int:
+        """The port for MySQL clients. If 0 was requested, this is the actual port after `start`."""
+        return self._port.number
 
     @property
     def running(self) -> bool:
@@ -70,7 +87,14 @@ class SqlSupervisor:
         return self._process.pid if self._process is not None else None
 
     async def start(self) -> None:
-        """Start the process in the background, without waiting for it to become ready."""
+        """Open the port and start the process in the background, without waiting for it to become ready.
+
+        If the port is in use, the process starts as soon as the port is free.
+        """
+        try:
+            self._port.open()
+        except CannotListen as error:
+            _log.error("sql_listen_failed", reason=str(error))
         self._task = asyncio.create_task(self._run(), name="sql supervisor")
 
     async def wait_ready(self, timeout_s: float) -> int:
@@ -88,6 +112,7 @@ class SqlSupervisor:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         self._ready.clear()
+        self._port.close()
         process = self._process
         if process is None or process.returncode is not None:
             return
@@ -102,12 +127,22 @@ class SqlSupervisor:
     async def _run(self) -> None:
         pause_s = _INITIAL_BACKOFF_S
         loop = asyncio.get_running_loop()
+        # After a crash of the peer, its SQL process holds the port for a moment.
+        while not self._port.fds:
+            await asyncio.sleep(_LISTEN_RETRY_S)
+            with contextlib.suppress(CannotListen):
+                self._port.open()
         while True:
             started_s = loop.time()
+            timer = loop.call_later(_START_TIMEOUT_S, self._on_start_timeout)
             try:
                 code: int | str = await self._run_once()
             except OSError as error:
                 code = str(error)
+            finally:
+                timer.cancel()
+            if not self.running:
+                self._port.reject_clients("the SQL process failed to start")
             self._ready.clear()
             if self._on_counts is not None:
                 self._on_counts({"connections": 0, "memory": {}})
@@ -118,13 +153,20 @@ class SqlSupervisor:
             pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
             self.restarts += 1
 
+    def _on_start_timeout(self) -> None:
+        if not self.running:
+            _log.warning("sql_process_start_timed_out", timeout_s=_START_TIMEOUT_S)
+            self._port.reject_clients(f"the SQL process has not started within {_START_TIMEOUT_S:g} s")
+
     async def _run_once(self) -> int:
+        options = replace(self.options, listener_fds=self._port.fds)
         # The child exits when its standard input closes, so it cannot outlive this process.
         process = self._process = await asyncio.create_subprocess_exec(
             *self._command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=os.environ | self._environment,
+            env=os.environ | ALLOCATOR_ENVIRONMENT | {OPTIONS_VARIABLE: options.encode()},
+            pass_fds=options.listener_fds,
         )
         assert process.stdout is not None
         while line := await process.stdout.readline():
@@ -134,13 +176,13 @@ class SqlSupervisor:
     def _on_output(self, line: bytes) -> None:
         try:
             message = json.loads(line)
-            event, port = message["event"], int(message["port"])
+            event = message["event"]
         except (ValueError, TypeError, KeyError):
             _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
         if event == "sql_ready":
-            self.port = port
+            self._port.stop_rejecting()
             self._ready.set()
-            _log.info("sql_process_ready", port=port)
+            _log.info("sql_process_ready", port=self.port)
         elif event == "sql_counts" and self._on_counts is not None:
             self._on_counts(message)

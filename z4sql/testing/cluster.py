@@ -84,7 +84,7 @@ class TestCluster:
 
     @property
     def sql_port(self) -> int:
-        """The MySQL port on 127.0.0.1. It may start responding shortly after `start` returns.
+        """The MySQL port on 127.0.0.1. A connection waits until the SQL process has started.
 
         Raises:
             ClusterFailed: The cluster was created with ``sql=False``.

@@ -14,6 +14,7 @@ import mysql.connector
 import pytest
 from mysql.connector import FieldFlag, FieldType
 
+from h2rpc.sockets import listening_sockets
 from tests.sql.service import create_service
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
@@ -75,7 +76,7 @@ async def server(tmp_path: Path) -> AsyncIterator[Server]:
     users = SimpleNamespace(by_name=USERS.get)
     front = Front(service, Z4Catalog(), connections, lambda: machine.clock_us, users=users)
     wire = WireServer(front, None, connections=connections)
-    yield Server(await wire.start("127.0.0.1", 0))
+    yield Server(await wire.start(listening_sockets("127.0.0.1", 0)))
     await wire.stop(1)
     service.close()
     machine.close()

@@ -15,6 +15,7 @@ import pymysql
 import pytest
 from pymysql.converters import encoders
 
+from h2rpc.sockets import listening_sockets
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
@@ -60,7 +61,7 @@ async def z4_outcome(directory: Path, statements: list[str]) -> list[dict[str, A
     connections = ConnectionRegistry()
     front = Front(service, Z4Catalog(), connections, lambda: NOW_US)
     server = WireServer(front, None, connections=connections)
-    port = await server.start("127.0.0.1", 0)
+    port = await server.start(listening_sockets("127.0.0.1", 0))
     try:
         return await asyncio.to_thread(reference_outcome, port, statements)
     finally:

@@ -14,6 +14,7 @@ import pymysql
 import pytest
 from pymysql.constants.COMMAND import COM_PROCESS_KILL
 
+from h2rpc.sockets import listening_sockets
 from tests.sql.front_driver import NOW_US, RecordingRunner
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole
@@ -32,7 +33,7 @@ async def served(use: Callable[[int], Any], users: UserDirectory = NO_ACCOUNTS) 
     connections = ConnectionRegistry()
     front = Front(RecordingRunner(), Z4Catalog(), connections, lambda: NOW_US, users=users)
     server = WireServer(front, None, connections=connections)
-    port = await server.start("127.0.0.1", 0)
+    port = await server.start(listening_sockets("127.0.0.1", 0))
     try:
         return await asyncio.wait_for(asyncio.to_thread(use, port), HANG_TIMEOUT_S)
     finally:

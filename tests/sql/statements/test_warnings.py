@@ -12,6 +12,7 @@ import pymysql
 import pymysql.cursors
 import pytest
 
+from h2rpc.sockets import listening_sockets
 from tests.sql.front_driver import NOW_US
 from tests.sql.service import create_service
 from tests.waiting import HANG_TIMEOUT_S
@@ -36,7 +37,7 @@ async def served(directory: Path) -> AsyncIterator[int]:
     server = WireServer(
         Front(service, Z4Catalog(), connections, lambda: NOW_US), None, connections=connections
     )
-    port = await server.start("127.0.0.1", 0)
+    port = await server.start(listening_sockets("127.0.0.1", 0))
     try:
         yield port
     finally:

@@ -19,6 +19,7 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from h2rpc.sockets import listening_sockets
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole, password_hashes
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
@@ -293,7 +294,7 @@ async def serving(
     front = front or FixedFront()
     settings = settings or WireSettings(failed_login_pause_s=0.0)
     server = WireServer(front, users, settings, front.connections)
-    port = await server.start("127.0.0.1", 0)
+    port = await server.start(listening_sockets("127.0.0.1", 0))
     try:
         yield port, front
     finally:

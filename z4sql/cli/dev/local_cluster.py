@@ -263,7 +263,8 @@ def is_serving_sql(port: int) -> bool:
     """Return True if a local MySQL port accepts a connection and sends its handshake."""
     try:
         with socket.create_connection(("127.0.0.1", port), timeout=1.0) as connection:
-            return bool(connection.recv(5))
+            # The four bytes of the header are followed by the protocol version, or by 0xFF for an error.
+            return connection.recv(5)[4:] == b"\x0a"
     except OSError:
         return False
 

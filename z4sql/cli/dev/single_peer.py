@@ -13,14 +13,7 @@ from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Final
 
-from z4sql.cli.dev.local_cluster import (
-    PeerPorts,
-    default_ports,
-    find_busy_ports,
-    free_ports,
-    is_serving_sql,
-    reserve_ports,
-)
+from z4sql.cli.dev.local_cluster import PeerPorts, default_ports, find_busy_ports, free_ports, reserve_ports
 from z4sql.client import Client, Z4Error
 from z4sql.server import main
 from z4sql.server.config import load_single_peer
@@ -57,7 +50,8 @@ def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
         f"  Console   http://127.0.0.1:{ports.service}/\n"
         f"  Endpoint  export Z4_ENDPOINT=127.0.0.1:{ports.service}\n"
         f"  Data      {data}\n"
-        f"  Log       {directory / 'log'}"
+        f"  Log       {directory / 'log'}\n"
+        f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4 --auto-vertical-output"
     )
     threading.Thread(target=_print_when_ready, args=(ports, banner), daemon=True).start()
     return main.run(
@@ -91,10 +85,6 @@ def _print_when_ready(ports: PeerPorts, banner: str) -> None:
                     break
             time.sleep(_POLL_S)
     print(banner, flush=True)
-    # The SQL process takes as long again to start, and applications need not wait for it.
-    while not is_serving_sql(ports.sql):
-        time.sleep(_POLL_S)
-    print(f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4 --auto-vertical-output", flush=True)
 
 
 @contextmanager

@@ -244,6 +244,7 @@ class ErrorCode(IntEnum):
         "Connections using insecure transport are prohibited while --require_secure_transport=ON.",
     )
     INVALID_JSON_PATH_ARRAY_CELL = 3165, "42000", "A path expression is not a path to a cell in an array."
+    SERVER_ISNT_AVAILABLE = 3168, "HY000", "Server isn't available"
     CAPACITY_EXCEEDED = (
         3170,
         "HY000",

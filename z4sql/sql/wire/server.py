@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
+from collections.abc import Sequence
 from typing import Final
 
 import structlog
 
-from h2rpc.sockets import listening_sockets
 from z4sql.sql.errors import mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.frontend import Front
@@ -54,17 +54,11 @@ class WireServer:
         self._dropped: set[Connection] = set()
         """Unauthenticated connections that were aborted to free a slot but have not closed yet."""
 
-    async def start(self, host: str, port: int) -> int:
-        """Start listening and return the bound port. If `port` is 0, the operating system chooses one.
-
-        Raises:
-            OSError: If the address cannot be bound.
-        """
-        self._listeners = listening_sockets(host, port)
-        self._accepting = [asyncio.create_task(self._accept(listener)) for listener in self._listeners]
-        bound_port = int(self._listeners[0].getsockname()[1])
-        log.info("sql_listening", host=host, port=bound_port)
-        return bound_port
+    async def start(self, listeners: Sequence[socket.socket]) -> int:
+        """Start accepting connections on non-blocking sockets, and return their port. `stop` closes them."""
+        self._listeners = list(listeners)
+        self._accepting = [asyncio.create_task(self._accept(listener)) for listener in listeners]
+        return int(listeners[0].getsockname()[1])
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting connections and close the existing ones.

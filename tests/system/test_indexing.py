@@ -138,14 +138,19 @@ def test_backup_without_an_index_is_indexed_once_the_disk_has_space(tmp_path: Pa
         wait_for(lambda: "indexing_paused" in peer.log_text(), "the pause")
         expected.add(load(cluster, 8)[7])
         assert search(peer, "customer7") == expected
+        with connect(cluster) as client:
+            payload = json.dumps(["Напоминание " * 20], ensure_ascii=False).encode()
+            client.create_many([NewTask("mail", payload=payload, delay=timedelta(days=1))] * 1_000)
         status = call_z4t(peer, "status")
+        assert "new tasks remain to be indexed; searches are slow" in status
         assert (
             "10,000 older tasks remain" in status and "paused until there is more disk space: peer1" in status
         )
         filler.close()
         wait_for(lambda: count_missing(peer) == 0, "the backfill")
+        wait_for(lambda: (info := info_of(peer)) and not info.search_index.pending_tasks, "the new tasks")
         status = json.loads(call_z4t(peer, "status", "-o", "json"))["search_index"]
-        assert status == {"missing_tasks": 0, "pause_reason": None}
+        assert status == {"missing_tasks": 0, "pending_tasks": 0, "pause_reason": None}
         assert search(peer, "customer7") == expected
         assert "indexing_resumed" in peer.log_text() and "disk_low" not in peer.log_text()
 

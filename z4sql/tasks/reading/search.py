@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -38,10 +38,10 @@ def list_stale_runs(store: Store) -> list[StaleRun]:
     return [StaleRun._make((*runs.FREED_VALUE.unpack(row), int.from_bytes(key[1:]))) for key, row in rows]
 
 
-def count_pending(store: Store) -> dict[str, int]:
-    """Return the number of tasks whose terms are pending, for each namespace that has any."""
+def count_pending(store: Store, limit: int | None = None) -> dict[str, int]:
+    """Return the number of tasks whose terms are pending, for up to ``limit`` namespaces that have any."""
     start = MARKED + PENDING_TERMS
-    rows = store.scan(start, start + b"\xff\xff")
+    rows = islice(store.scan(start, start + b"\xff\xff"), limit)
     return {key[len(start) + 1 :].decode(): int.from_bytes(count) for key, count in rows}
 
 

@@ -20,8 +20,6 @@ from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
-pytestmark = pytest.mark.fast
-
 
 class Follower:
     """A peer that has applied the creation of three tasks, but not yet their cancellation."""

@@ -9,10 +9,11 @@ from z4sql.sql.lowering.explanations import explain_key
 from z4sql.sql.lowering.tree import Constant, Node, call, comma_list, sql
 from z4sql.sql.lowering.typed import Typed, as_text
 
-PAYLOAD_COLUMNS: Final = frozenset(
+EXPENSIVE_COLUMNS: Final = frozenset(
     {"arguments", "argument_values", "input", "keywords", "payload_json", "result_json", "value_json"}
+    | {"next_times"}
 )
-"""The computed columns that parse the payload or another stored document."""
+"""The columns that parse the payload or another stored document, or evaluate a schedule."""
 
 
 def compute_column(name: str, read: Callable[[str], Node]) -> Node:

@@ -22,6 +22,7 @@ from z4sql.sql.binder.bind import (
 from z4sql.sql.binder.expression_types import Rule, Types, define
 from z4sql.sql.binder.value_matches import ValueMatch, find_matches, parse_match
 from z4sql.sql.catalog.views import SEARCH, VALUE
+from z4sql.sql.catalog.z4_tables import SCHEDULES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.errors.codes import ErrorCode
@@ -339,6 +340,8 @@ class Lowering:
             self.has_explanations |= has_explanation(node)
         elif column in self.task_keys:
             node = explain_key(node)
+        elif column.table.definition is SCHEDULES and column.name == "next_times":
+            node = call("my_next_times", node)
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.

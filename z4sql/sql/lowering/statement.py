@@ -29,7 +29,7 @@ from z4sql.sql.binder.dependencies import functionally_dependent_columns
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.lowering.computed_columns import PAYLOAD_COLUMNS
+from z4sql.sql.lowering.computed_columns import EXPENSIVE_COLUMNS
 from z4sql.sql.lowering.explanations import (
     LateColumns,
     explain_key,
@@ -369,9 +369,9 @@ def _output_column(cell: Typed, name: str) -> Node:
     return clause("{} as {}", cell, quote_identifier(name))
 
 
-def _parses_payload(item: exp.Expression) -> bool:
+def _is_expensive(item: exp.Expression) -> bool:
     column = get_column(item)
-    return column is not None and column.table.definition is not None and column.name in PAYLOAD_COLUMNS
+    return column is not None and column.table.definition is not None and column.name in EXPENSIVE_COLUMNS
 
 
 def _is_too_long(value: Value) -> bool:
@@ -439,16 +439,16 @@ class _Select:
         """Remove expensive columns from the select list. Return the positions of keys, and the others."""
         task_keys, late = [], LateColumns()
         is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
-        defers_payloads = (
+        defers_columns = (
             is_top_n and self._lowering.is_deterministic and self._query is self._lowering.outermost
         )
-        if not (self._lowering.has_explanations or defers_payloads) or self._distinct or self._running:
+        if not (self._lowering.has_explanations or defers_columns) or self._distinct or self._running:
             return (), late
         for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
             if get_column(strip_parentheses(item)) and (key := find_key(cell.node)):
                 task_keys.append(at)
                 self._cells[at] = cell.like(key)
-            elif (has_explanation(cell.node) or (defers_payloads and _parses_payload(item))) and not (
+            elif (has_explanation(cell.node) or (defers_columns and _is_expensive(item))) and not (
                 self._aggregated or item.find(exp.Window, exp.Query)
             ):
                 late.add(names[at], cell.node)

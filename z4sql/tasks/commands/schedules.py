@@ -330,6 +330,19 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
     return times
 
 
+def encode_timing(schedule: Schedule) -> str:
+    """Return the fields that determine the upcoming run times of a schedule, for `decode_timing`."""
+    plan = pb.Schedule(**{name: getattr(schedule.plan, name) for name in _TIMES})
+    plan.anchor_us = schedule.plan.anchor_us if plan.every_ms else 0
+    return f"{schedule.next_us or NO_RUN} {plan.SerializeToString().hex()}"
+
+
+def decode_timing(text: str) -> Schedule:
+    """Return an unnamed schedule with the upcoming run times of the one that `encode_timing` received."""
+    next_us, plan = text.split(" ")
+    return Schedule("", "", pb.Schedule.FromString(bytes.fromhex(plan)), int(next_us) or None, None, 0)
+
+
 def format_next_times(schedule: Schedule, count: int) -> list[str]:
     """Return up to ``count`` upcoming run times as RFC 3339 strings in the schedule's time zone."""
     try:

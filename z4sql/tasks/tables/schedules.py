@@ -11,12 +11,13 @@ All times are the cluster's wall-clock time (`z4sql.tasks.formats.clock_steps`),
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from heapq import merge
 from typing import Final
 
-from raftcore import Batch, Store, require
+from raftcore import Batch, Store, StoreSnapshot, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import (
     BIAS,
@@ -91,6 +92,33 @@ def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> It
         yield _decode(store, key, value)
 
 
+def select_schedules(
+    store: Store, allows: Callable[[str], bool], names: Sequence[str] | None
+) -> Iterator[Schedule]:
+    """Return the selected schedules as they are at the time of this call, and seek past the others.
+
+    Args:
+        store: The store, which must not be written during the call.
+        allows: Whether a namespace is selected.
+        names: The selected names in ascending order, or None for all.
+    """
+    cursor, snapshot = store.cursor(bytes([SCHEDULE[0] + 1])), store.snapshot()
+
+    def walk() -> Iterator[Schedule]:
+        row = cursor.seek(SCHEDULE)
+        while row is not None:
+            namespace, name = schedule_names(row[0])
+            if not allows(namespace) or (names is not None and (not names or name > names[-1])):
+                row = cursor.seek(schedule_key(namespace, "") + b"\xff")
+            elif names is not None and (wanted := names[bisect_left(names, name)]) != name:
+                row = cursor.seek(schedule_key(namespace, wanted))
+            else:
+                yield _decode(snapshot, *row)
+                row = cursor.next()
+
+    return walk()
+
+
 def load_schedule(store: Store, key: bytes) -> Schedule | None:
     """Return the schedule stored under ``key``, or None."""
     value = store.get(key)
@@ -127,7 +155,7 @@ def _history_key(key: bytes) -> bytes:
     return SCHEDULE_HISTORY + key[1:]
 
 
-def _decode(store: Store, key: bytes, value: bytes) -> Schedule:
+def _decode(store: Store | StoreSnapshot, key: bytes, value: bytes) -> Schedule:
     next_us, last_us, count = _STATE.unpack_from(value)
     plan = pb.Schedule.FromString(value[_STATE.size :])
     history = pb.ScheduleHistory.FromString(store.get(_history_key(key)) or b"")

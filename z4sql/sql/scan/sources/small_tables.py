@@ -13,9 +13,8 @@ import pyarrow as pa
 
 from raftcore import Store
 from z4sql.patterns import WILDCARD, compile_patterns
-from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES, SCHEDULES
+from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES
 from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
-from z4sql.tasks.commands.schedules import format_next_times
 from z4sql.tasks.formats.clock_steps import read_clock
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.gates import read_gates
@@ -29,7 +28,6 @@ from z4sql.times import format_rate
 
 MAX_LANES: Final = 100_000
 MAX_CHANGES: Final = 100_000
-_NEXT_TIME_COUNT: Final = 5
 
 
 Row = Mapping[str, object]
@@ -176,36 +174,6 @@ def _sort_keys(value: object) -> object:
     return {key: _sort_keys(value[key]) for key in sorted(sorted(value), key=len)}
 
 
-def read_schedules(request: TableRequest) -> tuple[pa.Table, bool]:
-    """Return a table with one row per schedule, including its upcoming run times."""
-    reader = TaskReader(request.store)
-    rows: list[Row] = []
-    for schedule in reader.schedules():
-        plan, latest = schedule.plan, next(iter(schedule.history.recent), None)
-        rows.append(
-            {
-                "namespace": schedule.namespace,
-                "name": schedule.name,
-                "cron": plan.cron or None,
-                "time_zone": plan.time_zone or "UTC",
-                "every_seconds": plan.every_ms / 1000 or None,
-                "overlap": plan.overlap,
-                "catch_up": plan.catch_up,
-                "paused": plan.paused,
-                "next_at": schedule.next_us,
-                "next_times": json.dumps(format_next_times(schedule, _NEXT_TIME_COUNT)),
-                "last_at": schedule.last_us,
-                "tasks": schedule.count,
-                "created_at": plan.created_at_us,
-                "expire_after_seconds": plan.expire_after_ms / 1000 or None,
-                **{f"skipped_{cause}": count for cause, count in schedule.skipped.items()},
-                "last_outcome": latest.kind if latest else None,
-                "last_task_id": (latest.task_id or None) if latest else None,
-            }
-        )
-    return build_table(SCHEDULES, rows), False
-
-
 def build_table(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
     """Build an Arrow table from rows that map column names to values. Missing values become NULL."""
     return pa.table(
@@ -224,7 +192,6 @@ READERS: Final[Mapping[str, Callable[[TableRequest], tuple[pa.Table, bool]]]] = 
     NAMESPACES.name: read_namespaces,
     LANES.name: read_lanes,
     BATCHES.name: read_batches,
-    SCHEDULES.name: read_schedules,
     CHANGES.name: read_changes,
 }
 """The reader of each stored table. It returns the rows, and whether its row limit omitted any."""

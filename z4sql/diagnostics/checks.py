@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from itertools import islice, takewhile
+from itertools import chain, islice, takewhile, zip_longest
 from typing import Final
 
 from raftcore import StorageError
@@ -47,9 +49,9 @@ _MAX_LISTED: Final = 12
 _RECENT_SKIP_US: Final = 86_400_000_000
 """How long the overview shows an alert after a schedule skips a run, in microseconds.
 
-The alert disappears sooner if two later runs create their tasks.
+The alert disappears sooner if later outcomes remove the skip from the schedule's history.
 """
-_MAX_CHECKED_SCHEDULES: Final = 10_000
+_HISTORIES_PER_SLICE: Final = 100
 _MAX_CHECKED_KEYS: Final = 20_000
 _KEYS_NOTE: Final = "Some limit keys are checked for a pause only if the table changes still records it."
 _LATE_SCHEDULE_US: Final = 10_000_000
@@ -243,7 +245,7 @@ def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
                 found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
-        skipping = _find_skipping_schedules(reader, grant, now_us, notes)
+        skipping = _find_skipping_schedules(reader, grant, now_us)
         found += islice(skipping, _MAX_LISTED)
         if next(names, None) or next(skipping, None):
             notes.append(f"At most {_MAX_LISTED} late and {_MAX_LISTED} skipping schedules are listed.")
@@ -252,16 +254,18 @@ def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[
     return found
 
 
-def _find_skipping_schedules(
-    reader: TaskReader, grant: Grant, now_us: int, notes: list[str]
-) -> Iterator[Alert]:
-    """Yield an alert for each active schedule that has recently skipped an occurrence."""
-    histories = (entry for entry in reader.schedule_histories() if grant.allows(entry[0]))
-    for namespace, name, history in islice(histories, _MAX_CHECKED_SCHEDULES):
-        skip = next((outcome for outcome in history.recent[:2] if outcome.kind in SKIP_CAUSES), None)
-        if skip is None or skip.at_us < now_us - _RECENT_SKIP_US:
+def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
+    """Return alerts for the active schedules that have recently skipped a run, round-robin by namespace."""
+    alerts, since_us = defaultdict[str, list[Alert]](list), now_us - _RECENT_SKIP_US
+    for number, (namespace, name, history) in enumerate(reader.schedule_histories()):
+        if not number % _HISTORIES_PER_SLICE:
+            time.sleep(0)  # Release the GIL to the event loop.
+        if len(alerts[namespace]) > _MAX_LISTED or not grant.allows(namespace):
+            continue
+        skip = next((outcome for outcome in history.recent if outcome.kind in SKIP_CAUSES), None)
+        if skip is None or skip.at_us < since_us:
             continue
         if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
-            yield create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
-    if next(histories, None):
-        notes.append(f"Only {_MAX_CHECKED_SCHEDULES:,} schedules are checked for skipped runs.")
+            alert = create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
+            alerts[namespace].append(alert)
+    return filter(None, chain.from_iterable(zip_longest(*alerts.values())))

@@ -18,10 +18,11 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, create_model, m
 from typing_extensions import TypedDict
 
 from tests.app.workers import PATIENCE, working
-from tests.waiting import HANG_TIMEOUT_S, until
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.client import Retry, Snooze, TaskFailed, Z4Error, current_attempt
 from z4sql.client.serialization.serializer import Serializer
+from z4sql.client.workers import deploys
 from z4sql.testing import TestCluster
 
 
@@ -246,6 +247,17 @@ async def test_worker_serves_former_names_and_reports_removed_functions(
     assert reported == {"namespace=renamed.removed", "namespace=renamed.scheduled"}
     with pytest.raises(ValueError, match="renamed.before"):
         app.task(name="before")(print)
+
+
+def test_worker_reads_one_page_of_the_schedules_that_it_does_not_serve(
+    cluster: TestCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deploys, "_MAX_COUNTED_SCHEDULES", 2)
+    for name in "abc":
+        cluster.client.schedules.set("customers.digest", name=name, cron="0 3 1 1 *")
+    deploys.report_unserved(cluster.client, "customers.", ())
+    wait_for(lambda: "namespace=customers.digest" in caplog.text)
+    assert "waiting_tasks=0 schedules=2+:" in caplog.text
 
 
 NOW = datetime.now(UTC)

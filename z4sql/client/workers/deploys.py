@@ -6,6 +6,7 @@ import threading
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Final
 
 from z4sql.client.client import Client
@@ -22,6 +23,8 @@ _SNOOZE_SHARE: Final = 0.2
 _FIRST_REPORT_INTERVAL_S: Final = 2.0
 """The time that the worker and those that start with it have to connect before the first report."""
 _MAX_REPORT_INTERVAL_S: Final = 300.0
+_MAX_COUNTED_SCHEDULES: Final = 100
+"""The size of one page. Every worker reads it, and a namespace can have a schedule for each customer."""
 
 
 class Incompatible(Snooze):
@@ -54,12 +57,13 @@ def report_unserved(client: Client, prefix: str, served: Collection[str]) -> Non
         if not name.startswith(prefix) or name in served or is_pattern(name):
             continue
         tasks = namespace.tasks.get("scheduled", 0)
-        schedules = sum(bool(schedule.next_times) for schedule in client.schedules.list(name))
+        listed = list(islice(client.schedules.list(name), _MAX_COUNTED_SCHEDULES))
+        schedules = sum(bool(schedule.next_times) for schedule in listed)
         if (tasks or schedules) and not client.namespaces.consumers(name):
             log.warning(
-                "namespace_not_served namespace=%s waiting_tasks=%d schedules=%d: no worker is connected; "
+                "namespace_not_served namespace=%s waiting_tasks=%d schedules=%d%s: no worker is connected; "
                 "start one that serves this name, or delete the namespace",
-                *(name, tasks, schedules),
+                *(name, tasks, schedules, "+" if len(listed) == _MAX_COUNTED_SCHEDULES else ""),
             )
 
 

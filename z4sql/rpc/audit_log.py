@@ -1,7 +1,8 @@
 """Writes an ``audit`` event to the log for each change that a client makes.
 
 The peer that received the call writes the event, and the leader writes none for a forwarded call. Frequent
-actions are aggregated over one second. `z4sql.proto.rpcs` declares which RPCs are audited.
+actions are aggregated over one second. Every idle worker writes keys, so a caller's repeated writes of keys
+are aggregated over an hour. `z4sql.proto.rpcs` declares which RPCs are audited.
 """
 
 from __future__ import annotations
@@ -23,6 +24,9 @@ from z4sql.rpc.forwarding import is_forwarded
 from z4sql.rpc.methods import CallHeaders, Context
 
 _GATHER_S: Final = 1.0
+_KEY_WRITES_S: Final = 3_600.0
+_MAX_KEY_WRITERS: Final = 10_000
+"""The maximum number of callers whose writes of keys are aggregated over `_KEY_WRITES_S`."""
 _EVENTS_PER_ITERATION: Final = 50
 _UNKNOWN: Final = frozenset({StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.INTERNAL})
 """The status codes with which a call can fail even though its change was applied."""
@@ -45,6 +49,8 @@ class AuditLog:
         """Counts of frequent actions that have not been logged yet, keyed by caller, action, namespace and
         details.
         """
+        self._key_writes: dict[_Caller, int] = {}
+        """The number of keys that each caller, without its port, has written after its first call."""
 
     def record_call(self, path: str, request: bytes, end: bytes | CallError, context: Context) -> None:
         """Record a finished call if its declaration has an audit rule.
@@ -60,7 +66,9 @@ class AuditLog:
             return
         if isinstance(end, bytes):
             event = build_event(declaration, request, end)
-            if event is not None and declaration.audit_aggregated:
+            if event is not None and event.action == "write_keys":
+                self._count_key_writes(_caller(context), event.count or 1)
+            elif event is not None and declaration.audit_aggregated:
                 self._gather(
                     _caller(context), event.action, event.namespace, event.count or 1, **event.details
                 )
@@ -94,13 +102,32 @@ class AuditLog:
         """Write the aggregated audit events to the log.
 
         If `max_events` is given, at most that many are written now, and the rest in later event loop
-        iterations.
+        iterations. Otherwise, the events include the writes of keys in the current hour.
         """
+        if max_events is None:
+            self._gather_key_writes()
         for key in list(islice(self._gathered, max_events)):
             caller, action, namespace, details = key
             _write_event(caller, AuditEvent(action, namespace, self._gathered.pop(key), dict(details)))
         if self._gathered:
             asyncio.get_running_loop().call_soon(self.flush, max_events)
+
+    def _count_key_writes(self, caller: _Caller, count: int) -> None:
+        host = caller._replace(address=caller.address.rpartition(":")[0])
+        if host in self._key_writes:
+            self._key_writes[host] += count
+            return
+        if not self._key_writes:
+            asyncio.get_running_loop().call_later(_KEY_WRITES_S, self._gather_key_writes)
+        if len(self._key_writes) < _MAX_KEY_WRITERS:
+            self._key_writes[host] = 0
+        self._gather(caller, "write_keys", None, count)
+
+    def _gather_key_writes(self) -> None:
+        for caller, count in self._key_writes.items():
+            if count:
+                self._gather(caller, "write_keys", None, count)
+        self._key_writes.clear()
 
     def _gather(
         self, caller: _Caller, action: str, namespace: str | None, count: int, **details: object

@@ -178,7 +178,10 @@ def test_last_error_names_only_the_worker_and_the_place_of_the_last_attempt() ->
 
 
 def test_missing_worker_may_have_crashed_unless_it_polls() -> None:
-    assert "may have crashed. The lease expires at 2022-04-16T10:04:00Z" in describe(LEASED, consumers=[])
+    assert (
+        "may have crashed. Unless it reconnects, the task is released within a minute, or when the lease "
+        "expires at 2022-04-16T10:04:00Z if that is sooner."
+    ) in describe(LEASED, consumers=[])
     assert "crashed" not in describe(LEASED, consumers=[], evidence=Evidence(OpenLease(is_polled=True)))
     assert "will be redelivered" in describe(LEASED | {"lease_until": NOW - SECOND})
 

@@ -102,7 +102,10 @@ def _explain_lease(case: Situation) -> str:
         and all(one.name != task.lease_owner for one in consumers)
     ):
         until = format_time(task.lease_until)
-        return f"Its worker is not connected, so it may have crashed. The lease expires at {until}."
+        return (
+            "Its worker is not connected, so it may have crashed. Unless it reconnects, the task is released "
+            f"within a minute, or when the lease expires at {until} if that is sooner."
+        )
     if lease.is_buffered:
         return ""
     progress = f" Its last reported progress is: {task.progress}" * bool(

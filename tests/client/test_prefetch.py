@@ -10,9 +10,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import uvloop
 
+from tests.client.breaking_proxy import BreakingProxy, pin
 from tests.client.workers import running, state
-from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.client import AsyncClient, NewTask, Task, Worker
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from z4sql.client import AsyncClient, NewTask, Outcome, Task, Worker
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.testing import TestCluster
 
@@ -70,6 +71,33 @@ def test_prefetched_task_does_not_start_after_it_expires(cluster: TestCluster) -
         wait_for(lambda: state(client, "prefetch.expiry", last) == "done")
     assert started == [first, last]
     wait_for(lambda: state(client, "prefetch.expiry", expiring) == "expired")
+
+
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+async def test_disconnected_consumer_starts_no_task_that_may_have_been_canceled(
+    cluster: TestCluster, fault: str
+) -> None:
+    """One task waits in the worker's buffer, and the other in that of a consumer's own loop."""
+    namespace = f"prefetch.{fault}"
+    async with BreakingProxy(cluster.address) as proxy, AsyncClient(proxy.address) as client:
+        pin(client, proxy)
+        cluster.client.create_many([NewTask(namespace)] * 2)
+        async with client.consume(namespace, prefetch=2, ack_deadline=600) as consumer:
+            buffer, inbox = PrefetchBuffer(consumer._leases), consumer._stream.inbox
+            buffer.add(await anext(consumer))
+            await until(lambda: inbox.queues)
+            proxy.drops_all = proxy.rejects_connections = True
+            if fault == "reset":
+                proxy.disconnect_all()
+                await until(lambda: not consumer._is_connected)
+            else:
+                await asyncio.sleep(5.1)
+            assert (buffer.take(), inbox.take()) == (None, None)
+            proxy.drops_all = proxy.rejects_connections = False
+            proxy.disconnect_all()
+            async with asyncio.timeout(HANG_TIMEOUT_S):
+                deliveries = [await anext(consumer), await anext(consumer)]
+            assert [await delivery.ack() for delivery in deliveries] == [Outcome.DONE] * 2
 
 
 def test_lease_is_renewed_on_uvloop_when_its_extension_is_already_due(cluster: TestCluster) -> None:

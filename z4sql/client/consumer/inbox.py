@@ -16,7 +16,7 @@ from z4sql.proto.failures import ErrorKind, classify
 class Inbox:
     """A buffer of received tasks, which returns them round-robin by namespace.
 
-    A task whose lease may have expired is withheld until the leader confirms the lease.
+    A task whose lease may have ended is withheld until the leader confirms the lease.
     """
 
     def __init__(self, leases: LeaseTable) -> None:
@@ -41,6 +41,8 @@ class Inbox:
 
     def take(self) -> AsyncDelivery | None:
         """Return the next delivery whose lease has not expired, or None if there is none."""
+        if not self._leases.has_recent_contact:
+            self.verify_all()
         while self.queues:
             delivery = self._pop()
             if not has_elapsed(delivery, 1):

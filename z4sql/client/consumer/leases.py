@@ -29,6 +29,8 @@ It is lower than `SAFE_FRACTION` because the lease starts before the consumer re
 """
 _EXTEND_AT: Final = 1 / 3
 """The fraction of a lease's duration after which the lease is extended. This leaves time for two retries."""
+_RECENT_CONTACT_S: Final = 5.0
+"""How long buffered tasks may start after the last contact with the cluster. Pings take place every 2 s."""
 _MAX_TIMER_S: Final = 86_400.0
 _RETRY_S: Final = 0.05
 _TIMER_SLACK_S: Final = 0.002
@@ -399,6 +401,13 @@ class LeaseTable:
         """
         self.changed = asyncio.Event()
         """Set when the consumer's iterator may have a delivery to return or a reason to stop."""
+        self.contact_s = -math.inf
+        """The time of the last contact on the current stream, measured by `lease_clock_s`."""
+
+    @property
+    def has_recent_contact(self) -> bool:
+        """False if the consumer may have missed the cancellation of a task that it has not started."""
+        return lease_clock_s() - self.contact_s < _RECENT_CONTACT_S
 
     def add(self, message: pb.Delivery, now_s: float) -> tuple[AsyncDelivery, bool]:
         """Track a new delivery.

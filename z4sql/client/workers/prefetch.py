@@ -29,11 +29,11 @@ class PrefetchBuffer:
         self._waiting[delivery] = LeaseRenewer(delivery, _Waiter(self, delivery)), expires_s
 
     def take(self) -> AsyncDelivery | None:
-        """Remove and return the oldest delivery that has a valid lease and has not expired, or None."""
+        """Remove and return the oldest delivery that is known to be leased and has not expired, or None."""
         while self._waiting:
             delivery, (renewer, expires_s) = self._waiting.popitem(last=False)
             renewer.stop()
-            if not delivery.lost.is_set() and lease_clock_s() < expires_s:
+            if self._leases.has_recent_contact and not delivery.lost.is_set() and lease_clock_s() < expires_s:
                 return delivery
             self._leases.release(delivery)
         return None

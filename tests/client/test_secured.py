@@ -11,11 +11,22 @@ from typing import Any
 import pytest
 
 from tests.client.secured_peer import TOKENS, Secured, secured  # noqa: F401 - a fixture
-from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
+from z4sql.app import App
 from z4sql.cli import z4t
-from z4sql.client import AccessDenied, AsyncClient, Client, NewTask, Outcome, Tls, TokenFile
+from z4sql.client import (
+    AccessDenied,
+    AsyncClient,
+    Client,
+    NewTask,
+    Outcome,
+    Tls,
+    TokenFile,
+    Unavailable,
+    Worker,
+)
 from z4sql.client.connections.connection import ClusterConnection
 
 pytestmark = pytest.mark.system
@@ -129,6 +140,25 @@ def test_unknown_token_is_rejected_immediately(secured: Secured) -> None:  # noq
         pytest.raises(AccessDenied, check=lambda error: error.reason == "TOKEN_REQUIRED"),
     ):
         client.create("mail")
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+@pytest.mark.parametrize("fault", ["token", "ca"])
+def test_worker_does_not_wait_for_a_cluster_that_rejects_its_credentials(
+    secured: Secured,  # noqa: F811
+    tmp_path: Path,
+    fault: str,
+    is_typed: bool,
+) -> None:
+    create_certificates(tmp_path / "other", ["peer1"], ["127.0.0.1"])
+    tls = Tls(tmp_path / "other/ca.crt" if fault == "ca" else secured.ca)
+    token = new_token() if fault == "token" else TOKENS["root"]
+    app = App("shop", secured.address, token=token, tls=tls)
+    app.task(name="idle")(lambda: None)
+    worker = Worker(secured.address, token=token, tls=tls, rpc_timeout=EXPIRING_TIMEOUT_S)
+    worker.handler("idle")(print)
+    with pytest.raises(Unavailable if fault == "ca" else AccessDenied):
+        (app.run_worker if is_typed else worker.run)()
 
 
 def test_token_requires_tls_for_a_remote_endpoint() -> None:

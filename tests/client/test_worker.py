@@ -480,8 +480,8 @@ def test_process_handler_is_rejected_when_fork_is_unavailable(monkeypatch: pytes
         Worker("127.0.0.1:1").handler("n", process=True)
 
 
-def test_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
-    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], rpc_timeout=EXPIRING_TIMEOUT_S)
+def test_burst_worker_error_lists_the_endpoints_when_the_cluster_is_unreachable() -> None:
+    worker = Worker(["127.0.0.1:1", "127.0.0.1:2"], rpc_timeout=EXPIRING_TIMEOUT_S, burst=True)
     worker.handler("n")(print)
     with pytest.raises(Unavailable, match=r"127\.0\.0\.1:1, 127\.0\.0\.1:2 .*refused.*: start a local peer"):
         worker.run()

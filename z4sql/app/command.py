@@ -103,6 +103,7 @@ def _run(options: argparse.Namespace) -> None:
         worker = _build_worker(app, options, program)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
+    worker._has_reloader = options.reload
     gc.freeze()  # Collections need not scan the imported modules.
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import io
 import logging
 import math
 import os
@@ -141,10 +142,14 @@ def check_reload(arguments: Mapping[str, Any]) -> None:
 def show_worker_log(level: str | None) -> None:
     """Make the worker's log visible, through the application's log handlers if it has any.
 
+    Each line that a task prints also appears immediately, even if the output is a file or a pipe.
+
     Args:
         level: The minimum level. If it is None, the level is ``info`` unless the application has set one for
             the logger ``z4`` or ``z4.worker``.
     """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)
     parent, logger = logging.getLogger("z4"), log.logger
     # By default, `logging.config` disables every logger that already exists.
     logger.disabled = False

@@ -135,6 +135,7 @@ class Command(BaseCommand):
                 process=options["processes"],
                 **read_handler_options(options),
             )(backend.run_attempt)
+            worker._has_reloader = options["reload"]
             if Program.is_loading:
                 raise _WorkerBuilt(worker)
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")

@@ -15,10 +15,12 @@ from typing import Final
 import grpc
 
 from benchmarks import stalls
-from benchmarks.stalls.scenarios import SCENARIOS, Caller
+from benchmarks.stalls.scenarios import SCENARIOS, Caller, Scenario
+from benchmarks.stalls.schedules import ManySchedules
 from raftcore.core.config import CoreConfig
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
+from z4sql.testing.clock import Clock
 
 MAX_WAIT_MS: Final = 300
 MAX_ITERATION_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000
@@ -27,10 +29,10 @@ MAX_ITERATION_MS: Final = 2 * CoreConfig().heartbeat_interval_us / 1000
 class ProbedPeer(PeerProcess):
     """A peer that records how long its loop iterations take."""
 
-    def __init__(self, plain: PeerProcess, *, is_profiled: bool) -> None:
+    def __init__(self, plain: PeerProcess, flags: list[str]) -> None:
         super().__init__(plain.name, plain.ports, plain.directory, bootstrap=plain.bootstrap)
         self.environment = plain.environment
-        self._options = ["--profile"] if is_profiled else []
+        self._options = flags
 
     def command(self) -> list[str]:
         script = Path(__file__).with_name("probe.py")
@@ -50,7 +52,7 @@ def _take_waits_ms(victim: Popen[str]) -> list[float]:
     return list(map(float, victim.stdout.readline().split()))
 
 
-async def _run_scenario(name: str, address: str) -> tuple[int, str]:
+async def _run_scenario(scenario: Scenario, address: str) -> tuple[int, str]:
     """Run a scenario on the leader. Return the number of elections that it did not request, and any error."""
     async with grpc.aio.insecure_channel(address) as control:
         get_info = control.unary_unary("/z4.Admin/GetClusterInfo", None, pb.ClusterInfo.FromString)
@@ -58,7 +60,7 @@ async def _run_scenario(name: str, address: str) -> tuple[int, str]:
         caller, problem = Caller(before.leader_service_address or address), ""
         try:
             async with caller.channel:
-                await SCENARIOS[name](caller)
+                await scenario(caller)
         except grpc.aio.AioRpcError as error:
             problem = f"failed: {error.details()}"
         except TimeoutError:
@@ -73,16 +75,26 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=stalls.__doc__, epilog=f"Scenarios: {', '.join(SCENARIOS)}")
     parser.add_argument("--peers", type=int, default=3, help="number of peers (default: 3)")
     parser.add_argument("--profile", action="store_true", help="print a profile of each longest iteration")
-    parser.add_argument("scenarios", nargs="*", default=SCENARIOS, help="scenarios to run (default: all)")
+    selection = parser.add_mutually_exclusive_group()
+    selection.add_argument(
+        "--schedules", type=int, metavar="N", help="create, fire, read and delete N schedules instead"
+    )
+    selection.add_argument("scenarios", nargs="*", default=SCENARIOS, help="scenarios to run (default: all)")
     options = parser.parse_args()
     if unknown := [name for name in options.scenarios if name not in SCENARIOS]:
         parser.error(f"unknown scenario {unknown[0]!r}. Pass --help to list the scenarios")
     has_failed = False
     with (
         tempfile.TemporaryDirectory() as directory,
-        LocalCluster(Path(directory), free_ports(options.peers), sql=False) as cluster,
+        LocalCluster(Path(directory), free_ports(options.peers), sql=bool(options.schedules)) as cluster,
     ):
-        peers = [ProbedPeer(peer, is_profiled=options.profile) for peer in cluster.peers]
+        flags = ["--profile"] if options.profile else []
+        scenarios = [(name, SCENARIOS[name]) for name in options.scenarios]
+        if options.schedules:
+            flags.append("--clock")
+            schedules = ManySchedules(cluster, Clock(Path(directory) / "clock"), options.schedules)
+            scenarios = list(schedules.list_scenarios().items())
+        peers = [ProbedPeer(peer, flags) for peer in cluster.peers]
         cluster.peers[:] = peers
         cluster.form()
         addresses = [peer.service_address for peer in peers]
@@ -92,9 +104,9 @@ def main() -> int:
             for peer in peers:
                 peer.take_longest()
             print(f"{'':22}longest wait   median wait   elections   longest iteration   duration")
-            for name in options.scenarios:
+            for name, scenario in scenarios:
                 start_s = time.monotonic()
-                elections, problem = asyncio.run(_run_scenario(name, addresses[0]))
+                elections, problem = asyncio.run(_run_scenario(scenario, addresses[0]))
                 waits_ms = _take_waits_ms(victim)
                 iteration_ms, profile = max(peer.take_longest() for peer in peers)
                 print(

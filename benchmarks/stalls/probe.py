@@ -1,6 +1,7 @@
 """Runs a peer, and writes the CPU time of each slow event loop iteration to the file in its first argument.
 
 With ``--profile``, each line also names the functions that the iteration spent its time in.
+With ``--clock``, the peer uses the adjustable clock next to its directory.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable
+from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType
@@ -20,7 +22,10 @@ from unittest.mock import patch
 
 import uvloop
 
+from raftcore import HostClocks
 from z4sql.cli.z4 import main
+from z4sql.server import main as server
+from z4sql.testing.clock import Clock
 
 
 class Probe:
@@ -45,15 +50,15 @@ class Probe:
 
     async def watch(self, serving: Awaitable[Any], output: TextIO) -> Any:
         outer = {frame.f_code.co_qualname for frame, _ in walk_stack(sys._getframe())}
-        server = asyncio.ensure_future(serving)
-        while not server.done():
+        peer = asyncio.ensure_future(serving)
+        while not peer.done():
             self._sampled_ms = start_ms = time.thread_time_ns() // 1_000_000
             await asyncio.sleep(0.001)
             spent_ms, self._spent_ms = self._spent_ms, Counter()
             if (elapsed_ms := time.thread_time_ns() // 1_000_000 - start_ms) > 5:
                 top = [f"{name} {ms}" for name, ms in spent_ms.most_common() if name not in outer]
                 print(elapsed_ms, ", ".join(top[:20]), file=output, flush=True)
-        return server.result()
+        return peer.result()
 
 
 if __name__ == "__main__":
@@ -62,5 +67,8 @@ if __name__ == "__main__":
         signal.signal(signal.SIGPROF, probe.on_signal)
         gc.callbacks.append(probe.on_collection)
         gc.collect()
+    if "--clock" in sys.argv:
+        now_us = Clock(Path(sys.argv[1]).parents[1] / "clock").now_us
+        patch.object(server, "run", partial(server.run, clocks=HostClocks(now_us, now_us))).start()
     with Path(sys.argv[1]).open("a") as file, patch("uvloop.run", lambda peer: run(probe.watch(peer, file))):
         sys.exit(main(["server"]))

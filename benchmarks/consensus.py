@@ -63,7 +63,7 @@ class Node:
         self._directory = directory / name
         self._process: asyncio.subprocess.Process
 
-    async def start(self, *, bootstrap: bool = False, election_timeout_ms: int = 600) -> None:
+    async def start(self, *, bootstrap: bool = False, election_timeout_ms: int = 1000) -> None:
         self._directory.mkdir(exist_ok=True)
         with (self._directory / "log.txt").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(

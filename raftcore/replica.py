@@ -180,7 +180,7 @@ class ReplicaLimits:
     max_apply_bytes: int = 8 << 20
     """The soft limit on the bytes that were passed to the state machine and are not yet applied."""
     max_reads: int = 100_000
-    undecided_wait_us: int = 1_800_000
+    undecided_wait_us: int = 3_000_000
     """How long a proposed command waits for its outcome after leadership is lost, in microseconds.
 
     This is also the timeout of a linearizable read. The default is three election timeouts.

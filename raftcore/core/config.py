@@ -34,7 +34,7 @@ class CoreConfig:
     """
 
     shard: int = 1
-    election_timeout_us: int = 600_000
+    election_timeout_us: int = 1_000_000
     """The minimum election timeout. Each actual timeout is random in [minimum, 2 * minimum). Thesis §9.3."""
     heartbeat_interval_us: int = 100_000
     stall_timeout_us: int = 5_000_000

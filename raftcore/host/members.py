@@ -293,7 +293,8 @@ class Members:
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        attempt_s = 2 * self._context.config.core.election_timeout_us / 1e6
+        # Raft aborts a transfer after one election timeout, and time must remain to try another voter.
+        attempt_s = 1.2 * self._context.config.core.election_timeout_us / 1e6
         while (left_s := deadline_s - loop.time()) > 0:
             status = self._context.status(self._shard)
             if status is None or status.role is not Role.LEADER or len(status.membership.voters) < 2:

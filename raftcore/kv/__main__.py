@@ -190,7 +190,7 @@ _ARGUMENTS: dict[str, dict[str, Any]] = {
     "--data-dir": {"required": True, "type": Path},
     "--bootstrap": {"action": "store_true", "help": "form a new cluster if the node has no data"},
     "--in-memory": {"action": "store_true", "help": "store the state in memory (for small data sets)"},
-    "--election-timeout-ms": {"type": int, "default": 600},
+    "--election-timeout-ms": {"type": int, "default": 1000},
     "--sync-interval-s": {
         "type": float,
         "default": 60.0,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from raftcore import CoreConfig
 from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
 from z4sql.rpc import forwarding
 from z4sql.server.config import (
@@ -36,6 +38,13 @@ def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None
             check_setting(name, f"{slack_s * share:.1f}s")
 
 
+def test_default_raft_timeouts_equal_those_of_the_library() -> None:
+    """`HostConfig.latency_allowance_s` would otherwise mistake the default for a slow network."""
+    settings, core = load({"peer_id": "a"}, {}), CoreConfig()
+    assert settings.election_timeout == timedelta(microseconds=core.election_timeout_us)
+    assert settings.heartbeat_interval == timedelta(microseconds=core.heartbeat_interval_us)
+
+
 def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Path) -> None:
     file = tmp_path / "z4.toml"
     file.write_text('peer_id = "file"\nsql_port = 1\nservice_port = 2\nmetrics_port = 3\n')
@@ -61,7 +70,7 @@ def test_precedence_is_flags_then_variables_then_file_then_defaults(tmp_path: Pa
         ("Z4_PEER_ADVERTISE_ADDR", "::1:6356"),
         ("Z4_PEER_ID", "a b"),
         ("Z4_HEARTBEAT_INTERVAL", "0"),
-        ("Z4_HEARTBEAT_INTERVAL", "201ms"),
+        ("Z4_HEARTBEAT_INTERVAL", "334ms"),
         ("Z4_ELECTION_TIMEOUT", "299ms"),
         ("Z4_ELECTION_TIMEOUT", "5001ms"),
         pytest.param("Z4_ELECTION_TIMEOUT", "600", id="a number without a unit means seconds"),

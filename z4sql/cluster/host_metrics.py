@@ -12,7 +12,7 @@ from prometheus_client import Counter, Gauge
 from raftcore import Host, HostReport, HostUtilization, NotLeader, ReplicaStatus
 from z4sql.runtime.metrics import BatchHistogram
 
-_SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5)
+_SYNC_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.25, 0.5, 1, 2.5)
 _SNAPSHOT_BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 _WINDOW_SAMPLES: Final = 60
 """Number of recent samples that are retained for statistics. The host is sampled about once per second."""

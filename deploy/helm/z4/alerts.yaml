@@ -134,7 +134,7 @@ groups:
           action: "Check the disk with `dmesg` and `smartctl`, and replace it if it is failing."
 
       - alert: Z4DiskSlow
-        expr: histogram_quantile(0.99, sum by (job, instance, pod, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.1
+        expr: histogram_quantile(0.99, sum by (job, instance, pod, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.15
         for: 10m
         labels: {severity: warning}
         annotations:

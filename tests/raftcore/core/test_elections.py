@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -23,6 +24,7 @@ from raftcore.core.raft import RaftCore
 from raftcore.core.types import AddLearner, HardState, Index, Instant, NodeId, Role, Term
 from tests.raftcore.core.cluster import (
     CONFIG,
+    SHARD,
     START,
     Cluster,
     config_entry,
@@ -38,6 +40,8 @@ from tests.raftcore.core.cluster import (
 pytestmark = pytest.mark.fast
 
 TIMEOUT = CONFIG.election_timeout_us
+DEFAULT = CoreConfig()
+STEP_US = 10_000
 
 
 def time_out(core: RaftCore) -> None:
@@ -308,6 +312,45 @@ def test_election_timeouts_are_randomized_per_replica_and_round() -> None:
             drain(core)
     assert min(waits) >= TIMEOUT and max(waits) < 2 * TIMEOUT
     assert len(waits) > 100
+
+
+def start_mixed_cluster(old_ids: set[int], seed: int) -> Cluster:
+    """Return a cluster that replica 1 leads. The replicas `old_ids` have the timeout of release 0.8.0."""
+    cluster = Cluster(1, 2, 3, config=DEFAULT)
+    for id, node in cluster.nodes.items():
+        config = replace(DEFAULT, election_timeout_us=600_000) if id in old_ids else DEFAULT
+        recovered = node.store.recover(SHARD, NodeId(id), Index(0), 1 << 30)
+        node.core = core_of(recovered, config, seed=10 * seed + id)
+    cluster.elect(1)
+    return cluster
+
+
+@pytest.mark.parametrize("old_ids", [set(), {2}], ids=str)
+def test_leader_with_the_default_timeout_survives_a_pause_of_800_ms(old_ids: set[int]) -> None:
+    for seed in range(10):
+        cluster = start_mixed_cluster(old_ids, seed)
+        term = cluster.leader.core.state.term
+        cluster.isolate(1)
+        cluster.advance(800_000, STEP_US)
+        cluster.heal()
+        cluster.advance(3 * DEFAULT.election_timeout_us, STEP_US)
+        assert cluster.leader.core.state.term == term, f"seed {seed}"
+
+
+@pytest.mark.parametrize("old_ids", [{1}, {2}, {1, 2}, {2, 3}], ids=str)
+def test_cluster_with_old_and_new_default_timeouts_is_stable_and_fails_over(old_ids: set[int]) -> None:
+    for seed in range(10):
+        cluster = start_mixed_cluster(old_ids, seed)
+        term = cluster.leader.core.state.term
+        cluster.advance(3 * DEFAULT.election_timeout_us, STEP_US)
+        cluster.propose(b"before")
+        assert cluster.leader.core.state.term == term, f"seed {seed}"
+        cluster.isolate(1)
+        cluster.advance(2 * DEFAULT.election_timeout_us, STEP_US)
+        cluster.propose(b"after")
+        cluster.heal()
+        cluster.advance(DEFAULT.election_timeout_us, STEP_US)
+        assert [cluster.data(id) for id in cluster.nodes] == [[b"before", b"after"]] * 3, f"seed {seed}"
 
 
 def test_config_rejects_a_heartbeat_interval_too_close_to_the_election_timeout() -> None:

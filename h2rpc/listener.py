@@ -407,14 +407,16 @@ class _NewCall:
     """A unary gRPC call that goes to its callback if the request is small, and to the application if not.
 
     A large or compressed request needs the application's scheduling, flow control and memory limits.
+    A small call waits for its client's queued handlers, which it would otherwise starve under overload.
     """
 
-    __slots__ = ("_begin", "_connection", "_data", "_headers", "_share", "_stream_id")
+    __slots__ = ("_begin", "_connection", "_data", "_headers", "_stream_id", "share")
+    runs_application = True
 
     def __init__(
         self, connection: _Http2, stream_id: int, headers: Headers, begin: SmallCall, share: Share
     ) -> None:
-        self._share = share
+        self.share = share
         self._connection = connection
         self._stream_id = stream_id
         self._headers = headers
@@ -430,9 +432,25 @@ class _NewCall:
         is_small = int.from_bytes(data[:5], "big") <= _MAX_SMALL_CALL_BYTES and not connection.is_congested
         if is_small and not ended and len(data) <= _MAX_HELD_BYTES:
             self._data = data
-            return
+        elif is_small and ended and data and connection.scheduler.has_waiting_requests(self.share):
+            self._data = data
+            connection.scheduler.wait(self)
+        else:
+            self._start(data, ended, is_direct=is_small and ended)
+
+    def read_part(self) -> bool:
+        """Start the call that has waited, unless it was closed. Always return False."""
+        if self._data and not self._connection.is_closed:
+            self._start(self._data, ended=True, is_direct=not self._connection.is_congested)
+        return False
+
+    def on_input_drained(self) -> None:
+        """Do nothing, because the whole request has arrived."""
+
+    def _start(self, data: bytes, ended: bool, *, is_direct: bool) -> None:
+        connection = self._connection
         stream: Stream
-        if is_small and ended:
+        if is_direct:
             stream = UnaryCall(
                 *(connection, self._stream_id, self._headers),
                 ended=False,
@@ -440,7 +458,7 @@ class _NewCall:
                 max_message_bytes=_MAX_SMALL_CALL_BYTES,
             )
         else:
-            stream = connection.pass_to_application(self._stream_id, self._headers, self._share)
+            stream = connection.pass_to_application(self._stream_id, self._headers, self.share)
         connection.hand_over(self._stream_id, stream)
         stream.on_data(data, ended)
 
@@ -448,9 +466,11 @@ class _NewCall:
         """Do nothing, because no response has started."""
 
     def on_closed(self) -> int:
-        return len(self._data)
+        unread, self._data = self._data, b""
+        return len(unread)
 
     def stop(self) -> None:
+        self._data = b""
         self._connection.engine.reset(self._stream_id, REFUSED_STREAM)
 
 

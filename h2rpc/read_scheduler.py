@@ -44,8 +44,8 @@ _FIRST_STEP_S: Final = 0.004
 
 The estimate is high because some requests read megabytes of data.
 """
-_STEP_DECAY: Final = 0.1
-"""The fraction by which `Share.step_s` shrinks each time a handler runs for less than that estimate."""
+_STEP_WEIGHT: Final = 0.1
+"""The weight of a handler's latest step in the moving average `Share.step_s`."""
 _ITERATIONS_PER_RANK: Final = 32
 """How many loop iterations of queueing delay a client gets for each doubling of its recent usage.
 
@@ -88,7 +88,7 @@ class Share:
         self.is_new_connection = is_new_connection
         self.used_s = 0.0
         self.step_s = _FIRST_STEP_S
-        """The longest time that one of this client's handlers recently ran without suspending, in seconds."""
+        """The average time that this client's handlers recently ran without suspending, in seconds."""
         self._since_s = perf_counter()
 
     def forgive(self) -> None:
@@ -211,7 +211,7 @@ class ReadScheduler:
     def charge(self, seconds: float, share: Share) -> float:
         """Deduct the estimated time of work that will run later from the current reader's budget.
 
-        `seconds` is the estimate. For an authenticated client, it is raised to the longest time that the
+        `seconds` is the estimate. For an authenticated client, it is raised to the average time that the
         client's handlers have recently run without suspending. An unauthenticated client can request only
         cheap work, so its estimate is not raised.
 
@@ -233,6 +233,10 @@ class ReadScheduler:
         if step.share in queue.paused:
             return False
         return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
+
+    def has_waiting_requests(self, share: Share) -> bool:
+        """Return True if requests or handlers of the authenticated client `share` are queued."""
+        return share in self._requests.backlogs
 
     def wait(self, reader: Reader) -> None:
         """Queue `reader` to run in a later loop iteration.
@@ -406,7 +410,7 @@ class Metered(Generic[T]):
             finally:
                 step_s = max(thread_time() - cpu_s - (_exempt.total_s - exempt_s), 0.0)
                 charged_s, self._charged_s = self._charged_s, 0.0
-                self.share.step_s = max(step_s, self.share.step_s * (1 - _STEP_DECAY))
+                self.share.step_s += _STEP_WEIGHT * (step_s - self.share.step_s)
                 scheduler.record_step(step_s, perf_counter() - started_s, charged_s, self)
                 error = None  # The traceback refers to this frame, and the cycle would retain the request.
             try:

@@ -68,10 +68,11 @@ class Retries:
         is_long_running: bool = False,
         wait_s: float = 0.0,
         spent_s: float = 0.0,
+        extra_s: float = 0.0,
     ) -> None:
         idempotency = DECLARATIONS[path].idempotency
         self._discovery = discovery
-        self._is_write = idempotency is not Idempotency.READ_ONLY
+        self.is_write = idempotency is not Idempotency.READ_ONLY
         self._is_uncertain = False
         """True if the call is a write that a peer may have executed during a failed attempt."""
         self._runs_once = is_long_running or idempotency is Idempotency.UNSAFE
@@ -79,6 +80,7 @@ class Retries:
         self._deadline_s = time.monotonic() + timeout_s - spent_s
         self._attempt_timeout_s = timeout_s if self._runs_once else _FIRST_ATTEMPT_TIMEOUT_S
         self._attempt_start_s = 0.0
+        self._extra_s, self._has_timed_out = extra_s, False
         self._wait_s = self._unused_wait_s = wait_s
         self._backoff_s = 0.0
         self._error: Z4Error | None = None
@@ -91,7 +93,18 @@ class Retries:
     def start_attempt(self) -> float:
         """Record that an attempt starts, and return its timeout in seconds."""
         self._attempt_start_s = time.monotonic()
+        if self._extra_s:
+            self._extend_deadline()
+            # Time must remain to find out whether the leader is still alive.
+            self._attempt_timeout_s = min(self._attempt_timeout_s, 0.6 * self._timeout_s)
         return min(self.remaining_s + self._unused_wait_s, self._attempt_timeout_s + self._wait_s)
+
+    def _extend_deadline(self) -> None:
+        """Restart the timeout, as far as the extra time allows, if the leader is only slow."""
+        if self._has_timed_out and self._discovery.progressing:
+            extension_s = min(max(0.0, self._timeout_s - self.remaining_s), self._extra_s)
+            self._deadline_s += extension_s
+            self._extra_s -= extension_s
 
     def next_backoff_s(self) -> float:
         """Return the delay before the next attempt, which is zero for the first."""
@@ -105,14 +118,15 @@ class Retries:
 
     def on_failure(self, failure: AttemptFailed) -> None:
         """Record a failed attempt, and raise the call's `Z4Error` if it must not be retried."""
-        self._is_uncertain = self._is_uncertain or (self._is_write and failure.may_have_executed)
+        self._is_uncertain = self._is_uncertain or (self.is_write and failure.may_have_executed)
         elapsed_s = time.monotonic() - self._attempt_start_s
         if elapsed_s > self._attempt_timeout_s / 2:
             self._attempt_timeout_s *= 2
         waited_s = min(elapsed_s, self._unused_wait_s)
         self._unused_wait_s -= waited_s
         self._deadline_s += waited_s
-        self._error = failure.to_error()
+        self._error, self._has_timed_out = failure.to_error(), failure.is_timeout
+        self._extend_deadline()
         if not failure.is_retryable:
             # These errors depend on the peer, so another peer may have executed an earlier attempt.
             is_local = isinstance(self._error, Overloaded) or failure.reason == UPGRADE_INCOMPLETE
@@ -254,6 +268,7 @@ class ClusterConnection(ABC):
         is_long_running: bool = False,
         wait_s: float = 0.0,
         spent_s: float = 0.0,
+        extra_s: float = 0.0,
         address: str = "",
     ) -> R:
         """Send a unary call, and retry it with the same bytes until a peer responds or the timeout expires.
@@ -270,6 +285,7 @@ class ClusterConnection(ABC):
                 a peer may have started to execute it. This always applies to unsafe RPCs.
             wait_s: How long peers may hold the request in addition to the timeout, as in a long poll.
             spent_s: The part of the timeout that has already passed.
+            extra_s: How far the deadline may be extended while the leader is slow but responds.
             address: A verified address to call instead of the leader.
 
         Returns:
@@ -284,7 +300,13 @@ class ClusterConnection(ABC):
         data = request if isinstance(request, bytes) else request.SerializeToString()
         discovery = self.discovery
         retries = Retries(
-            discovery, path, timeout_s, is_long_running=is_long_running, wait_s=wait_s, spent_s=spent_s
+            discovery,
+            path,
+            timeout_s,
+            is_long_running=is_long_running,
+            wait_s=wait_s,
+            spent_s=spent_s,
+            extra_s=extra_s,
         )
         while True:
             endpoint = await self.find_peer(retries, address)
@@ -295,7 +317,7 @@ class ClusterConnection(ABC):
                 retries.on_failure(failure)
                 self.on_call_failed(endpoint, failure, has_response=False)
             else:
-                discovery.on_call_succeeded()
+                discovery.on_call_succeeded(endpoint, is_write=retries.is_write)
                 return reply
 
     async def find_peer(self, retries: Retries, address: str = "") -> str:
@@ -431,9 +453,12 @@ class ClusterConnection(ABC):
             return True
         if code in _PERMANENT_CODES:
             return False
+        is_balanced = len(discovery.endpoints) == 1 and discovery.may_be_balanced(endpoint)
+        if failure.is_timeout and discovery.progressing == endpoint and not is_balanced:
+            return True  # Any other peer would only forward the call to the same slow leader.
         discovery.failed = endpoint
         if discovery.current == endpoint:
             discovery.current = None
-        if not has_response and code is Code.UNAVAILABLE:
+        if not has_response and code is Code.UNAVAILABLE and not failure.is_timeout:
             discovery.on_call_rejected(endpoint)
         return True

@@ -24,6 +24,10 @@ _PROBE_GRACE_S: Final = 1.0
 """How long a search waits for other trusted addresses after the first probe has finished, in seconds."""
 _SHORTCUT_TIMEOUT_S: Final = 0.25
 """The timeout of a blocking probe of the leader's advertised address if another peer is already chosen."""
+_SLOW_LEADER_TIMEOUT_S: Final = 3.0
+"""The same timeout if the other peer still follows the leader that the client has been calling."""
+_PROGRESS_S: Final = 1.0
+"""How long a confirmed write or a probe of the leader shows that an address works, in seconds."""
 _REJECTING_S: Final = 3.0
 """How long a leader may reject calls before the client sends them through a follower instead, in seconds.
 
@@ -82,6 +86,8 @@ class Discovery:
         """The address that rejected the most recent call, and the `time.monotonic` time at which it
         started to reject calls.
         """
+        self._progress = "", -math.inf
+        """The address that most recently confirmed a write or its own leadership, and the time of that."""
 
     @property
     def addresses(self) -> list[str]:
@@ -137,9 +143,17 @@ class Discovery:
             f"no response from {peers} within {timeout_s:g} s{cause and f' ({cause})'}: {remedy}"
         )
 
-    def on_call_succeeded(self) -> None:
-        """Record that a call succeeded, which ends any series of rejected calls."""
+    def on_call_succeeded(self, address: str, *, is_write: bool) -> None:
+        """Record that a call to `address` succeeded, which ends any series of rejected calls."""
         self._rejecting = "", 0.0
+        if is_write:  # A peer without a quorum still serves reads.
+            self._progress = address, time.monotonic()
+
+    @property
+    def progressing(self) -> str:
+        """Return the address that has just confirmed a write or its own leadership, or an empty string."""
+        address, confirmed_s = self._progress
+        return address if time.monotonic() - confirmed_s < _PROGRESS_S else ""
 
     def on_call_rejected(self, address: str) -> None:
         """Record that the peer at `address` rejected a call, and avoid the address if necessary.
@@ -231,7 +245,7 @@ class Discovery:
         for address, info in members.items():
             # The leader is recognized by name, because a tunnel may lead to it under another address.
             if info.leader_id and info.leader_id == info.server_id and address not in self._avoided:
-                self.leader = address
+                self.leader, self._progress = address, (address, time.monotonic())
                 self._avoided.clear()
                 return address
         leaders = {info.leader_service_address for info in members.values()} - {""}
@@ -295,6 +309,9 @@ class Search:
             info = self.results[self.choice].info
             pending = [] if info.leader_id == info.server_id else list(leaders.intersection(pending))
             timeout_s = _SHORTCUT_TIMEOUT_S
+            if pending == [discovery.leader] and discovery.leader not in discovery.failures:
+                # Other threads must not use the follower until this probe has failed.
+                timeout_s, discovery.current = _SLOW_LEADER_TIMEOUT_S, None
         elif self.results:
             timeout_s = _PROBE_GRACE_S
         if not pending or remaining_s <= 0 or (self.is_decided and discovery.mismatch):

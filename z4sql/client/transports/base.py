@@ -26,6 +26,7 @@ class Transport(Protocol):
         """Send one request, and return the response within `timeout_s` or raise `AttemptFailed`.
 
         After a retryable failure, the connection is not reused, so that a load balancer can choose again.
+        The exception is a timeout on a connection that has completed another request in the meantime.
         """
 
     def disconnect(self, address: str) -> None:
@@ -58,6 +59,11 @@ class AttemptFailed(Exception):
     def is_retryable(self) -> bool:
         """Return True if the peer was unreachable or unavailable, so that another attempt may succeed."""
         return self.code in _RETRYABLE_CODES
+
+    @property
+    def is_timeout(self) -> bool:
+        """Return True if the peer received the attempt, but did not finish it in time."""
+        return self.was_sent and (self.code is Code.DEADLINE_EXCEEDED or isinstance(self.cause, TimeoutError))
 
     @property
     def may_have_executed(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from functools import partial
@@ -65,6 +66,8 @@ class GrpcTransport:
         self._retired: set[grpc.aio.Channel] = set()
         """The channels that get no new calls, but may have calls in flight."""
         self._calls: WeakKeyDictionary[grpc.aio.Call, grpc.aio.Channel] = WeakKeyDictionary()
+        self._responses: Counter[str] = Counter()
+        """The number of successful calls, by address."""
         self._is_closed = False
 
     async def send(
@@ -73,7 +76,8 @@ class GrpcTransport:
         """Send one request. See `Transport.send`."""
         if self._is_closed:
             raise AttemptFailed(Code.CANCELLED, str(Closed()), was_sent=False)
-        return await self._finish(self._start(self._channel(address), path, request, metadata, timeout_s))
+        call = self._start(self._channel(address), path, request, metadata, timeout_s)
+        return await self._finish(call, address)
 
     async def race(self, address: str, path: str, timeout_s: float) -> bytes:
         """Return the first response to an empty request, which is repeated on a new connection each second.
@@ -129,11 +133,13 @@ class GrpcTransport:
         self._calls[call] = channel
         return call
 
-    async def _finish(self, call: grpc.aio.UnaryUnaryCall) -> bytes:
+    async def _finish(self, call: grpc.aio.UnaryUnaryCall, address: str = "") -> bytes:
+        responses = self._responses[address]
         try:
             reply: bytes = await call
         except grpc.aio.AioRpcError as error:
-            if decode_failure(error).is_retryable:
+            is_slow = address and decode_failure(error).is_timeout and self._responses[address] > responses
+            if decode_failure(error).is_retryable and not is_slow:
                 self.retire(call)
             raise decode_failure(error) from None
         except asyncio.CancelledError:
@@ -142,6 +148,7 @@ class GrpcTransport:
             if task is not None and task.cancelling():
                 raise
             raise AttemptFailed(Code.CANCELLED, "the connection was closed") from None
+        self._responses[address] += 1
         return reply
 
     def disconnect(self, address: str) -> None:

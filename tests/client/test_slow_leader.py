@@ -1,0 +1,249 @@
+"""Tests that clients stay with a leader that is slow, and leave one that has stopped.
+
+The connections and the batch sender are real. The peers are simulated, so that all of them share a virtual
+clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.delivery.world import run
+from tests.waiting import HANG_TIMEOUT_S
+from z4sql.client import OutcomeUnknown
+from z4sql.client.access import Access, Metadata
+from z4sql.client.connections import batcher, connection, discovery, http_connection
+from z4sql.client.connections.batcher import BatchSender
+from z4sql.client.connections.connection import ClusterConnection
+from z4sql.client.connections.grpc_connection import GrpcConnection
+from z4sql.client.connections.http_connection import BlockingConnection
+from z4sql.client.errors import Code
+from z4sql.client.transports.base import AttemptFailed
+from z4sql.client.transports.grpc import GrpcTransport
+from z4sql.client.transports.http import describe_failure
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+
+PEERS = FIRST, SECOND, THIRD = "127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"
+TIMEOUT_S = 10
+BATCH = [pb.CreateTaskRequest(namespace="backfill")] * 1_000
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class Peers:
+    """The transport to three simulated peers. The leader executes one write at a time, and each only once.
+
+    Attributes:
+        write_s: How long the leader needs for a write.
+        probe_s: How long the first peer needs for each call of a probe.
+        paused: The peers that do not respond.
+        calls: The address and the path of each attempt.
+    """
+
+    def __init__(self, kind: type[GrpcConnection | BlockingConnection]) -> None:
+        self.leader = FIRST
+        self.write_s = self.probe_s = 0.01
+        self.paused: set[str] = set()
+        self.calls: list[tuple[str, str]] = []
+        self._finish_s: dict[tuple[str, bytes], float] = {}
+        self._is_grpc = kind is GrpcConnection
+        self.connection: ClusterConnection = kind(PEERS, Access())
+        self.connection._transport = self  # type: ignore[assignment]
+        self.sender = BatchSender(self.connection, TIMEOUT_S)
+
+    def list_addresses(self, rpc: Rpc) -> list[str]:
+        return [address for address, path in self.calls if path == rpc]
+
+    async def create(self) -> None:
+        await self.sender.send(BATCH[:1])
+
+    async def backfill(self, batches: int) -> None:
+        created = await self.sender.send_all(BATCH * batches, nullcontext)
+        assert not any(isinstance(result, Exception) for result in created)
+
+    def fail_over(self) -> None:
+        self.paused, self.leader, self.write_s = {FIRST}, SECOND, 0.01
+
+    async def send(
+        self, address: str, path: str, request: bytes, _metadata: Metadata | None, timeout_s: float
+    ) -> bytes:
+        self.calls.append((address, path))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                response = await self._respond(address, path, request)
+                await asyncio.sleep(math.inf if address in self.paused else 0)
+                return response
+        if self._is_grpc:
+            raise AttemptFailed(Code.DEADLINE_EXCEEDED, "Deadline Exceeded")
+        raise describe_failure(address, TimeoutError("timed out"), was_sent=True)
+
+    async def _respond(self, address: str, path: str, request: bytes) -> bytes:
+        if path == Rpc.CREATE_TASKS:
+            queue_s = [at_s for (leader, _), at_s in self._finish_s.items() if leader == self.leader]
+            finish_s = max([now_s(), *queue_s]) + self.write_s
+            await asyncio.sleep(self._finish_s.setdefault((self.leader, request), finish_s) - now_s())
+            return b""
+        await asyncio.sleep(self.probe_s if address == FIRST else 0.01)
+        if path == Rpc.GET_CLUSTER_ID:
+            return pb.ClusterId(cluster_id="cluster", max_cluster_version=9).SerializeToString()
+        if path == Rpc.GET_TASK:
+            return b""
+        members: Any = [{"id": peer, "service_address": peer} for peer in PEERS]
+        return pb.ClusterInfo(
+            server_id=address, leader_id=self.leader, leader_service_address=self.leader, members=members
+        ).SerializeToString()
+
+    async def race(self, address: str, path: str, timeout_s: float) -> bytes:
+        return await self.send(address, path, b"", None, timeout_s)
+
+    def is_connected(self, _address: str) -> bool:
+        return True
+
+    async def ignore(self, *_arguments: object) -> None:
+        """Do nothing, because the simulation has no channels or credentials."""
+
+    sleep = staticmethod(asyncio.sleep)
+    reload_credentials = close_retired = ignore
+
+    def detach_channels(self) -> None:
+        """Do nothing, because the simulation has no channels."""
+
+
+Scenario = Callable[[Peers], Awaitable[None]]
+
+
+@pytest.fixture(params=[GrpcConnection, BlockingConnection], ids=["asyncio", "blocking"])
+def simulate(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Callable[[Scenario], None]:
+    """Return a function that runs a scenario with a client that has found the leader.
+
+    Each asyncio task stands for a thread of the blocking client.
+    """
+    for module in (batcher, connection, discovery, http_connection):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=now_s))
+
+    async def start(scenario: Scenario) -> None:
+        peers = Peers(request.param)
+        await peers.create()
+        await asyncio.sleep(5)
+        peers.calls.clear()
+        await scenario(peers)
+
+    return lambda scenario: run(start(scenario))
+
+
+def test_client_stays_without_a_search_while_the_leader_confirms_other_writes(
+    simulate: Callable[[Scenario], None],
+) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s, peers.probe_s = 0.4, 5
+        await asyncio.gather(*(peers.create() for _ in range(20)))
+        assert len(peers.calls) > 20
+        assert set(peers.calls) == {(FIRST, Rpc.CREATE_TASKS)}
+
+    simulate(scenario)
+
+
+def test_single_caller_stays_with_a_leader_whose_probe_is_late(simulate: Callable[[Scenario], None]) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s, peers.probe_s = 7, 0.75
+        await peers.create()
+        await peers.create()
+        assert peers.connection.current == FIRST
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("callers", "write_s"), [(1, 25), (4, 8)])
+def test_backfill_slows_down_when_batches_outlast_their_timeout(
+    simulate: Callable[[Scenario], None], callers: int, write_s: float
+) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s, peers.probe_s = write_s, 0.3
+        await asyncio.gather(*(peers.backfill(2) for _ in range(callers)))
+        assert set(peers.list_addresses(Rpc.CREATE_TASKS)) == {FIRST}
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.5, 1.5, 2.5, 2.9])
+def test_client_leaves_a_slow_leader_that_is_paused(
+    simulate: Callable[[Scenario], None], pause_s: float
+) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s = 0.4
+        asyncio.get_running_loop().call_later(pause_s, peers.fail_over)
+        await asyncio.gather(*(peers.backfill(1) for _ in range(4)), *(peers.create() for _ in range(8)))
+        assert peers.connection.current == SECOND
+
+    simulate(scenario)
+
+
+def test_client_leaves_a_deposed_leader_that_still_serves_reads(simulate: Callable[[Scenario], None]) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s = math.inf
+        write = asyncio.create_task(peers.create())
+        await asyncio.sleep(1)
+        peers.leader, peers.write_s = SECOND, 0.01
+        while not write.done():
+            await peers.connection.call(Rpc.GET_TASK, b"", pb.Task, TIMEOUT_S)
+        assert peers.list_addresses(Rpc.CREATE_TASKS) == [FIRST, SECOND]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("fault", "timeouts"), [("paused", 1), ("no leader", 1), ("stuck", 6)])
+def test_backfill_fails_in_bounded_time_without_progress(
+    simulate: Callable[[Scenario], None], fault: str, timeouts: int
+) -> None:
+    async def scenario(peers: Peers) -> None:
+        peers.write_s, started_s = math.inf, now_s()
+        peers.paused = set(PEERS) if fault == "paused" else set()
+        peers.leader = "" if fault == "no leader" else FIRST
+        with pytest.raises(OutcomeUnknown):
+            await peers.backfill(1)
+        assert now_s() - started_s == pytest.approx(timeouts * TIMEOUT_S, abs=0.1)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("has_other_response", [False, True])
+async def test_grpc_channel_survives_a_timeout_only_if_another_call_succeeded(
+    has_other_response: bool,
+) -> None:
+    has_started, may_fail = asyncio.Event(), asyncio.Event()
+
+    async def handle(request: bytes, context: Any) -> bytes:
+        if request == b"slow":
+            has_started.set()
+            await may_fail.wait()
+            await context.abort(grpc.StatusCode.DEADLINE_EXCEEDED)
+        return b""
+
+    server, transport = grpc.aio.server(), GrpcTransport(None)
+    handlers = {"Call": grpc.unary_unary_rpc_method_handler(handle)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Peer", handlers)])
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    try:
+        slow = asyncio.create_task(transport.send(address, "/Peer/Call", b"slow", None, HANG_TIMEOUT_S))
+        await has_started.wait()
+        if has_other_response:
+            await transport.send(address, "/Peer/Call", b"", None, HANG_TIMEOUT_S)
+        may_fail.set()
+        with pytest.raises(AttemptFailed):
+            await slow
+        assert transport.is_connected(address) == has_other_response
+    finally:
+        await transport.close()
+        await server.stop(0)

@@ -23,6 +23,8 @@ import tempfile
 import threading
 from collections import Counter
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import NamedTuple
@@ -49,6 +51,8 @@ _BATCH_TASKS = 200
 _BACKLOG_TASKS = 500
 _KEY_WRITERS = 200
 _UNARY_CALLERS = 50
+_REMINDER_CALLERS = 16
+_REMINDER_OPERATIONS = ("create", "move", "cancel")
 
 
 class Profile:
@@ -225,6 +229,41 @@ def _write_keys(address: str, meter: Meter) -> None:
     uvloop.run(write())
 
 
+def _write_reminders(operation: str, address: str, meter: Meter) -> None:
+    """Create, move or cancel tasks that are due far ahead, by their unique keys and with one call each."""
+    namespace, tomorrow = f"reminders-{operation}", datetime.now(UTC) + timedelta(days=1)
+    reminders = [
+        NewTask(
+            namespace,
+            tomorrow + timedelta(seconds=number * 7919 % 100_000),
+            metadata={"user_id": f"customer{number}@example.com", "plan": "annual"},
+            payload=b'{"subscription": 1, "template": "renewal"}',
+            unique_key=f"reminder:{number}",
+        )
+        for number in range(meter.total_steps * _REMINDER_CALLERS)
+    ]
+
+    async def write_one(client: AsyncClient, task: NewTask) -> None:
+        if operation == "create":
+            await client.create_many([task])
+        elif operation == "move":
+            later = tomorrow + timedelta(days=2)
+            await client.reschedule(namespace, unique_key=task.unique_key, deliver_at=later)
+        else:
+            await client.cancel(namespace, unique_key=task.unique_key)
+
+    async def write() -> None:
+        async with AsyncClient(address) as client:
+            if operation != "create":
+                await client.create_many(reminders)
+            for start in range(0, len(reminders), _REMINDER_CALLERS):
+                tasks = reminders[start : start + _REMINDER_CALLERS]
+                await asyncio.gather(*(write_one(client, task) for task in tasks))
+                meter.finish_step(5_000)
+
+    uvloop.run(write())
+
+
 class Load(NamedTuple):
     """A function that runs a load, and the number of tasks or key writes that are profiled."""
 
@@ -248,6 +287,14 @@ LOADS = {
     "unary-follower": Load(_create_unary, "the same calls on a follower", 9, _UNARY_CALLERS, True),
     "stream-follower": Load(_create_on_stream, "the same stream on a follower", 6, _BATCH_TASKS, True),
     "batch-follower": Load(_create_plain_batches, "CreateTasks on a follower", 9, _BATCH_TASKS, True),
+} | {
+    operation: Load(
+        partial(_write_reminders, operation),
+        f"{_REMINDER_CALLERS} concurrent callers that {operation} a task with a unique key",
+        12,
+        _REMINDER_CALLERS,
+    )
+    for operation in _REMINDER_OPERATIONS
 }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Final
+from typing import Final, cast
 from urllib.parse import quote, unquote
 
 from z4sql.access.users import PEER
@@ -31,7 +31,7 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
         CallError: INVALID_ARGUMENT if the reason is too long or has an unknown kind. Unless ``is_checked``,
             the reason is truncated and the kind is omitted instead.
     """
-    headers = {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
+    headers = cast("dict[str, str]", dict(context.invocation_metadata() or ()))  # Only -bin keys have bytes.
     reason = _to_printable(unquote(_decode_utf8(headers.get(REASON_HEADER, ""))))
     if is_checked and (size_bytes := len(reason.encode())) > MAX_REASON_BYTES:
         raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")

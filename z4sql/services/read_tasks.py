@@ -194,12 +194,17 @@ def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRe
     Raises:
         InvalidTask: If a field is invalid, or if the request has both an ID and a key.
     """
+    reject_id_with_key(request)
     if not request.unique_key:
         return reader.get(request.namespace, request.task_id)
-    if request.task_id:
-        raise InvalidTask("unique_key", "cannot be combined with task_id; specify only one of them")
     task_id = reader.find_id(request.namespace, request.unique_key)
     return None if task_id is None else reader.get(request.namespace, task_id)
+
+
+def reject_id_with_key(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> None:
+    """Raise `InvalidTask` if a request has both a task ID and a unique key."""
+    if request.task_id and request.unique_key:
+        raise InvalidTask("unique_key", "cannot be combined with task_id; specify only one of them")
 
 
 def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallError:

@@ -16,7 +16,7 @@ from benchmarks import far_ahead
 from benchmarks.apps.servers import PROGRAMS
 from benchmarks.far_ahead.on_postgresql import start_postgresql
 from benchmarks.far_ahead.on_z4 import start_z4
-from benchmarks.far_ahead.phases import Plan, Run
+from benchmarks.far_ahead.phases import PHASES, Plan, Run
 from benchmarks.support.releases import CURRENT, Release, add_release_argument
 from benchmarks.support.report import Report, print_environment
 from z4sql.times import parse_duration
@@ -26,11 +26,11 @@ _SYSTEMS = {"z4": CURRENT.name, "postgresql": _POSTGRESQL}
 _MAX_BURST_TASKS = 200_000
 
 
-async def _measure(name: str, plan: Plan, path: Path) -> None:
+async def _measure(name: str, plan: Plan, phases: list[str], path: Path) -> None:
     report = Report()
     try:
         async with start_postgresql() if name == _POSTGRESQL else start_z4() as system:
-            await Run(name, system, plan).run_all(report)
+            await Run(name, system, plan).run_all(report, phases)
     finally:
         report.save(path)
 
@@ -62,6 +62,8 @@ def main() -> None:
     add("--tasks", type=int, default=1_000_000, help="number of tasks to load (default: %(default)s)")
     add("--duration", type=parse_duration, default="7m", help="duration of the steady load (default: 7m)")
     add("--rate", type=float, default=50, help="operations of each kind per second (default: %(default)s)")
+    add("--step", type=parse_duration, default="20s", help="duration of each rate of capacity (default: 20s)")
+    add("--phases", nargs="+", choices=PHASES, default=PHASES, help="phases after the load (default: all)")
     add("--burst", type=int, help="tasks that fall due together (default: a fifth, at most 200000)")
     add("--seed", type=int, default=0, help="seed of the times and the changes (default: %(default)s)")
     add("--systems", nargs="*", choices=_SYSTEMS, default=list(_SYSTEMS), help="systems (default: all)")
@@ -70,11 +72,12 @@ def main() -> None:
     add_release_argument(parser)
     options = parser.parse_args()
     burst_tasks = options.burst or min(options.tasks // 5, _MAX_BURST_TASKS)
-    plan = Plan(options.tasks, burst_tasks, options.duration.total_seconds(), options.rate, options.seed)
+    steady_s, step_s = options.duration.total_seconds(), options.step.total_seconds()
+    plan = Plan(options.tasks, burst_tasks, steady_s, options.rate, options.seed, step_s=step_s)
     if plan.tasks < 1_000 + 2 * plan.per_second * plan.steady_s:
         parser.error("the steady load would cancel most tasks; increase --tasks, or reduce --duration")
     if options.child:
-        uvloop.run(_measure(options.child, plan, options.json))
+        uvloop.run(_measure(options.child, plan, options.phases, options.json))
         return
     if "postgresql" in options.systems and not (PROGRAMS / "postgres").exists():
         print("PostgreSQL is not installed, so it is skipped. Run `make rivals`.")

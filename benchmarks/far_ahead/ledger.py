@@ -95,6 +95,9 @@ class Ledger:
     def __len__(self) -> int:
         return len(self._states)
 
+    def count(self, state: State) -> int:
+        return self._states.count(state)
+
     def choose_far_due_ms(self) -> int:
         return (self.first_due_s + int(self._random.random() * _YEAR_S)) * 1_000
 

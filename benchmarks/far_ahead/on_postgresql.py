@@ -15,6 +15,8 @@ from benchmarks.far_ahead.ledger import KEY_PREFIX, MODULUS, CheckFailed, Summar
 from benchmarks.far_ahead.system import Server
 
 _POLL_S: Final = 0.05
+_POOL_SIZE: Final = 90
+"""The maximum number of concurrent statements. By default, PostgreSQL accepts 100 connections."""
 _SCHEMA: Final = """
     CREATE TABLE tasks (
         id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, namespace text NOT NULL, unique_key text NOT NULL,
@@ -79,6 +81,7 @@ class PostgreSql:
     def __init__(self, cluster: PostgresCluster) -> None:
         self._cluster = cluster
         self._idle: list[psycopg.AsyncConnection[Any]] = []
+        self._pool = asyncio.Semaphore(_POOL_SIZE)
 
     def list_servers(self) -> Mapping[str, Server]:
         return {
@@ -88,14 +91,15 @@ class PostgreSql:
 
     async def execute(self, statement: str, *parameters: object) -> _Rows:
         """Run a statement on the primary in its own transaction, on a connection that is then reused."""
-        connection = self._idle.pop() if self._idle else await self._connect(0)
-        try:
-            cursor = await connection.execute(statement, parameters or None)
-            rows = await cursor.fetchall() if cursor.description else []
-        except BaseException:
-            await connection.close()
-            raise
-        self._idle.append(connection)
+        async with self._pool:
+            connection = self._idle.pop() if self._idle else await self._connect(0)
+            try:
+                cursor = await connection.execute(statement, parameters or None)
+                rows = await cursor.fetchall() if cursor.description else []
+            except BaseException:
+                await connection.close()
+                raise
+            self._idle.append(connection)
         return rows
 
     async def disconnect(self) -> None:

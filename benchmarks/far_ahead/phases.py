@@ -8,11 +8,11 @@ import random
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate, count
+from itertools import accumulate, chain, count
 from typing import Final
 
 from benchmarks.far_ahead.ledger import (
@@ -35,7 +35,11 @@ _BACKFILL: Final = "clinic"
 _MAX_BACKFILL_TASKS: Final = 50_000
 _BATCH_TASKS: Final = 1_000
 _BATCH_CALLERS: Final = 4
-_PACED_CALLERS: Final = 16
+_MAX_BACKLOG_S: Final = 5.0
+"""How many seconds' worth of one kind of operation may be in flight. Further ones are dropped."""
+_MAX_WRITE_MS: Final = 250
+"""The time within which 99% of the writes must finish at a rate that a system sustains."""
+_MAX_CAPACITY_STEPS: Final = 12
 _LIGHT_PER_SECOND: Final = 10
 _SOON_MS: Final = 1_000
 _SEARCH_PAUSE_S: Final = 5.0
@@ -46,6 +50,9 @@ _AGED_MINUTE: Final = 6
 """The first minute in which a full lease duration of acknowledged leases has accumulated."""
 _FIND: Final = "Search for a customer"
 _NEXT_DAY: Final = "Search in the next day"
+
+PHASES: Final = ("search", "steady", "burst", "backfill", "capacity", "restart", "join")
+"""The methods of `Run` that follow the phase ``load``, in their order."""
 
 Figures = dict[str, float]
 
@@ -61,6 +68,7 @@ class Plan:
         per_second: The rate of each kind of operation in the steady load, and of loaded tasks falling due.
         lost_after_s: How long to wait for the next due task before it counts as lost. The default exceeds
             the duration of a lease.
+        step_s: The duration of each rate in the search for the capacity.
     """
 
     tasks: int
@@ -69,6 +77,7 @@ class Plan:
     per_second: float = 50.0
     seed: int = 0
     lost_after_s: float = 330.0
+    step_s: float = 20.0
 
     @property
     def retention_s(self) -> int:
@@ -97,9 +106,9 @@ class Run:
         self._peak_usage: Figures = {}
         """The highest memory and disk usage that was sampled in the current phase."""
 
-    async def run_all(self, report: Report) -> None:
-        """Run all phases, and print and record the figures of each when it ends."""
-        phases = (self.load, self.search, self.steady, self.burst, self.backfill, self.restart, self.join)
+    async def run_all(self, report: Report, names: Collection[str] = PHASES) -> None:
+        """Load the tasks and run the phases `names`. Print and record the figures of each when it ends."""
+        phases = [self.load, *(getattr(self, name) for name in PHASES if name in names)]
         async with self.run_workers():
             for phase in phases:
                 self._peak_usage = {}
@@ -145,21 +154,10 @@ class Run:
         plan = self._plan
         await self._load_due_tasks(int(plan.per_second * plan.steady_s), plan.steady_s)
         started_s, cpu_s = time.monotonic(), self._read_cpu_s()
-        end_s = started_s + plan.steady_s
-        operations: dict[str, Callable[[], Awaitable[None]]] = {
-            "Create": self._create_far,
-            "Move": self._move,
-            "Cancel": self._cancel,
-            "Create soon": self._create_soon,
-        }
         minutes: list[Figures] = []
         all_s: defaultdict[str, list[float]] = defaultdict(list)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._search_until(end_s))
-            for name, operation in operations.items():
-                group.create_task(
-                    self._pace(name, operation, plan.per_second, lambda: time.monotonic() >= end_s)
-                )
+            group.create_task(self._apply_load(plan.per_second, started_s + plan.steady_s))
             for minute in range(1, math.ceil(plan.steady_s / _MINUTE_S)):
                 await asyncio.sleep(started_s + minute * _MINUTE_S - time.monotonic())
                 minutes.append(self._finish_minute(minute, all_s))
@@ -167,10 +165,11 @@ class Run:
         cores = (self._read_cpu_s() - cpu_s) / elapsed_s
         await self.wait_until_delivered()
         minutes.append(self._finish_minute(len(minutes) + 1, all_s))
-        finished, retained = len(all_s["Cancel"]) + len(all_s["Lateness"]), await self._count_finished()
+        moves, cancels = (sum(map(math.isfinite, all_s[name])) for name in ("Move", "Cancel"))
+        finished, retained = cancels + len(all_s["Lateness"]), await self._count_finished()
         self._print("steady", f"retention has left {retained:,.0f} of {finished:,} finished tasks")
         figures = {
-            "Moves per second": len(all_s["Move"]) / max(elapsed_s, plan.steady_s),
+            "Moves per second": moves / max(elapsed_s, plan.steady_s),
             **_describe_steady_load(all_s),
             "CPU with the client, % of a core": cores * 100,
         }
@@ -206,6 +205,11 @@ class Run:
                 [ledger.add(ledger.choose_far_due_ms(), _BACKFILL) for _ in range(_BATCH_TASKS)]
             )
         return {"Tasks per second": batches * _BATCH_TASKS / (time.monotonic() - started_s)}
+
+    async def capacity(self) -> Figures:
+        return {
+            "Operations of each kind per second": await find_capacity(self._sustains, self._plan.per_second)
+        }
 
     async def restart(self) -> Figures:
         self.ledger.lateness_s.clear()
@@ -281,6 +285,40 @@ class Run:
             self._print("load", f"creating the tasks ended {-wait_ms:,} ms late, which the figures include")
         await asyncio.sleep(wait_ms / 1_000)
 
+    async def _sustains(self, per_second: float) -> bool:
+        """Run the steady load at another rate, and return True if 99% of its writes were quick enough."""
+        plan, ledger = self._plan, self.ledger
+        if ledger.count(State.CANCELED) + per_second * (plan.step_s + 2 * _MAX_BACKLOG_S) > 0.75 * plan.tasks:
+            raise CheckFailed(
+                f"too few tasks are left to cancel {per_second:.0f} per second; increase --tasks"
+            )
+        await self._load_due_tasks(int(per_second * plan.step_s), plan.step_s)
+        self._latencies_s.clear()
+        ledger.lateness_s.clear()
+        names = await self._apply_load(per_second, time.monotonic() + plan.step_s)
+        await self.wait_until_delivered()
+        writes_s = [one for name in names for one in self._latencies_s[name]]
+        figures = describe_latencies("Write", writes_s, 50, 99)
+        for name in ("Create", "Move"):
+            figures |= describe_latencies(name, self._latencies_s[name], 50)
+        figures |= describe_latencies("Lateness", list(chain(*ledger.lateness_s.values())), 50)
+        self._print("capacity", f"{per_second:.0f} per second: {_format_figures(figures)}")
+        return figures["Write p99, ms"] <= _MAX_WRITE_MS
+
+    async def _apply_load(self, per_second: float, end_s: float) -> list[str]:
+        """Run the writes and the searches of the steady load, and return the names of the writes."""
+        writes: dict[str, Callable[[], Awaitable[None]]] = {
+            "Create": self._create_far,
+            "Move": self._move,
+            "Cancel": self._cancel,
+            "Create soon": self._create_soon,
+        }
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._search_until(end_s))
+            for name, write in writes.items():
+                group.create_task(self._pace(name, write, per_second, lambda: time.monotonic() >= end_s))
+        return list(writes)
+
     async def _pace(
         self,
         name: str,
@@ -290,20 +328,30 @@ class Run:
     ) -> None:
         """Run `operation` with Poisson arrivals, and record its latencies under `name`.
 
-        A latency counts from the planned start, so it includes any wait for a free caller.
+        No operation waits for another one, and its latency counts from its planned start. The latency of a
+        dropped operation is infinite.
         """
         generator = random.Random(f"{self._plan.seed} {name}")
         planned = accumulate((generator.expovariate(per_second) for _ in count()), initial=time.monotonic())
 
-        async def call() -> None:
-            for planned_s in planned:
-                await asyncio.sleep(planned_s - time.monotonic())
-                if is_over():
-                    return
-                await operation()
-                self._latencies_s[name].append(time.monotonic() - planned_s)
+        in_flight: set[asyncio.Task[None]] = set()
 
-        await asyncio.gather(*(call() for _ in range(_PACED_CALLERS)))
+        async def call(planned_s: float) -> None:
+            await operation()
+            self._latencies_s[name].append(time.monotonic() - planned_s)
+
+        async with asyncio.TaskGroup() as group:
+            for planned_s in planned:
+                # Sleeping would start only one operation per loop iteration, even if more are overdue.
+                if (wait_s := planned_s - time.monotonic()) > 0:
+                    await asyncio.sleep(wait_s)
+                if is_over():
+                    break
+                if len(in_flight) >= per_second * _MAX_BACKLOG_S:
+                    self._latencies_s[name].append(math.inf)
+                else:
+                    in_flight.add(task := group.create_task(call(planned_s)))
+                    task.add_done_callback(in_flight.discard)
 
     def _finish_minute(self, minute: int, all_s: defaultdict[str, list[float]]) -> Figures:
         """Print and return the figures of the current minute, and move its latencies to `all_s`."""
@@ -409,6 +457,25 @@ class Run:
     def _print(self, phase: str, text: str) -> None:
         elapsed_s = time.monotonic() - self._started_s
         print(f"{self._name:<11} {elapsed_s:5.0f} s  {phase:<9}{text}", flush=True)
+
+
+async def find_capacity(sustains: Callable[[float], Awaitable[bool]], per_second: float) -> float:
+    """Return the highest rate that a system sustains, to within 6%, or 0 if it sustains none.
+
+    The search starts at `per_second`. It scales the rate by 1.5 until the outcome changes, and then bisects.
+    """
+    low, high = 0.0, math.inf
+    for _ in range(_MAX_CAPACITY_STEPS):
+        low, high = (per_second, high) if await sustains(per_second) else (low, per_second)
+        if high <= 1.06 * low:
+            break
+        if high == math.inf:
+            per_second = low * 1.5
+        elif low:
+            per_second = math.sqrt(low * high)
+        else:
+            per_second = high / 1.5
+    return low
 
 
 def _format_figures(figures: Mapping[str, float]) -> str:

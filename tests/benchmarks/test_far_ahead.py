@@ -18,13 +18,14 @@ from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay]
 
-PLAN = Plan(tasks=1_000, burst_tasks=100, steady_s=1, per_second=10)
+PLAN = Plan(tasks=1_000, burst_tasks=100, steady_s=1, per_second=10, step_s=0.5)
 
 
 async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(phases, "_MINUTE_S", PLAN.steady_s / 7)
+    monkeypatch.setattr(phases, "_MAX_CAPACITY_STEPS", 1)
     # The load is so small that a follower may still lack the searched tasks when it ends.
     connect = partial(pymysql.connect, init_command="SET SESSION z4_consistency = 'linearizable'")
     monkeypatch.setattr(pymysql, "connect", connect)
@@ -51,4 +52,5 @@ async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
             await impatient.wait_until_delivered()
     output = capsys.readouterr().out
     assert "minute 7: Create" in output and "% of minute 1" in output
+    assert "capacity Operations of each kind per second" in output
     assert "stream_rejected" not in output

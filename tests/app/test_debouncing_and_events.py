@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, until
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Retry, Task, current_attempt
@@ -233,7 +233,7 @@ async def test_waits_and_debounced_tasks_survive_a_leader_change(
         orders.code.TIMEOUT = search.code.QUIET_PERIOD = timedelta(seconds=1)
         unpaid = orders.code.wait_for_payment(3)
 
-        peers.peers[addresses.index(read_info().leader_service_address)].kill()
+        peers.peers[addresses.index(wait_for(lambda: read_info().leader_service_address))].kill()
         assert search.code.on_page_saved(7, 2).id == debounced.id
         assert orders.code.on_payment(1, "card").id == waiting.id
         assert orders.code.wait_for_payment(2).id == early.id

@@ -108,7 +108,7 @@ def test_groups_and_batches_span_functions_through_a_leader_change(
         in client.get("shop.charge", next(client.list("shop.charge")).id).blocked_by
     )
 
-    leader = addresses.index(client.cluster_info().leader_service_address)
+    leader = addresses.index(wait_for(lambda: client.cluster_info().leader_service_address))
     peers.peers[leader].kill()
     survivor = addresses[leader - 1]
 

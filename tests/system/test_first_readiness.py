@@ -37,7 +37,8 @@ def test_key_is_written_when_the_leader_is_killed_as_the_first_peer_becomes_read
         cluster.start_joining()
         first = wait_for(lambda: next(filter(is_ready, cluster.members), None))
         info = wait_for(lambda: info_of(first))
-        (leader,) = (peer for peer in cluster.members if peer.name == info.leader_id)
+        leader_id = info.leader_id or cluster.leader().name
+        (leader,) = (peer for peer in cluster.members if peer.name == leader_id)
         leader.kill()
         assert [len(shard.member_ids) for shard in info.shards] == [3, 3, 3]
         survivors = cluster.others(leader)

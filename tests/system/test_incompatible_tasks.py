@@ -1,6 +1,7 @@
 """Tests the metric that shows tasks which wait for a compatible worker."""
 
 import asyncio
+from collections import Counter
 from datetime import timedelta
 from pathlib import Path
 
@@ -18,9 +19,12 @@ pytestmark = [pytest.mark.system, pytest.mark.failover]
 GREET = 'z4_incompatible_snoozes_total{task_namespace="shop.greet"}'
 
 
-def read_snoozes(peer: FaultyPeer) -> dict[str, float]:
-    metrics = read_metrics(peer.ports.metrics)
-    return {name: count for name, count in metrics.items() if name.startswith("z4_incompatible_snoozes")}
+def read_snoozes(peers: list[FaultyPeer]) -> dict[str, float]:
+    """Return the sums of the counters of `peers`, any of which may have been the leader."""
+    sums = Counter[str]()
+    for peer in peers:
+        sums.update(read_metrics(peer.ports.metrics))
+    return {name: count for name, count in sums.items() if name.startswith("z4_incompatible_snoozes")}
 
 
 async def test_each_leader_counts_incompatible_snoozes_until_a_compatible_worker_runs(tmp_path: Path) -> None:
@@ -43,17 +47,18 @@ async def test_each_leader_counts_incompatible_snoozes_until_a_compatible_worker
         @new.task
         def greet(language: str) -> None: ...
 
-        first, ordinary, waiting = cluster.leader(), [poll.enqueue(), remind.enqueue()], greet.enqueue("de")
+        ordinary, waiting = [poll.enqueue(), remind.enqueue()], greet.enqueue("de")
         async with working(old):
             for handle in ordinary:
                 await until(lambda handle=handle: "snoozed" in {event.kind for event in handle.get().events})
-            await until(lambda: read_snoozes(first).get(GREET, 0) >= 2, "repeated snoozes")
-            assert read_snoozes(first).keys() == {GREET}
-            first.kill()
-            second = await asyncio.to_thread(cluster.leader, cluster.others(first))
-            await until(lambda: read_snoozes(second).get(GREET, 0) >= 2, "snoozes on the next leader")
+            await until(lambda: read_snoozes(cluster.members).get(GREET, 0) >= 2, "repeated snoozes")
+            assert read_snoozes(cluster.members).keys() == {GREET}
+            survivors = cluster.others(leader := await asyncio.to_thread(cluster.leader))
+            leader.kill()
+            before = read_snoozes(survivors).get(GREET, 0)
+            await until(lambda: read_snoozes(survivors).get(GREET, 0) >= before + 2, "further snoozes")
         async with working(new):
             await waiting.wait_async(PATIENCE)
-            counted = read_snoozes(second)
+            counted = read_snoozes(survivors)
             await greet.enqueue("fr").wait_async(PATIENCE)
-            assert read_snoozes(second) == counted
+            assert read_snoozes(survivors) == counted

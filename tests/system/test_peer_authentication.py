@@ -25,7 +25,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.config import load
 from z4sql.server.security import Security
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = pytest.mark.system
 
 ADMIN = new_token()
 
@@ -96,6 +96,7 @@ class SecuredCluster(LocalCluster):
         assert self.hello(peer) is grpc.StatusCode.UNAUTHENTICATED
 
 
+@pytest.mark.failover
 def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tmp_path: Path) -> None:
     with SecuredCluster(tmp_path, 3) as cluster:
         cluster.start_joining()
@@ -161,6 +162,7 @@ def test_token_and_certificates_rotate_without_a_restart(tmp_path: Path) -> None
             assert cluster.hello(peer) is grpc.StatusCode.UNAUTHENTICATED, "a lost token opens nothing"
 
 
+@pytest.mark.failover
 def test_peer_requires_authentication_from_its_first_response_after_a_crash_or_data_loss(
     tmp_path: Path,
 ) -> None:

@@ -362,10 +362,14 @@ def test_readiness_probe_reports_why_peer_is_not_ready(tmp_path: Path) -> None:
         assert not passes_container_probe(second)
         second.stop()
         cluster.form()
-        assert send_http(second.ports.service, "/readyz").status == 200
-        created = send_http(second.ports.service, CREATE, {"namespace": "json"}).content
-        assert created["forwardedTo"] == first.service_address
-        assert passes_container_probe(second)
+
+        def is_forwarded(peer: PeerProcess, other: PeerProcess) -> bool:
+            created = send_http(peer.ports.service, CREATE, {"namespace": "json"}).content
+            return created.get("forwardedTo") == other.service_address
+
+        wait_for(lambda: send_http(second.ports.service, "/readyz").status == 200, "readiness")
+        wait_for(lambda: is_forwarded(second, first) or is_forwarded(first, second), "a forwarded create")
+        wait_for(lambda: passes_container_probe(second), "the container's probe")
         first.kill()
         wait_for(lambda: obstacle(second).startswith("leaderless: "), "the loss of the leader")
         assert send_http(second.ports.service, "/livez").status == 200

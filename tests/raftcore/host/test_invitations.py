@@ -20,7 +20,7 @@ from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = pytest.mark.system
 
 
 async def send_request(peer: Peer, method: str, request: bytes) -> bytes:

@@ -16,7 +16,7 @@ from tests.raftcore.host.peers import Peer, form, leader_of
 from tests.system.support.disks import newest_wal, truncate
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = pytest.mark.system
 
 COMMANDS = 300
 

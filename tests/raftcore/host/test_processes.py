@@ -43,7 +43,6 @@ async def test_commands_replicate_to_all_hosts_despite_a_killed_follower(peers: 
     assert sum(values.values()) == sum(range(10_000))
 
 
-@pytest.mark.failover
 async def test_killed_leader_is_replaced_and_catches_up_after_restart(peers: list[Peer]) -> None:
     leader = await form(peers)
     await propose(leader, 0, 1_000)

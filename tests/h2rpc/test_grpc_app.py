@@ -9,6 +9,16 @@ import grpc
 import pytest
 from grpc import StatusCode
 
+from tests.h2rpc.frames import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    conversation,
+    frame,
+    message,
+    request,
+)
 from tests.h2rpc.serving import SEEN, served_by
 from tests.waiting import HANG_TIMEOUT_S
 
@@ -71,17 +81,25 @@ async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(
     assert await method(channel, "Echo")(b"and on") == b"and on"
 
 
-async def test_deadline_is_visible_to_the_handler_and_cancels_it(channel: grpc.aio.Channel) -> None:
+async def test_deadline_is_visible_to_the_handler_and_ends_the_call(channel: grpc.aio.Channel) -> None:
     assert await method(channel, "Left")(b"") == b"None"
     # The timeout is encoded with few digits and is rounded up.
     assert 0 < float(await method(channel, "Left")(b"", timeout=HANG_TIMEOUT_S)) < 1.1 * HANG_TIMEOUT_S
-    # On a busy machine, a short deadline can pass before the handler starts.
-    for timeout_s in (0.1, 1, 10):
-        error = await read_error(method(channel, "Wait")(b"", timeout=timeout_s))
-        assert error.code() is StatusCode.DEADLINE_EXCEEDED
-        if "Wait begins" in SEEN:
-            break
-    await until("Wait ends")
+    error = await read_error(method(channel, "Wait")(b"", timeout=0.1))
+    assert error.code() is StatusCode.DEADLINE_EXCEEDED
+
+
+@pytest.mark.usefixtures("stall_free_clock")
+async def test_server_cancels_the_handler_at_the_deadline() -> None:
+    """Unlike grpcio's client, this one does not reset the stream."""
+    async with served_by("own") as address, conversation(int(address.rpartition(":")[2])) as client:
+        SEEN.clear()
+        client.send(
+            frame(HEADERS, END_HEADERS, 1, request(b"/test.Service/Wait", (b"grpc-timeout", b"500m")))
+            + frame(DATA, END_STREAM, 1, message(b""))
+        )
+        await client.until(HEADERS)
+        assert SEEN == ["Wait begins", "Wait ends"]
 
 
 async def test_client_cancellation_cancels_the_handler(channel: grpc.aio.Channel) -> None:

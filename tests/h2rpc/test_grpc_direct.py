@@ -93,20 +93,15 @@ async def test_responses_and_errors_reach_the_client(rpc: grpc.aio.UnaryUnaryMul
     assert rejected.value.code() is StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_deferred_response_is_delivered_unless_the_deadline_has_passed(
+async def test_deferred_response_is_delivered_unless_the_client_has_canceled_the_call(
     rpc: grpc.aio.UnaryUnaryMultiCallable, recorder: CallRecorder
 ) -> None:
     pending = asyncio.ensure_future(rpc(b"keep"))
     (await wait_for_pending_call(recorder)).respond(b"later")
     assert await pending == b"later"
-    # On a busy machine, a short deadline can pass before the call reaches the server.
-    for timeout_s in (0.1, 1, 10):
-        with pytest.raises(grpc.aio.AioRpcError) as late:
-            await rpc(b"keep", timeout=timeout_s)
-        assert late.value.code() is StatusCode.DEADLINE_EXCEEDED
-        if recorder.pending:
-            break
+    canceled = rpc(b"keep")
     call = await wait_for_pending_call(recorder)
+    canceled.cancel()  # A client also resets the stream when its deadline passes.
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while not call.has_ended:
             await asyncio.sleep(0.005)

@@ -153,11 +153,11 @@ def test_worker_that_children_cannot_import_does_not_start(
 
 
 def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
-    """Both the first child and its replacement need longer to start than the task's timeout allows."""
+    """Otherwise the start of the first child, or of its replacement, would count toward a timeout."""
     gate = host.directory / "import.child"
     gate.write_text("wait")
-    tasks = [host.enqueue("limited") for _ in range(2)]
-    with host.run(*STAGED, "--only", "limited", "--max-tasks-per-process=1"):
+    tasks = [host.enqueue("child_function") for _ in range(2)]
+    with host.run(*STAGED, "--only", "child_function", "--max-tasks-per-process=1"):
         wait_for(lambda: host.count_stage("import") == 2)
         (host.directory / "task.child").write_text("wait")
         assert [host.get(task).state for task in tasks] == ["scheduled"] * 2
@@ -166,7 +166,8 @@ def test_task_is_not_leased_until_a_child_has_started(host: Host) -> None:
         gate.write_text("wait")
         (host.directory / "task.child").unlink()
         wait_for(lambda: host.count_stage("import") == 3)
-        time.sleep(2)  # The task's timeout.
+        host.wait(tasks[0])
+        time.sleep(0.5)  # A faulty worker would now lease the second task.
         assert [host.get(task).state for task in tasks] == ["done", "scheduled"]
         gate.unlink()
         host.wait(tasks[1])

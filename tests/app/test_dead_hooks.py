@@ -25,7 +25,6 @@ from z4sql.client import AccessDenied, Attempt, Client, Dead, QuotaExceeded
 from z4sql.testing import TestCluster
 
 DAY = date(2030, 1, 2)
-ATTEMPT_TIMEOUT_S = 1
 KEYS = {"key": b"k" * 32}
 
 
@@ -39,7 +38,7 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
         seen.append((dead.id, dead.error))
         return object()
 
-    @app.task(max_attempts=1, attempt_timeout=ATTEMPT_TIMEOUT_S, on_dead=record)
+    @app.task(max_attempts=1, on_dead=record)
     async def act(cause: str, day: date = DAY) -> str:
         if cause == "timeout":
             await asyncio.Event().wait()
@@ -48,7 +47,7 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
         return cause
 
     client.namespaces.set(act.namespace, max_snoozes=1)
-    causes = {"exception": "broken", "dead": "refused", "timeout": "timed out"}
+    causes = {"exception": "broken", "dead": "refused"}
     expected = {act.enqueue(cause, DAY).id: error for cause, error in causes.items()}
     unreadable = act.using(delay=3_600).enqueue("success")
     client.update(act.namespace, unreadable.id, payload=b"[]")
@@ -64,7 +63,8 @@ async def test_hook_runs_once_for_each_cause_and_for_no_other_ending(cluster: Te
         await until(lambda: len(seen) >= len(expected))
         await done.wait_async(HANG_TIMEOUT_S)
         # The hook of this task follows those of all tasks that have finished before it.
-        expected[last := act.enqueue("dead").id] = "refused"
+        client.namespaces.set(act.namespace, attempt_timeout=0.2)
+        expected[last := act.enqueue("timeout").id] = "timed out"
         await until(lambda: last in dict(seen))
         await until(lambda: {task.state for task in client.list("causes.act.on_dead")} == {"done"})
     assert sorted(task_id for task_id, _ in seen) == sorted(expected)

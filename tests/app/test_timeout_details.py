@@ -13,11 +13,12 @@ import pytest
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App
 from z4sql.client import Task, Worker, current_attempt
+from z4sql.client.workers import health
 from z4sql.proto.failures import ErrorKind, classify
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
-TIMEOUT_S = 1.0
+TIMEOUT_S = 0.2
 
 
 @pytest.fixture
@@ -34,24 +35,30 @@ def test_attempt_that_the_leader_times_out_stores_its_log(
     cluster: TestCluster, logger: logging.Logger
 ) -> None:
     client, worker, unblocked = cluster.client, Worker(cluster.address), threading.Event()
+    started = set[str]()
 
     @worker.handler("overdue.coroutine")
     async def export(task: Task) -> None:
         logger.warning("Exporting 412 documents")
+        started.add(task.namespace)
         await asyncio.Event().wait()
 
     @worker.handler("overdue.thread")
     def hang(task: Task) -> None:
         logger.warning("Exporting 412 documents")
+        started.add(task.namespace)
         unblocked.wait(2 * HANG_TIMEOUT_S)
 
     keys = []
     for name in ("overdue.coroutine", "overdue.thread"):
-        client.namespaces.set(name, attempt_timeout=TIMEOUT_S, max_attempts=1)
+        client.namespaces.set(name, max_attempts=1)
         keys.append((name, client.create(name)))
     thread = threading.Thread(target=worker.run)
     thread.start()
     try:
+        wait_for(lambda: len(started) == 2)
+        for name in started:
+            client.namespaces.set(name, attempt_timeout=TIMEOUT_S)
         wait_for(lambda: all("412" in str(client.get(*key).failures) for key in keys), "the logs")
         coroutine, hung = (client.get(*key) for key in keys)
     finally:
@@ -75,9 +82,12 @@ def test_error_that_resembles_a_message_of_z4_is_an_ordinary_failure(cluster: Te
     assert classify(ErrorKind, text) is ErrorKind.WORKER_LOST
 
 
-def test_timeout_names_the_other_task_that_blocked_the_event_loop(cluster: TestCluster) -> None:
+def test_timeout_names_the_other_task_that_blocked_the_event_loop(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(health, "_BLOCKED_WARNING_S", health._BLOCKED_S)
     app, started, unblocked = App("stuck", cluster.address), set[str](), threading.Event()
-    options = {"attempt_timeout": 5 * TIMEOUT_S, "max_attempts": 1}
+    options = {"max_attempts": 1}
 
     @app.task(**options)
     async def bystander() -> None:
@@ -100,12 +110,16 @@ def test_timeout_names_the_other_task_that_blocked_the_event_loop(cluster: TestC
             victim, unaffected = bystander.enqueue(), in_thread.enqueue()
             await until(lambda: len(started) == 2)
             culprit = blocker.enqueue()
+            await until(lambda: "event_loop_blocked" in caplog.text)
+            for handle in (victim, unaffected, culprit):
+                cluster.client.namespaces.set(handle.namespace, attempt_timeout=TIMEOUT_S)
+            await until(lambda: unaffected.get().state == "dead")
             await until(lambda: culprit.id in victim.get().last_error and culprit.get().state == "dead")
         finally:
             unblocked.set()
             worker.cancel()
             await asyncio.wait([worker])
-        plain, task = "the attempt timed out after 5 s", victim.get()
+        plain, task = f"the attempt timed out after {TIMEOUT_S} s", victim.get()
         assert task.last_error == f"{plain}; task {culprit.id} blocked the event loop"
         assert (task.error_kind, task.failures[0].error) == ("timed_out", task.last_error)
         assert culprit.get().last_error == unaffected.get().last_error == plain

@@ -674,12 +674,10 @@ def test_task_wait_prints_results_and_reports_failures(client: Client, run: Run)
     assert "größer" in run("task", "get", "left", first)[1]
 
 
-def test_consume_exec_completes_a_task_despite_a_short_lease_and_closed_stderr(
-    cluster: TestCluster, client: Client
-) -> None:
+def test_consume_exec_completes_a_task_despite_a_closed_stderr(cluster: TestCluster, client: Client) -> None:
     task_id = client.create("slow")
-    program = "echo begun >&2; sleep 5.2; echo ended >&2"
-    consuming = process(cluster, "consume", "slow", "--exec", program, "--lease", "5s", "--count", "1")
+    program = "echo begun >&2; sleep 0.2; echo ended >&2"
+    consuming = process(cluster, "consume", "slow", "--exec", program, "--count", "1")
     assert consuming.stderr is not None
     consuming.stderr.close()
     assert consuming.wait(HANG_TIMEOUT_S) == 0

@@ -18,7 +18,7 @@ import pytest
 
 from tests.client.workers import running
 from tests.metrics import read_metrics
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -27,7 +27,7 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 TIMEOUT = timedelta(seconds=2.5)
-"""The attempt timeout, within which a handler must start even on a busy machine."""
+"""The timeout of a handler, which includes the time between the report of a start and the call."""
 
 
 @pytest.mark.parametrize(
@@ -49,9 +49,8 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
     The lease lasts five minutes, so the handler stops in time only if the worker is notified.
     """
     client, namespace, events = cluster.client, f"{kind}.{cause}", []
-    client.namespaces.set(
-        namespace, max_attempts=1, attempt_timeout=TIMEOUT if cause == "namespace_timeout" else None
-    )
+    client.namespaces.set(namespace, max_attempts=1)
+    interrupted, proceed = threading.Event(), threading.Event()
 
     async def handle_async(task: Task) -> None:
         events.append(task.payload)
@@ -59,17 +58,19 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
             try:
                 await asyncio.Event().wait()
             finally:
-                await asyncio.sleep(1)
+                interrupted.set()
+                await until(proceed.is_set)
                 events.append(current_attempt().cancel_reason)
 
     def handle_in_thread(task: Task) -> None:
         events.append(task.payload)
         if task.payload == b"first":
             current_attempt().wait_canceled()
-            time.sleep(1)
+            interrupted.set()
+            proceed.wait(HANG_TIMEOUT_S)
             events.append(current_attempt().cancel_reason)
 
-    worker = Worker(cluster.address)
+    worker = Worker(cluster.address, cleanup=HANG_TIMEOUT_S)
     worker.handler(namespace, attempt_timeout=TIMEOUT if cause == "handler_timeout" else None)(
         handle_async if kind == "async" else handle_in_thread
     )
@@ -78,8 +79,15 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
         wait_for(lambda: bool(events))
         if cause == "cancel":
             client.cancel(namespace, first)
+        elif cause == "namespace_timeout":
+            client.namespaces.set(namespace, attempt_timeout=0.1)
+        assert interrupted.wait(HANG_TIMEOUT_S)
+        client.namespaces.set(namespace, attempt_timeout=None)
+        time.sleep(0.5)  # A faulty leader would now deliver the second task.
+        proceed.set()
         wait_for(lambda: len(events) == 3)
-    reason = "the task was canceled" if cause == "cancel" else "the attempt timed out after 2.5 s"
+    timeout_s = 0.1 if cause == "namespace_timeout" else TIMEOUT.total_seconds()
+    reason = "the task was canceled" if cause == "cancel" else f"the attempt timed out after {timeout_s} s"
     assert events == [b"first", reason, b"second"]
     task = client.get(namespace, first)
     assert (task.state, task.last_error) == (("canceled", "") if cause == "cancel" else ("dead", reason))
@@ -296,8 +304,10 @@ def test_only_the_task_that_kills_its_worker_is_dead(cluster: TestCluster) -> No
     assert [client.get("poisoned", task_id).state for task_id in ids] == ["done", "dead", "done", "done"]
 
 
-def test_hung_program_is_reported_and_stopped_by_a_new_timeout(cluster: TestCluster) -> None:
-    client = cluster.client
+def test_hung_program_is_reported_and_stopped_by_a_new_timeout(
+    private_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster, client = private_cluster, private_cluster.client
     client.namespaces.set("hung", max_attempts=1)
     hung, second = (client.create("hung", payload=seconds) for seconds in (b"600", b"0"))
 
@@ -307,15 +317,16 @@ def test_hung_program_is_reported_and_stopped_by_a_new_timeout(cluster: TestClus
         return any(alert["about"] == "hung" and "has been running" in alert["text"] for alert in alerts)
 
     command = [sys.executable, "-m", "z4sql.cli.z4t", "-t", cluster.address, "consume", "hung"]
-    with subprocess.Popen(
-        [*command, "--lease", "2s", "--concurrency", "1", "--exec", "sleep $(cat)"]
-    ) as process:
+    flags = ["--lease", "1h", "--concurrency", "1", "--exec", "touch started; sleep $(cat)"]
+    with subprocess.Popen([*command, *flags], cwd=tmp_path) as process:
         try:
-            wait_for(is_reported)
+            wait_for((tmp_path / "started").exists)
             port, age = int(cluster.address.rpartition(":")[2]), "z4_longest_attempt_seconds"
             wait_for(lambda: read_metrics(port).get(age + '{task_namespace="hung"}', 0) > 0, age)
-            client.namespaces.set("hung", attempt_timeout=timedelta(seconds=15))
+            cluster.clock.advance(minutes=20)
+            wait_for(is_reported)
+            client.namespaces.set("hung", attempt_timeout=timedelta(minutes=10))
             wait_for(lambda: client.get("hung", second).state == "done")
         finally:
             process.terminate()
-    assert client.get("hung", hung).last_error == "the attempt timed out after 15 s"
+    assert client.get("hung", hung).last_error == "the attempt timed out after 600 s"

@@ -156,7 +156,7 @@ PROCESS_WORKER = """
 import os, sys, time
 from datetime import timedelta
 from z4sql.client import Worker
-worker = Worker(sys.argv[1], import_path="jobs:worker")
+worker = Worker(sys.argv[1], import_path="jobs:worker", cleanup=3600)
 @worker.handler(sys.argv[2], ack_deadline=timedelta(seconds=5), process=True)
 def run(task):
     with open("pid", "w") as file:
@@ -178,26 +178,37 @@ z4t.main(["-t", sys.argv[1], "consume", sys.argv[2], "--lease", "5s", "--exec", 
 
 
 @pytest.mark.parametrize("program", [PROCESS_WORKER, CONSUME], ids=["worker", "z4t-consume"])
-async def test_process_is_stopped_before_a_rival_receives_its_task(
-    rival: AsyncClient, proxy: BreakingProxy, tmp_path: Path, program: str
+@pytest.mark.parametrize("is_timed", [False, pytest.param(True, marks=pytest.mark.scenario)])
+async def test_process_is_stopped_while_its_worker_is_cut_off(
+    rival: AsyncClient, proxy: BreakingProxy, tmp_path: Path, program: str, is_timed: bool
 ) -> None:
+    """Unless the worker is paused, the process also stops before a rival receives its task."""
+
+    def is_stopped() -> bool:
+        try:
+            os.kill(process, 0)
+        except ProcessLookupError:
+            return True
+        return False
+
     namespace, file = tmp_path.name, tmp_path / "pid"
     await rival.create(namespace)
     (tmp_path / "jobs.py").write_text(HIDE + program)
     argv = [sys.executable, "jobs.py", proxy.address, namespace]
     holder = await asyncio.create_subprocess_exec(*argv, cwd=tmp_path)
     try:
-        await until(lambda: file.exists() and file.read_text())
+        process = int(await until(lambda: file.exists() and file.read_text()))
         proxy.drops_all = True
         async with rival.consume(namespace) as taken, asyncio.timeout(HANG_TIMEOUT_S):
             await anext(taken)
-            with pytest.raises(ProcessLookupError):
-                os.kill(int(file.read_text()), 0)
+            assert is_stopped() or not is_timed
+        await until(is_stopped)
     finally:
         holder.kill()
         await holder.wait()
 
 
+@pytest.mark.scenario
 async def test_connected_worker_keeps_its_leases_across_a_stall_and_a_reconnect(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:

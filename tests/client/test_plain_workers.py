@@ -210,9 +210,12 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
 ) -> None:
     program = """
         import { Worker } from "z4-worker";
+        let first;
+        // The delay lets timers that are already due run first, in case the process was paused.
+        process.stdin.on("data", () => setTimeout(() => console.log(first.aborted), 1));
         await new Worker(process.argv[1], { log: () => undefined }).handler("cut-off", (task, signal) => {
-            console.log("started");
-            signal.addEventListener("abort", () => console.log(Date.now()));
+            if (!first) console.log("started");
+            first ??= signal;
             return new Promise(() => undefined);
         }, { leaseMs: 4000, concurrency: 1 }).run();
     """
@@ -223,15 +226,17 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
     ):
         await rival.create("cut-off")
         argv = ["node", "--input-type=module", "--eval", program, proxy.address]
-        worker = await asyncio.create_subprocess_exec(*argv, cwd=package, stdout=subprocess.PIPE)
+        worker = await asyncio.create_subprocess_exec(
+            *argv, cwd=package, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
         try:
-            assert worker.stdout is not None
+            assert worker.stdin is not None and worker.stdout is not None
             assert await worker.stdout.readline() == b"started\n"
             proxy.drops_all = True
             async with rival.consume("cut-off") as deliveries:
                 await anext(deliveries)
-                received_ms = time.time() * 1000
-            assert int(await worker.stdout.readline()) <= received_ms
+                worker.stdin.write(b"\n")
+            assert await worker.stdout.readline() == b"true\n"
         finally:
             worker.kill()
             await worker.wait()

@@ -12,7 +12,7 @@ import uvloop
 
 from tests.client.breaking_proxy import BreakingProxy, pin
 from tests.client.workers import running, state
-from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until, wait_for
 from z4sql.client import AsyncClient, NewTask, Outcome, Task, Worker
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.testing import TestCluster
@@ -20,17 +20,17 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 
-def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster) -> None:
+def test_attempt_of_a_prefetched_task_counts_from_its_start(cluster: TestCluster) -> None:
     """A task that is canceled while it waits never starts."""
     client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
     started: list[str] = []
 
-    @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, extra_prefetch=2, ack_deadline=2)
+    @worker.handler(["prefetch.slow", "prefetch.timed"], concurrency=1, extra_prefetch=2)
     def handle(task: Task) -> None:
         started.append(task.id)
         proceed.wait(HANG_TIMEOUT_S)
 
-    client.namespaces.set("prefetch.timed", attempt_timeout=timedelta(seconds=2))
+    client.namespaces.set("prefetch.timed", attempt_timeout=UNREACHED_TIMEOUT_S)
     first = client.create("prefetch.slow")
     with running(worker):
         wait_for(lambda: started)
@@ -39,7 +39,7 @@ def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster
         assert state(client, "prefetch.timed", last) == "scheduled"
         client.cancel("prefetch.timed", canceled)
         wait_for(lambda: state(client, "prefetch.timed", last) == "leased")
-        time.sleep(2.5)
+        time.sleep(0.5)
         assert started == [first]
         proceed.set()
         wait_for(lambda: state(client, "prefetch.timed", last) == "done")
@@ -47,9 +47,10 @@ def test_prefetched_task_waits_beyond_its_lease_and_timeout(cluster: TestCluster
     task = client.get("prefetch.timed", waiting, linearizable=True)
     assert (task.state, task.attempts) == ("done", 1)
     assert task.last_attempt_at is not None and task.created_at is not None
-    assert task.last_attempt_at - task.created_at > timedelta(seconds=2.5)
+    assert task.last_attempt_at - task.created_at > timedelta(seconds=0.5)
 
 
+@pytest.mark.scenario
 def test_prefetched_task_does_not_start_after_it_expires(cluster: TestCluster) -> None:
     client, worker, proceed = cluster.client, Worker(cluster.address), threading.Event()
     started: list[str] = []

@@ -1,4 +1,4 @@
-"""Tests the timeouts of a consumer's session with their production values, under a virtual clock.
+"""Tests the timeouts of a consumer's session, and the renewal of its leases, under a virtual clock.
 
 The consumer, the handler of its stream and the dispatcher are the real code. Only the network is simulated.
 """
@@ -19,12 +19,16 @@ from tests.delivery.world import Listener, World, run
 from tests.waiting import until
 from z4sql.client.consumer.consumer import AsyncConsumer
 from z4sql.client.consumer.credit import Credit
+from z4sql.client.consumer.leases import LeaseRenewer
+from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import CallError
 from z4sql.services.consume import ConsumeStream
 from z4sql.tasks.formats.model import NewTask
 
 LEASE_MS = 600_000
+SHORT_LEASE_S = 10
+"""A lease that expires before the session of a disconnected consumer does."""
 SURVIVED_OUTAGE_S = 20
 STALE_CONTACT_S = 10
 """How long a deposed leader, and then a follower that relays its stream, can confirm contact."""
@@ -33,7 +37,7 @@ STALE_CONTACT_S = 10
 @pytest.fixture(autouse=True)
 def virtual_lease_clock() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for module in ("lease_loss", "consumer.leases", "consumer.stream"):
+        for module in ("lease_loss", "consumer.leases", "consumer.stream", "workers.prefetch"):
             patch.setattr(f"z4sql.client.{module}.lease_clock_s", lambda: asyncio.get_running_loop().time())
         yield
 
@@ -171,5 +175,67 @@ def test_long_reconnect_is_rejected_without_a_session(tmp_path: Path) -> None:
         await call.write(pb.ConsumeRequest(start=start).SerializeToString())
         with raises_api_error(CallError, "INVALID_FIELD", "start.long_reconnect"):
             await asyncio.wait_for(call.handler, 1)
+
+    run(check())
+
+
+class Holder(asyncio.Event):
+    """A holder of a lease that is set when it has to stop its work."""
+
+    def on_lease_lost(self, _reason: str, /) -> None:
+        self.set()
+
+
+async def connect(network: Any, credit: int = 1) -> AsyncConsumer:
+    start = pb.ConsumeStart(namespaces=["n"], lease_ms=SHORT_LEASE_S * 1000)
+    return await AsyncConsumer(network, start, Credit(credit, None), 10).__aenter__()
+
+
+@pytest.mark.parametrize("disturbance", ["none", "stall", "reconnection"])
+def test_lease_is_renewed_until_a_partition_and_then_lost_before_a_rival_receives_it(
+    tmp_path: Path, disturbance: str
+) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        consumer, holder = await connect(network := Network(world)), Holder()
+        call = await network.opened.get()
+        await world.create([NewTask("n")])
+        delivery = await anext(consumer)
+        assert await delivery.report_start()
+        LeaseRenewer(delivery, holder)
+        if disturbance == "stall":
+            # The stall outlasts the part of the lease on which the consumer relies, but not the lease.
+            world.loop._virtual.now_s += 0.85 * SHORT_LEASE_S
+        elif disturbance == "reconnection":
+            call.cancel()
+            call = await network.opened.get()
+        await asyncio.sleep(1)
+        for _ in range(5 * SHORT_LEASE_S):
+            assert not delivery.lost.is_set()
+            await asyncio.sleep(1)
+        assert not holder.is_set()
+
+        network.is_up = False
+        call.handler.cancel()
+        releasing, started_s = asyncio.create_task(measure_release_s(world)), world.loop.time()
+        await holder.wait()
+        lost_s = world.loop.time() - started_s
+        assert await releasing - lost_s > 0.9, "a handler needs time to stop"
+
+    run(check())
+
+
+def test_prefetched_task_waits_beyond_its_lease_but_not_beyond_its_expiry(tmp_path: Path) -> None:
+    async def check() -> None:
+        world = World(tmp_path / "state", seed=1)
+        consumer = await connect(Network(world), credit=2)
+        buffer, now_us = PrefetchBuffer(consumer._leases), world.builder.stamp_us()
+        lifetimes_s = (4 * SHORT_LEASE_S, 6 * SHORT_LEASE_S)
+        await world.create([NewTask("n", expire_at_us=now_us + each_s * 10**6) for each_s in lifetimes_s])
+        expiring, lasting = await anext(consumer), await anext(consumer)
+        buffer.add(expiring)
+        buffer.add(lasting)
+        await asyncio.sleep(5 * SHORT_LEASE_S)
+        assert buffer.take() is lasting
 
     run(check())

@@ -19,9 +19,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS, LEASE_S
+from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS
 from tests.client.workers import running, state
-from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import (
     Dead,
     NotFound,
@@ -178,20 +178,18 @@ def test_concurrency_limits_the_number_of_running_handlers(cluster: TestCluster)
 
 
 def test_worker_extends_the_lease_of_a_long_running_handler(cluster: TestCluster) -> None:
-    client = cluster.client
-    worker = Worker(cluster.address)
-    calls = []
+    """The handler returns once the worker itself has seen an extension, because the leader also extends."""
+    client, worker = cluster.client, Worker(cluster.address)
 
-    @worker.handler("long", ack_deadline=timedelta(seconds=5))
-    async def handle(task: Task) -> None:
-        calls.append(task.attempts)
-        await asyncio.sleep(5.2)
+    @worker.handler("long", ack_deadline=timedelta(seconds=2))
+    async def handle(_: Task) -> None:
+        lost = current_attempt()._state.delivery.lost
+        first_deadline_s = lost.deadline_s
+        await until(lambda: lost.deadline_s > first_deadline_s)
 
     task_id = client.create("long")
     with running(worker):
         wait_for(lambda: state(client, "long", task_id) == "done")
-    assert calls == [1]
-    assert "extended" in {event.kind for event in client.get("long", task_id).events}
 
 
 def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> None:
@@ -333,8 +331,9 @@ def test_worker_retries_tasks_when_a_thread_cannot_be_started(
     assert "RuntimeError: can't start new thread" in errors
 
 
+@pytest.mark.parametrize(("lease_s", "block_s"), [(600, 1), pytest.param(4, 6, marks=pytest.mark.scenario)])
 def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
-    cluster: TestCluster, tmp_path: Path
+    cluster: TestCluster, tmp_path: Path, lease_s: int, block_s: int
 ) -> None:
     """A worker survives handlers that misbehave, and reports their errors.
 
@@ -354,6 +353,7 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     log = tmp_path / "log"
     # The worker must ignore proxy variables.
     environment = {**os.environ, "http_proxy": "http://127.0.0.1:9", "grpc_proxy": "http://127.0.0.1:9"}
+    environment |= {"LEASE_S": str(lease_s), "BLOCK_S": str(block_s)}
     argv = [sys.executable, "-m", "tests.client.unruly_handlers", cluster.address]
     with (
         log.open("w") as written,
@@ -370,8 +370,8 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
             created_ids[BLOCKING] = client.create(BLOCKING)
             for namespace in (*ENDLESS, BLOCKING):
                 wait_for(lambda one=namespace: get_task(one).state == "leased")
-            # Wait longer than a lease, to show that leases are renewed while the handlers' loop is blocked.
-            time.sleep(1.5 * LEASE_S)
+            # With a short lease, this shows that leases are renewed while the handlers' loop is blocked.
+            time.sleep(block_s)
             assert {get_task(namespace).attempts for namespace in (*ENDLESS, BLOCKING)} == {1}
             worker.send_signal(signal.SIGTERM)
             assert worker.wait(HANG_TIMEOUT_S) == 0, log.read_text()
@@ -383,6 +383,7 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
         # An attempt that a shutdown interrupts does not count.
         assert (task.state, task.attempts) == ("scheduled", 0), task
         assert "the worker stopped" in task.events[-1].detail, task
+        client.delete(namespace, task.id)
 
 
 def test_coroutine_returned_by_a_sync_handler_is_awaited(cluster: TestCluster) -> None:
@@ -612,7 +613,7 @@ def handle(task):
         os.kill(os.getppid(), 9)
     return client.create("made")
 
-@worker.handler("extended", concurrency=1, ack_deadline=timedelta(seconds=1), process=True)
+@worker.handler("extended", concurrency=1, process=True)
 def sleep(task):
     print("began", task.id, os.getpid(), flush=True)
     time.sleep(10_000)

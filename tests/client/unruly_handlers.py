@@ -20,7 +20,7 @@ from typing import NamedTuple, NoReturn
 
 from z4sql.client import Dead, Retry, Task, Worker
 
-LEASE_S = 4.0
+LEASE_S, BLOCK_S = (int(os.environ.get(name, 0)) for name in ("LEASE_S", "BLOCK_S"))
 
 
 class _Odd(BaseException):
@@ -58,7 +58,7 @@ def _fork_a_process() -> None:
 
 def _hold_gil() -> None:
     """Hold the GIL for longer than a lease, which blocks all other threads of the process."""
-    ctypes.PyDLL(None).sleep(int(1.5 * LEASE_S))
+    ctypes.PyDLL(None).sleep(BLOCK_S)
 
 
 def _fork_a_pool() -> None:
@@ -126,7 +126,7 @@ ANYWHERE = {
     ),
     "retry": Kind(lambda: _raise(Retry("not yet", delay=3600)), "^not yet$"),
     "dead_in_a_group": Kind(lambda: _raise(ExceptionGroup("", [Dead("hopeless")])), "^hopeless$", "dead"),
-    "blocks": Kind(lambda: time.sleep(1.5 * LEASE_S)),
+    "blocks": Kind(lambda: time.sleep(BLOCK_S)),
     "keeps_the_interpreter_lock": Kind(_hold_gil),
     "forks": Kind(lambda: _fork(child_returns=False)),
     "forks_and_returns_twice": Kind(lambda: _fork(child_returns=True)),
@@ -179,7 +179,7 @@ BLOCKING = "endless.loop"
 
 
 def _register(worker: Worker) -> None:
-    lease = timedelta(seconds=LEASE_S)
+    lease = timedelta(seconds=LEASE_S) or None
     for name, kind in ANYWHERE.items():
 
         def plain(_: Task, kind: Kind = kind) -> object:

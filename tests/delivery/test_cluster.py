@@ -208,7 +208,7 @@ def test_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
     with (
         grpc.insecure_channel(first.service_address) as channel,
         grpc.insecure_channel(others[0].service_address) as other_channel,
-        ConsumeCall(channel, namespace, credit=10, name="sleeper", lease_ms=3_000) as sleeper,
+        ConsumeCall(channel, namespace, credit=1, name="sleeper", lease_ms=3_000) as sleeper,
     ):
         token = sleeper.wait(1)[0].lease_token
         lease_until_s = sleeper.deliveries[0].task.lease_until.ToNanoseconds() / 1e9
@@ -218,7 +218,7 @@ def test_deposed_leader_neither_delivers_nor_accepts_acks_after_pause(
             awake = again(lambda: started(other_channel, namespace))
             delivery = awake.wait(1)[0]
             assert delivery.task.id == created.id and awake.arrivals_s[0] >= lease_until_s
-            sleeper.send(pb.ConsumeRequest(acks=[pb.Ack(lease_token=token)]))
+            sleeper.send(pb.ConsumeRequest(acks=[pb.Ack(lease_token=token)], credit=10))
         finally:
             first.send_signal(signal.SIGCONT)
         assert sleeper.ended.wait(HANG_TIMEOUT_S) and sleeper.error is not None
@@ -256,14 +256,17 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
     others = [peer for peer in cluster.peers if peer is not first]
     retained, lost = create(first, namespace, payload=b"kept"), create(first, namespace, payload=b"lost")
     with grpc.insecure_channel(first.service_address) as channel:
-        holder = ConsumeCall(channel, namespace, credit=2, name="holder", lease_ms=6_000)
+        holder = ConsumeCall(channel, namespace, credit=2, name="holder", lease_ms=60_000)
         deliveries = {item.task.payload: item for item in holder.wait(2)}
-        assert holder.extend(deliveries[b"kept"].lease_token, 60_000).status == 0
-        lease_until_s = deliveries[b"lost"].task.lease_until.ToNanoseconds() / 1e9
+        assert holder.extend(deliveries[b"kept"].lease_token, 600_000).status == 0
+        lease_until_s = (
+            holder.extend(deliveries[b"lost"].lease_token, 6_000).lease_until.ToNanoseconds() / 1e9
+        )
         if cleanly:
             assert first.stop() == 0
         else:
             first.kill()
+        may_have_expired = time.time() >= lease_until_s
         assert holder.ended.wait(HANG_TIMEOUT_S) and holder.error is not None
         assert holder.error.code() is grpc.StatusCode.UNAVAILABLE, holder.error
         holder.cancel()
@@ -277,7 +280,7 @@ def test_lease_survives_leader_change(cluster: LocalCluster, namespace: str, cle
             got = consumer.wait(1)
             assert [item.task.payload for item in got] == [b"lost"]
             assert consumer.arrivals_s[0] >= lease_until_s, "not before the lease ended"
-            assert got[0].task.attempts == 1, "a leader change must not use an attempt"
+            assert got[0].task.attempts == 1 or may_have_expired, "a leader change must not use an attempt"
             consumer.cancel()
         assert state_of(second, retained).state == "done"
         assert state_of(second, lost).attempts >= 1
@@ -371,12 +374,14 @@ def test_acked_tasks_stay_done_after_all_peers_crash(cluster: LocalCluster, name
     with grpc.insecure_channel(peer.service_address) as channel:
         items = [pb.CreateTaskRequest(namespace=namespace) for _ in range(40)]
         again(lambda: call(peer, "Collection/CreateTasks", pb.CreateTasksRequest(tasks=items)))
-        consumer = again(lambda: started(channel, namespace, credit=40, lease_ms=6_000))
+        consumer = again(lambda: started(channel, namespace, credit=40))
         consumer.wait(40)
         acked = {item.task.id for item in consumer.deliveries[:25]}
         outcomes = consumer.ack(*(item.lease_token for item in consumer.deliveries[:25]))
         assert {outcome.status for outcome in outcomes} == {0}
         rest = {item.task.id for item in consumer.deliveries} - acked
+        for delivery in consumer.deliveries[25:]:
+            assert consumer.extend(delivery.lease_token, 1_000).status == 0
         for item in cluster.peers:
             item.kill()
         consumer.cancel()

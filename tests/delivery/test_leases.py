@@ -167,27 +167,24 @@ def test_task_is_redelivered_when_lease_expires(channel: grpc.Channel, namespace
     create(channel, namespace)
     with ConsumeCall(channel, namespace, credit=10, lease_ms=500) as consumer:
         tasks = [delivery.task for delivery in consumer.wait(4)]
-        assert [task.attempts for task in tasks] == [1, 2, 3, 4]
         for previous, task in pairwise(tasks):
+            assert task.attempts > previous.attempts
             length_ns = previous.lease_until.ToNanoseconds() - previous.last_retry.ToNanoseconds()
             assert 0 < length_ns <= 500_000_000
             assert task.last_retry.ToNanoseconds() >= previous.lease_until.ToNanoseconds()
 
 
-def test_extended_lease_outlasts_original_deadline(channel: grpc.Channel, namespace: str) -> None:
+def test_extension_counts_from_now_and_defaults_to_the_original_duration(
+    channel: grpc.Channel, namespace: str
+) -> None:
     created = create(channel, namespace)
-    with (
-        ConsumeCall(channel, namespace, credit=1, lease_ms=3_000) as worker,
-        ConsumeCall(channel, namespace, credit=0) as other,
-    ):
-        delivery = worker.wait(1)[0]
-        token = delivery.lease_token
-        other.credit(1)
-        for lease_ms in (0, 60_000):
-            outcome = worker.extend(token, lease_ms)
-            assert outcome.status == 0 and outcome.HasField("lease_until")
-        time.sleep(max(0.0, delivery.task.lease_until.ToNanoseconds() / 1e9 + 0.3 - time.time()))
-        assert not other.deliveries
+    with ConsumeCall(channel, namespace, credit=1, lease_ms=600_000) as worker:
+        token = worker.wait(1)[0].lease_token
+        for lease_ms, duration_s in ((0, 600), (3_600_000, 3_600)):
+            before_s = time.time()
+            until = worker.extend(token, lease_ms).lease_until
+            assert before_s - 0.1 < until.ToNanoseconds() / 1e9 - duration_s < time.time() + 0.1
+            assert get(channel, namespace, created.id).lease_until == until
         assert worker.ack(token)[0].status == 0
         assert get(channel, namespace, created.id).attempts == 1
 

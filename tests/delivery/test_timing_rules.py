@@ -84,3 +84,49 @@ def test_former_leader_leaves_no_background_job_running(tmp_path: Path) -> None:
         assert earlier & asyncio.all_tasks() == {asyncio.current_task()}
 
     play(tmp_path, scenario)
+
+
+def test_backlog_is_delivered_by_due_time_across_lease_commands(tmp_path: Path) -> None:
+    """Each task needs its own command, and older tasks are inserted before the leader's scan position."""
+
+    async def scenario(world: World) -> None:
+        worker, now_us, expected = Stream(world, credit=0), world.builder.stamp_us(), []
+        for ages_s in ([3, 1, 5, 2, 4], [8, 6, 10, 7, 9]):
+            ids = await world.create([NewTask("n", deliver_at_us=now_us - age_s * 10**6) for age_s in ages_s])
+            expected += [task_id for _, task_id in sorted(zip(ages_s, ids, strict=True), reverse=True)][:3]
+            for _ in range(3):
+                worker.consumer.add_credit(1)
+                await asyncio.sleep(1)
+        assert [delivery.task_id for delivery in worker.deliveries] == expected
+
+    play(tmp_path, scenario)
+
+
+def test_task_is_reported_as_slow_after_ten_leases(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")])
+        worker = Stream(world, credit=1)
+        for _ in range(2 * 10):
+            await asyncio.sleep(LEASE_S / 2 - 1)
+            assert await worker.settle(worker.deliveries[0], SettleKind.EXTEND) is SettleOutcome.DONE
+        assert not worker.consumer.find_long_attempts()
+        await asyncio.sleep(LEASE_S / 2)
+        assert worker.consumer.find_long_attempts().keys() == {"n"}
+
+    play(tmp_path, scenario)
+
+
+def test_connected_consumer_keeps_a_lease_when_another_lease_or_consumer_ends(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        await world.create([NewTask("n")] * 3)
+        worker, leaver = Stream(world, credit=2), Stream(world, credit=1)
+        await asyncio.sleep(1)
+        kept, expiring = worker.deliveries
+        assert await worker.settle(kept, SettleKind.EXTEND, lease_ms=10_000 * LEASE_S) is SettleOutcome.DONE
+        rival = Stream(world)
+        leaver.consumer.leave(broken=True)
+        await asyncio.sleep(2 * LEASE_S)
+        assert {one.task_id for one in rival.deliveries} == {expiring.task_id, leaver.deliveries[0].task_id}
+        assert await worker.settle(kept, SettleKind.ACK) is SettleOutcome.DONE
+
+    play(tmp_path, scenario)

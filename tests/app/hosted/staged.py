@@ -14,7 +14,6 @@ from pathlib import Path
 from z4sql.app import App
 from z4sql.client import current_attempt
 
-TASK_TIMEOUT_S = 2
 loops: list[asyncio.AbstractEventLoop] = []
 leaked: list[bytes] = []
 
@@ -84,4 +83,3 @@ def function(leak_mb: int = 0) -> int:
 for plain in (coroutine, function):
     app.task(max_attempts=1)(plain)
     app.task(name=f"child_{plain.__name__}", process=True, max_attempts=1)(plain)
-app.task(name="limited", process=True, max_attempts=1, attempt_timeout=TASK_TIMEOUT_S)(function)

@@ -146,8 +146,8 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tm
     with run_worker(shop.url, tmp_path / "log1", "--concurrency=2", lease_s=4):
         wait_for(lambda: read_lines(tmp_path / "late") and shop.find_tasks(early)[0].progress, "two starts")
         prefetched = add.delay(1, 2)
-        first = shop.wait_for_states(prefetched, "leased")
-        wait_for(lambda: shop.find_tasks(prefetched)[0].lease_until > first.lease_until, "an extension")
+        first = shop.wait_for_states(prefetched, "leased").lease_until
+        wait_for(lambda: (shop.find_tasks(prefetched)[0].lease_until or first) > first, "an extension")
     (tmp_path / "continue").touch()
     with run_worker(shop.url, tmp_path / "log2", "--pool=solo"):
         assert prefetched.get(HANG_TIMEOUT_S) == 3

@@ -31,6 +31,13 @@ LEASE_S = 4
 on_each_backend = pytest.mark.parametrize("backend", ["z4", "redis"], indirect=True)
 
 
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    """Provide a cluster whose clock the tests advance, so that the leases of a killed worker expire."""
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
+        yield started
+
+
 @pytest.fixture
 def backend(request: pytest.FixtureRequest) -> Iterator[str]:
     with run_redis() if getattr(request, "param", "z4") == "redis" else nullcontext("") as url:
@@ -84,16 +91,17 @@ def wait_for_monitor(shop: Shop) -> None:
 @on_each_backend
 @pytest.mark.parametrize("max_attempts", [1, 20])
 def test_tasks_that_end_while_no_worker_runs_fail_their_canvases(
-    shop: Shop, tmp_path: Path, max_attempts: int
+    cluster: TestCluster, shop: Shop, tmp_path: Path, max_attempts: int
 ) -> None:
     """z4 itself ends a task that has no attempts left. The next worker ends one without ``acks_late``."""
     shop.client.namespaces.set(shop.namespace, max_attempts=max_attempts)
     path = tmp_path / "records"
     killed = Canvas(shop, tmp_path, (tasks.block_late if max_attempts == 1 else tasks.block).s(str(path)))
-    with start_worker(shop, tmp_path / "log1", "--pool=solo", "--queues=celery", lease_s=LEASE_S):
+    with start_worker(shop, tmp_path / "log1", "--pool=solo", "--queues=celery"):
         wait_for(
             lambda: read_lines(path) and (max_attempts == 1 or shop.find_tasks(killed.first)[0].progress)
         )
+    cluster.clock.advance(minutes=1)
     canceled = Canvas(shop, tmp_path, echo.s(1))
     shop.client.cancel(shop.namespace, canceled.task_id)
     purged = Canvas(shop, tmp_path, echo.s(1).set(queue="celery", countdown=3600))
@@ -276,14 +284,17 @@ def test_spawned_processes_behave_like_forked_ones(shop: Shop, tmp_path: Path, m
 
 
 @on_each_backend
-def test_end_of_an_old_run_does_not_replace_the_state_of_a_later_one(shop: Shop, tmp_path: Path) -> None:
+def test_end_of_an_old_run_does_not_replace_the_state_of_a_later_one(
+    cluster: TestCluster, shop: Shop, tmp_path: Path
+) -> None:
     path, errors = tmp_path / "records", tmp_path / "errors"
     # This run and its chain are sent twice, and the first one loses its worker.
     shared = tasks.block.s(str(path)) | echo.s()
     shared_link = shared.freeze()
     shared.delay()
-    with start_worker(shop, tmp_path / "log1", "--pool=solo", lease_s=LEASE_S):
+    with start_worker(shop, tmp_path / "log1", "--pool=solo"):
         wait_for(lambda: shop.find_tasks(shared_link.parent)[0].progress)
+    cluster.clock.advance(minutes=1)
     shared.delay()
     # These old runs are canceled. Their chains and errbacks are their own.
     later_runs = {
@@ -345,12 +356,13 @@ def test_late_retry_does_not_replace_revoked(shop: Shop, tmp_path: Path) -> None
 
 def test_task_that_outlives_its_timeout_does_not_succeed(shop: Shop, tmp_path: Path) -> None:
     """The threads pool cannot stop the task, which returns before z4 has made it dead."""
-    shop.client.namespaces.set(shop.namespace, attempt_timeout=timedelta(seconds=2))
     canvas = Canvas(shop, tmp_path, tasks.block.s(str(tmp_path / "records")))
     with start_worker(shop, log := tmp_path / "log", "--pool=threads", "--concurrency=2"):
         wait_for(lambda: read_lines(tmp_path / "records"))
         shop.client.namespaces.pause(shop.namespace)
+        shop.client.namespaces.set(shop.namespace, attempt_timeout=0.1)
         wait_for(lambda: "This pool cannot stop" in log.read_text())
+        shop.client.namespaces.set(shop.namespace, attempt_timeout=None)
         (tmp_path / "continue").touch()
         wait_for(lambda: f"[{canvas.first.id}] ignored" in log.read_text())
         shop.client.namespaces.resume(shop.namespace)

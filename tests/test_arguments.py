@@ -17,8 +17,6 @@ from tests.celery_payloads import celery_payload
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.contrib.celery import envelopes
 
-pytestmark = pytest.mark.fast
-
 ORDER = UUID(int=7)
 
 

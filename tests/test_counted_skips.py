@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.fast
-
 pytest_plugins = ["pytester"]
 CONFTEST = Path(__file__).with_name("conftest.py")
 SKIPPING = """

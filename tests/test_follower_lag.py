@@ -8,8 +8,6 @@ from raftcore.core.types import NodeId
 from tests.follower_lag.sitecustomize import LAG_US, LaggingReplica
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.fixture
 def replicas(monkeypatch: pytest.MonkeyPatch) -> Cluster:

@@ -10,8 +10,6 @@ import pytest
 from raftcore.core.errors import StoreClosed
 from raftcore.storage.kv import Store
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.fixture(scope="module")
 def forgotten() -> Iterator[list[Store]]:

@@ -12,8 +12,6 @@ import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-import pytest
-
 from z4sql.app.functions import EnqueueOptions
 from z4sql.archive.parquet import SCHEMA
 from z4sql.cli.base.output import task_json
@@ -26,8 +24,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SCHEDULE_OPTIONS, SETTINGS, TASK_FIELDS, TASK_OPTIONS
 from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.tables.namespaces import NamespaceSettings
-
-pytestmark = pytest.mark.fast
 
 ROOT = Path(__file__).resolve().parents[1]
 

@@ -6,8 +6,6 @@ import pytest
 
 from z4sql.patterns import compile_patterns, matches_pattern
 
-pytestmark = pytest.mark.fast
-
 NAMES = ["a", "a.", "a.b", "ab", "A.b", "ba."]
 
 

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.fast
-
 TESTS = Path(__file__).parent
 PARAMETERS = {"timeout", "timeout_s", "rpc_timeout", "connect_timeout", "read_timeout"}
 POSITIONS = {

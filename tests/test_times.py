@@ -19,8 +19,6 @@ from z4sql.times import (
     parse_timestamp,
 )
 
-pytestmark = pytest.mark.fast
-
 NOW = datetime(2022, 4, 16, 10, 0, tzinfo=UTC)
 
 

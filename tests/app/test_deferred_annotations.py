@@ -10,7 +10,7 @@ from z4sql.client.serialization.serializer import Serializer
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-pytestmark = [pytest.mark.fast, pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")]
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
 
 
 def test_deferred_annotation_behaves_like_a_quoted_one() -> None:

@@ -20,8 +20,6 @@ from z4sql.app import App, EnqueueOptions, TaskPolicy
 from z4sql.client import Attempt, NewTask, PreconditionFailed, TaskFailed, current_attempt
 from z4sql.client.serialization.serializer import Serializer
 
-pytestmark = pytest.mark.fast
-
 
 class User(BaseModel):
     model_config = ConfigDict(strict=True)

@@ -13,8 +13,6 @@ from pydantic import BaseModel, SecretStr
 
 from z4sql.app import App
 
-pytestmark = pytest.mark.fast
-
 
 class Session:
     """A resource that JSON cannot represent."""

@@ -24,8 +24,6 @@ from z4sql.archive.paths import format_folder_name
 from z4sql.client import Task
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.fast
-
 PAST = datetime(2020, 1, 1, 12, 0, 0, 999_999, UTC)
 LATEST = datetime(9999, 12, 31, 23, 59, 59, 999_999, UTC)
 SECRET = "zz-secret"

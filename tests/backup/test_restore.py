@@ -14,8 +14,6 @@ from z4sql.delivery.consumers.consumer import MAX_LEASE_MS, SessionClaim
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.transitions.changes import ChangeKind
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("change", [None, ChangeKind.CANCEL, ChangeKind.REMOVE])
 @pytest.mark.parametrize("scopes", [("", ""), ("n.*", "n.*"), ("", "n.*"), ("n.*", "")])

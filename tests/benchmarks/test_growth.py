@@ -10,8 +10,6 @@ import pytest
 
 from benchmarks.support.growth import Tolerance, find_growth
 
-pytestmark = pytest.mark.fast
-
 STEADY: dict[str, Callable[[float], float]] = {
     "constant": lambda minute: 200,
     "sawtooth": lambda minute: 200 + 12 * (minute % 8),

@@ -9,8 +9,6 @@ import pytest
 
 from benchmarks.support.report import Report, alternate, describe_latencies
 
-pytestmark = pytest.mark.fast
-
 
 def test_ratio_is_above_one_for_the_better_system_despite_drift(
     capsys: pytest.CaptureFixture[str], tmp_path: Path

@@ -14,8 +14,6 @@ import pytest
 from z4sql.app.command import build_parser
 from z4sql.cli import z4, z4t
 
-pytestmark = pytest.mark.fast
-
 
 def walk(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
     """Yield `parser` and the parsers of all its subcommands, recursively."""

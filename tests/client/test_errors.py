@@ -9,8 +9,6 @@ import pytest
 
 from z4sql.client import Closed, Dead, Retry, Snooze, TaskFailed, UniqueKeyHeld, UnknownToken, WaitTimeout
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     "error",

@@ -18,8 +18,6 @@ from z4sql.client.transports.async_http import AsyncHttpTransport
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.http import HttpTransport
 
-pytestmark = pytest.mark.fast
-
 HEAD = b"HTTP/1.1 200 OK\r\ncontent-type: application/proto\r\ncontent-length: %d\r\n\r\n"
 KINDS = pytest.mark.parametrize("kind", [HttpTransport, AsyncHttpTransport])
 LARGE = bytes(range(256)) * 1_000

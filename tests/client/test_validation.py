@@ -12,8 +12,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.services.creation.creator import new_task
 from z4sql.services.creation.responses import rejection_error
 
-pytestmark = pytest.mark.fast
-
 CHOICES = {
     "group": ("", "g"),
     "limit_key": ("", "k"),

@@ -18,8 +18,6 @@ from z4sql.cluster.disks import Disks
 from z4sql.cluster.member_reports import MemberReports
 from z4sql.proto import z4_pb2 as pb
 
-pytestmark = pytest.mark.fast
-
 
 class Follower:
     """A fake host that is a follower. It also simulates the leader's reply that other peers have disk

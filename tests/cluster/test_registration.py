@@ -15,8 +15,6 @@ from z4sql.cluster.registration import Registration
 from z4sql.proto import z4_pb2 as pb
 from z4sql.tasks.formats.model import MemberAddresses
 
-pytestmark = pytest.mark.fast
-
 OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4", "1.2.3")
 
 

@@ -18,8 +18,6 @@ from z4sql.tasks._pb import command_pb2
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.versions import NEWEST, RELEASE
 
-pytestmark = pytest.mark.fast
-
 PREVIOUS = NEWEST - 1
 
 

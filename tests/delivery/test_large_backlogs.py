@@ -23,8 +23,6 @@ from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = pytest.mark.fast
-
 
 def test_large_due_count_is_finished_in_the_background(tmp_path: Path) -> None:
     async def scenario() -> None:

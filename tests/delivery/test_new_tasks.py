@@ -15,8 +15,6 @@ from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
 
-pytestmark = pytest.mark.fast
-
 TASK = NewTask("n")
 SESSION = b"s" * 16
 

@@ -17,8 +17,6 @@ from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.formats.keys import AT_TIME, DUE, encode_suffix, index_key, namespace_prefix, time_bytes
 from z4sql.tasks.ordering.due import DueReader, cursor_before
 
-pytestmark = pytest.mark.fast
-
 NAME = b"mail"
 START_US = 1_700_000_000_000_000
 HOUR_US = 3_600_000_000

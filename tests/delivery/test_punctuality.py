@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import pytest
-
 from tests.delivery.world import Worker, World, run
 from z4sql.tasks.formats.model import NewTask
-
-pytestmark = pytest.mark.fast
 
 LOG_S = 0.003
 TASKS = 300

@@ -27,7 +27,7 @@ from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
 from z4sql.tasks.transitions.settlement import SettleKind
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 SMALL, LARGE = 300, 900
 ROUNDS = 10

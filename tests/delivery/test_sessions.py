@@ -24,7 +24,7 @@ from z4sql.delivery.consumers.sessions import (
 )
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 LEASE_MS = 300_000
 

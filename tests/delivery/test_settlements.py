@@ -19,8 +19,6 @@ from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("at_once", [(True, True), (False, False), (True, False)])
 @pytest.mark.parametrize("rejection", [Busy(), TransferInProgress(), NotLeader()])

@@ -5,16 +5,12 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import pytest
-
 from tests.delivery.attempts import Stream, play, read
 from tests.delivery.scaling import create_suspects
 from tests.delivery.world import World
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.transitions.changes import ChangeKind
 from z4sql.tasks.transitions.settlement import SettleKind
-
-pytestmark = pytest.mark.fast
 
 
 def test_canceling_a_withheld_suspect_returns_its_credit(tmp_path: Path) -> None:

@@ -28,7 +28,7 @@ from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.versions import NEWEST, OLDEST
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 SESSION = b"s" * 16
 SLACK_S = 1.0

@@ -41,7 +41,7 @@ from z4sql.tasks.reading import reader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 SMALL, LARGE = 200, 800
 METADATA: dict[str, str] = {}

@@ -16,8 +16,6 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("lease_s", [0, 3 * LEASE_S])
 def test_extended_lease_expires_at_its_new_deadline(tmp_path: Path, lease_s: int) -> None:

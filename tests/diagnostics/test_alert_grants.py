@@ -14,8 +14,6 @@ from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands, validate_plan
 from z4sql.tasks.reading.reader import TaskReader
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("pattern", ["*", "own"])
 def test_late_and_skipping_schedules_are_reported_only_if_granted(tmp_path: Path, pattern: str) -> None:

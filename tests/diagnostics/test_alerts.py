@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
-import pytest
-
 from z4sql.diagnostics.alerts import (
     ErrorGroup,
     OverdueNamespace,
@@ -14,8 +12,6 @@ from z4sql.diagnostics.alerts import (
     check_overdue,
     check_peers,
 )
-
-pytestmark = pytest.mark.fast
 
 NOW = datetime(2026, 3, 12, 14, 32, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

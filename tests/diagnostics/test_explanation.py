@@ -18,8 +18,6 @@ from z4sql.diagnostics.history import Change, explain_missing
 from z4sql.diagnostics.states import Situation
 from z4sql.proto.failures import CELERY_STARTED
 
-pytestmark = pytest.mark.fast
-
 SECOND, MINUTE = timedelta(seconds=1), timedelta(minutes=1)
 NAMESPACE = Namespace("emails", 5 * MINUTE, 5, SECOND, MINUTE, 2.0, 24 * HOUR, False, None, NOW - HOUR)
 PAUSED = replace(NAMESPACE, paused=True)

@@ -11,8 +11,6 @@ from tests.cli.base.sample_task import TASK
 from z4sql.arguments import format_arguments
 from z4sql.diagnostics.related import name_task
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("header", [b'"compression"', rb'"compressio\u006e"'])
 def test_compressed_body_is_not_read_however_its_header_is_spelled(header: bytes) -> None:

@@ -20,8 +20,6 @@ from tests.h2rpc.frames import (
     request,
 )
 
-pytestmark = pytest.mark.fast
-
 GET = b"\x82\x86\x84\x01\x09localhost"
 """A header block for GET / that uses the HPACK static table (RFC 7541, appendix A)."""
 RESPONSE = ((b":status", b"400"), (b"x", b"what is wrong"))

@@ -23,8 +23,6 @@ from tests.h2rpc.frames import (
 )
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 
 async def test_responses_that_arrive_together_with_goaway_are_delivered() -> None:
     def encode_response(stream: int) -> bytes:

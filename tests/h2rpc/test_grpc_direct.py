@@ -30,8 +30,6 @@ from tests.h2rpc.frames import (
 )
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 
 class CallRecorder:
     """A test handler that echoes the request, rejects the call or leaves the call pending.

@@ -17,8 +17,6 @@ from h2rpc import grpc_messages
 from h2rpc.grpc_messages import CallEnded, CompressedMessage, MessageParser
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 MAX_BYTES = 1 << 20
 AT_ONCE_BYTES = 256 << 10
 

@@ -19,8 +19,6 @@ from h2rpc.listener import Listener, ListenerConfig
 from tests.h2rpc.frames import response_to
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 HIDDEN = b"GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n"
 LAST = b"GET /last HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: h2c\r\n"

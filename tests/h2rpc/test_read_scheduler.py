@@ -14,8 +14,6 @@ from h2rpc import read_scheduler
 from h2rpc.read_scheduler import Metered, ReadScheduler, Share, call_task
 from tests.h2rpc.clock import Clock
 
-pytestmark = pytest.mark.fast
-
 PART_S = 0.001
 
 

@@ -26,8 +26,6 @@ from z4sql.proto.failures import (
 from z4sql.proto.fields import MAX_TRACEBACK_BYTES
 from z4sql.tasks.formats.events import KIND_MODULUS, EventKind
 
-pytestmark = pytest.mark.fast
-
 SOURCE = """
 import json
 def send(name, depth):

@@ -14,8 +14,6 @@ from z4sql.proto.rpcs import Idempotency, Rpc
 from z4sql.rpc.audit_events import build_event
 from z4sql.rpc.redaction import redact_response
 
-pytestmark = pytest.mark.fast
-
 METHODS = {
     f"/{service.full_name}/{method.name}": method
     for service in pb.DESCRIPTOR.services_by_name.values()

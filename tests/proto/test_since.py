@@ -17,8 +17,6 @@ from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall, Methods
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 
 class Leader:
     """Stands in for forwarding, and records the calls that would reach the leader."""

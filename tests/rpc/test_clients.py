@@ -22,8 +22,6 @@ from z4sql.rpc.forwarding import Dialer
 from z4sql.rpc.grpc_services import build_listener_config, direct_calls
 from z4sql.rpc.methods import CallHeaders, LocalCall, Methods, ResponseCallback, identify_client
 
-pytestmark = pytest.mark.fast
-
 PEER_TOKEN = "p" * 40
 
 

@@ -18,8 +18,6 @@ from z4sql.rpc.methods import LocalCall, Methods, removed
 from z4sql.tasks.errors import InvalidTask
 from z4sql.web.gateway import error_response
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("retry_ms", [1, 999, 1000, 61_500])
 def test_retry_delay_of_any_length_is_encoded_correctly(retry_ms: int) -> None:

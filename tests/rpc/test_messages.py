@@ -10,8 +10,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.errors import MALFORMED, CallError
 from z4sql.rpc.messages import parse, varint
 
-pytestmark = pytest.mark.fast
-
 
 def test_largest_valid_batch_is_decoded() -> None:
     task = pb.CreateTaskRequest(namespace="a", payload=b"x" * 200, tts_ms=5)

@@ -22,8 +22,6 @@ from z4sql.services.creation.forwarder import CreateResult
 from z4sql.services.creation.responses import BatchResponse
 from z4sql.services.read_tasks import poll_interval_s
 
-pytestmark = pytest.mark.fast
-
 
 class Creator:
     """A fake task creator that holds each request in ``pending`` until the test completes it."""

@@ -12,8 +12,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.rpc.paging import build_page
 from z4sql.tasks.reading.reader import PAGE_BYTES
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     ("limit", "value_bytes", "sizes"),

@@ -16,8 +16,6 @@ from z4sql.rpc.errors import CallError
 from z4sql.rpc.methods import Context, LocalCall, Methods
 from z4sql.rpc.write_window import MIN_CLIENT_ITEMS, WINDOW_ITEMS, LargeWrites, WriteWindow
 
-pytestmark = pytest.mark.fast
-
 _SMALL_WRITES = (
     *(Rpc.SET_LIMIT, Rpc.CHANGE_TASK, Rpc.UPDATE_NAMESPACE, Rpc.DELETE, Rpc.SET_SCHEDULE),
     *(Rpc.CONFIRM_FINISHED, Rpc.READ_FINISHED, Rpc.SET_KEY, Rpc.KEEP_LEASE),

@@ -18,8 +18,6 @@ from z4sql.server.config import (
     unknown_variables,
 )
 
-pytestmark = pytest.mark.fast
-
 
 def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None:
     """The configuration rejects Raft timeouts that are long enough to let two consumers run the same task.

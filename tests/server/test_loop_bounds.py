@@ -66,8 +66,6 @@ from z4sql.tasks.tables.requests import WINDOW_US
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind, range_outcome
 from z4sql.tasks.transitions.settlement import SettleKind
 
-pytestmark = pytest.mark.fast
-
 
 class IterationCounter:
     """Counts events by the loop iteration in which they happen."""

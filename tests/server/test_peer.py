@@ -20,8 +20,6 @@ from z4sql.server.metrics_publisher import MetricsPublisher
 from z4sql.server.peer import UnusableSettingError, _check_directories
 from z4sql.web.cluster_history import ClusterHistory
 
-pytestmark = pytest.mark.fast
-
 
 def build_partial(kind: Any, **parts: object) -> Any:
     """Create an instance of ``kind`` without calling its constructor, with only the given attributes."""

@@ -11,8 +11,6 @@ from tests.api_errors import raises_api_error
 from z4sql.rpc.errors import CallError
 from z4sql.services import backups
 
-pytestmark = pytest.mark.fast
-
 
 class StalledReader:
     """A backup client that never reads the data that the server sends."""

@@ -24,8 +24,6 @@ from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading import reader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 
-pytestmark = pytest.mark.fast
-
 ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
 

@@ -24,8 +24,6 @@ from z4sql.rpc.methods import LocalCall
 from z4sql.services.kv import KeyValue
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 NAMES = ("cut off", "leader", "between")
 REQUEST = pb.SetKeyRequest(key="k", value=b"v")
 

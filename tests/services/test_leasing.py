@@ -15,8 +15,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.services.leasing import Leasing
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("seed", range(3))
 def test_call_returns_every_task_that_was_leased_for_it(

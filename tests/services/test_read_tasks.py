@@ -24,8 +24,6 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 
-pytestmark = pytest.mark.fast
-
 NOW_US = 1_700_000_000_000_000
 Find = Callable[[Any, Context], Awaitable[Any]]
 

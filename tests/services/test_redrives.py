@@ -7,7 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
 from grpc import StatusCode
 
 from tests.services.contexts import build_context
@@ -23,8 +22,6 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
-
-pytestmark = pytest.mark.fast
 
 
 class Leader:

@@ -13,8 +13,6 @@ import pytest
 
 from tests.sql.cookbook import PAGES, CookbookRunner, recipes
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("path", PAGES, ids=lambda path: path.stem)
 async def test_every_recipe_returns_its_documented_result(path: Path, tmp_path: Path) -> None:

@@ -7,13 +7,10 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
 from prometheus_client import REGISTRY
 
 from tests.sql.cookbook import CookbookRunner
 from z4sql.runtime.metrics import Metrics
-
-pytestmark = pytest.mark.fast
 
 DIRECTORY = Path(__file__).parents[2] / "docs" / "grafana"
 _MACROS = (

@@ -18,8 +18,6 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import NEWEST, OLDEST, RELEASES, Release, describe_required_release
 
-pytestmark = pytest.mark.fast
-
 NEXT = NEWEST + 1
 
 

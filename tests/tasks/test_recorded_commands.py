@@ -30,8 +30,6 @@ from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
-pytestmark = pytest.mark.fast
-
 RECORDED = Path(__file__).with_name("recorded")
 SEED = 20
 PARTS = 12

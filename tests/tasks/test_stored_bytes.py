@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 
-import pytest
-
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import MemberAddresses, NewTask, id_key, task_key_range
@@ -22,8 +20,6 @@ from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
-
-pytestmark = pytest.mark.fast
 
 STORED = Path(__file__).with_name("stored_bytes.txt")
 MINUTE_US = 60_000_000

@@ -16,8 +16,6 @@ from z4sql.rpc.methods import Methods
 from z4sql.web.app import ServiceApp
 from z4sql.web.bodies import BodyReader
 
-pytestmark = pytest.mark.fast
-
 
 async def get_response(error: RaftError) -> tuple[int, dict[str, Any]]:
     """Request an endpoint that raises ``error``, and return the response's status and JSON body."""

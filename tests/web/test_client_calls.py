@@ -22,8 +22,6 @@ from z4sql.web.client_calls import ClientCalls
 from z4sql.web.cors import OriginCheck
 from z4sql.web.gateway import JsonGateway
 
-pytestmark = pytest.mark.fast
-
 TOKEN, READER = new_token(), new_token()
 REQUESTS = {
     Rpc.CREATE_TASKS: lambda namespace: pb.CreateTasksRequest(tasks=[{"namespace": namespace}]),

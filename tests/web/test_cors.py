@@ -10,8 +10,6 @@ from starlette.types import Message, Scope
 
 from z4sql.web.cors import OriginCheck
 
-pytestmark = pytest.mark.fast
-
 TOOLS = "https://tools.example"
 
 

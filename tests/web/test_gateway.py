@@ -36,8 +36,6 @@ from z4sql.web.gateway import JsonGateway
 from z4sql.web.json_messages import read_message
 from z4sql.web.kv import KeyValueEndpoints
 
-pytestmark = pytest.mark.fast
-
 PATH = "/z4.Collection/CreateTask"
 
 

@@ -18,8 +18,6 @@ from z4sql.access import certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.server.main import _on_fault
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.fixture
 def ended(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> TlsFiles:

@@ -10,8 +10,6 @@ import pytest
 from z4sql.cli import z4
 from z4sql.cli.dev import up
 
-pytestmark = pytest.mark.fast
-
 EXAMPLE = Path(__file__).parents[3] / "examples" / "cluster.yaml"
 CONTROLLERS = "artifact:\n  cluster:\n    controllers:\n"
 

@@ -12,8 +12,6 @@ import pytest
 from z4sql.archive import archiver as archive
 from z4sql.cli.tasks import archive as command
 
-pytestmark = pytest.mark.fast
-
 
 async def test_each_round_creates_a_new_destination_to_reload_credentials(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

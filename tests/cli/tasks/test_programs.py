@@ -11,8 +11,6 @@ import pytest
 from z4sql.cli.tasks.programs import Programs
 from z4sql.client import Worker
 
-pytestmark = pytest.mark.fast
-
 
 async def test_a_program_that_cannot_be_started_leaves_no_pipe_open(monkeypatch: pytest.MonkeyPatch) -> None:
     opened: list[int] = []

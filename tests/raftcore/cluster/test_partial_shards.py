@@ -15,8 +15,6 @@ from raftcore.host.shard_creation import CreatedShard
 from raftcore.transport.base import PeerRejected
 from tests.raftcore.host.parent_shard import CHILD, cluster, create
 
-pytestmark = pytest.mark.fast
-
 SHARD = ShardId(4)
 
 

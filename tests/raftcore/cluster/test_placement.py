@@ -43,8 +43,6 @@ from tests.raftcore.cluster.planted_bugs import (
     spread_votes_for_the_least_gain,
 )
 
-pytestmark = pytest.mark.fast
-
 NAMES = ("a", "b", "c", "d", "e", "f", "g")
 ZONES = (("a", "zone=1"), ("b", "zone=1"), ("c", "zone=2"), ("d", "zone=2"), ("e", "zone=3"))
 MAX_STEPS = 100

@@ -19,8 +19,6 @@ from raftcore.kv.shard import KvShard
 from tests.raftcore.host.led_host import config_of, led
 from tests.waiting import HANG_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 SHARD = ShardId(1)
 
 

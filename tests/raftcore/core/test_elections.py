@@ -37,8 +37,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 TIMEOUT = CONFIG.election_timeout_us
 DEFAULT = CoreConfig()
 STEP_US = 10_000

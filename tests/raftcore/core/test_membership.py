@@ -45,8 +45,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 NEW = AddLearner("peer4", "127.0.0.1:7004")
 
 

@@ -28,8 +28,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 
 def test_read_is_confirmed_by_a_quorum_echoing_its_position() -> None:
     core = leader_of(1, 2, 3)

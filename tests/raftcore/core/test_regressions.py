@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from raftcore.core.messages import Snapshot
 from raftcore.core.ready import InstallSnapshot
 from raftcore.core.types import Index, NodeId, SnapshotMeta, Term
 from tests.raftcore.replica.driver import CONFIG, SHARD, Cluster
-
-pytestmark = pytest.mark.fast
 
 
 def test_snapshot_lost_at_its_source_is_replaced_by_one_with_the_same_index() -> None:

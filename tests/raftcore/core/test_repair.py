@@ -24,8 +24,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 FIRST = config_entry(1, 1, membership_of(1, 2, 3))
 
 

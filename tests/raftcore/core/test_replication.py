@@ -44,8 +44,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 
 def appends(messages: list[Message], dst: int) -> list[Append]:
     return [m for m in messages if isinstance(m, Append) and m.dst == dst]

@@ -24,8 +24,6 @@ from tests.raftcore.core.cluster import (
     voter_of,
 )
 
-pytestmark = pytest.mark.fast
-
 
 def meta_of(index: int, membership: Membership, *, term: int = 1, id: str = "s") -> SnapshotMeta:
     return SnapshotMeta(Index(index), Term(term), membership, Index(1), id)

@@ -12,8 +12,6 @@ import pytest
 
 from tests.raftcore.golden.interaction import run
 
-pytestmark = pytest.mark.fast
-
 SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 REWRITE = bool(os.environ.get("GOLDEN_REWRITE"))
 

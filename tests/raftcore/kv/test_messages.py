@@ -21,8 +21,6 @@ from raftcore.kv._pb.kv_pb2 import (
 from raftcore.kv.errors import BadRequest, Full, KvError, NotTheLeader, decode_failure, failure
 from raftcore.kv.shard import check
 
-pytestmark = pytest.mark.fast
-
 
 def writing(request_id: bytes = b"id", **operation) -> Command:
     return Command(request_id=request_id, **operation)

@@ -10,8 +10,6 @@ from raftcore.core.types import Index
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 
 def commands(cluster: Cluster, calls: Calls, count: int) -> list[bytes]:
     created = [b"command %03d" % n for n in range(count)]

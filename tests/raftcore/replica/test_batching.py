@@ -12,8 +12,6 @@ from raftcore.core.errors import Busy, NotLeader, PayloadTooLarge
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 
 def test_single_command_is_appended_immediately() -> None:
     cluster, calls = Cluster(1), Calls()

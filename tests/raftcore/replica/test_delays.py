@@ -9,8 +9,6 @@ from raftcore.core.messages import Append, Message
 from raftcore.core.types import NodeId
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 CONFIG = CoreConfig()
 APPLY_DELAY_US = 20_000
 COMMANDS = [b"command %d" % n for n in range(5)]

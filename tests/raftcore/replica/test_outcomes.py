@@ -9,8 +9,6 @@ from raftcore.core.types import AddLearner, Index, NodeId, Remove, Role, Snapsho
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 ELECTION_US = 1_200_000
 
 

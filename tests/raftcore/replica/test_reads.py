@@ -9,8 +9,6 @@ from raftcore.core.messages import ReadReply
 from raftcore.replica import ReplicaLimits
 from tests.raftcore.replica.driver import Calls, Cluster
 
-pytestmark = pytest.mark.fast
-
 
 def test_read_completes_once_its_index_is_applied_locally() -> None:
     cluster, calls = Cluster(3), Calls()

@@ -11,8 +11,6 @@ import pytest
 from raftcore.storage import directory
 from raftcore.storage.directory import directory_bytes, recover_directory, replace_directory, sync_tree
 
-pytestmark = pytest.mark.fast
-
 
 class Cut(BaseException):
     """The exception that simulates a process crash."""

@@ -9,8 +9,6 @@ from raftcore.core.types import HardState, Index, NodeId, SnapshotMeta, Term
 from raftcore.storage.memory import MemoryLogStore
 from tests.raftcore.storage.conformance import NODE, SHARD, entries_in, membership_of, write_of
 
-pytestmark = pytest.mark.fast
-
 
 def store_with_batches(count: int) -> MemoryLogStore:
     """Return a bootstrapped store with ``count`` unsynced batches of one entry each, from index 2."""

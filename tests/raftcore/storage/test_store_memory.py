@@ -10,8 +10,6 @@ import pytest
 from raftcore.storage import kv
 from raftcore.storage.kv import Batch, Store, StoreMemory
 
-pytestmark = pytest.mark.fast
-
 MIB = 1 << 20
 
 

@@ -13,8 +13,6 @@ from raftcore.core.errors import Stalled
 from raftcore.storage.kv import Store
 from raftcore.storage.tables import MemoryTable, RocksTable
 
-pytestmark = pytest.mark.fast
-
 KINDS = {"memory": MemoryTable, "rocksdb": RocksTable}
 KEYS = st.sampled_from([b"a", b"a\0", b"ab", b"b", b"\xfe"])
 STEPS = st.lists(

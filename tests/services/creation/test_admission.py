@@ -10,8 +10,6 @@ import pytest
 
 from z4sql.services.creation.admission import MAX_COST_US, Admission
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(("clients", "size"), [(12, 64), (100, 8)])
 async def test_steady_small_batches_leave_capacity_for_a_large_one(clients: int, size: int) -> None:

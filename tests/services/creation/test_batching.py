@@ -9,8 +9,6 @@ import pytest
 from raftcore import NotLeader, OutcomeUnknown, RaftError
 from z4sql.services.creation.batching import MAX_PIPELINED_ITERATIONS, Done, OpenBatch
 
-pytestmark = pytest.mark.fast
-
 
 class Batches:
     """An `OpenBatch` that proposes one command per batch, and records the size of each batch."""

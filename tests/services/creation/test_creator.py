@@ -36,7 +36,7 @@ from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.requests import WINDOW_US
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 Task = pb.CreateTaskRequest
 TASKS = (

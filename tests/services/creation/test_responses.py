@@ -8,8 +8,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.services.creation.responses import encode_created_task, task_field
 from z4sql.tasks.formats.keys import format_id
 
-pytestmark = pytest.mark.fast
-
 _DUE_S = 1_893_456_000
 _ID = format_id(_DUE_S * 1_000_000, 77)
 

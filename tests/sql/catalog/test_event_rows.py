@@ -16,8 +16,6 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.fast
-
 DUE_US = 1_700_000_000_000_000
 BOUNDS = "namespace = 'a' AND deliver_at >= '2020-01-01'"
 

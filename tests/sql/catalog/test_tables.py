@@ -11,8 +11,6 @@ from z4sql.sql.statements.process_list import ConnectionInfo
 from z4sql.sql.statements.system_rows import arrow_type, static_rows
 from z4sql.sql.values.types import Collation, TableDefinition
 
-pytestmark = pytest.mark.fast
-
 CATALOG = Z4Catalog()
 SYSTEM = [table for database in CATALOG.databases() if database != "z4" for table in CATALOG.tables(database)]
 

@@ -10,8 +10,6 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.errors import SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
 
-pytestmark = pytest.mark.fast
-
 
 async def test_one_user_cannot_take_all_query_slots() -> None:
     slots = Admission(max_concurrency=8, max_waiting=8)

@@ -16,8 +16,6 @@ from z4sql.sql.errors import LimitExceeded
 from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.fast
-
 ROWS = 1_000
 FIRST_US = 1_893_456_000_000_000  # 2030-01-01
 RANGE = "namespace = 'shop' AND deliver_at >= '2030-01-01' AND deliver_at < '2030-01-02'"

@@ -12,8 +12,6 @@ from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
-pytestmark = pytest.mark.fast
-
 FOUR = "FROM (SELECT 1 AS g, 1 AS n UNION ALL SELECT 1, 2 UNION ALL SELECT 2, 3 UNION ALL SELECT 2, 4) t"
 
 

@@ -10,8 +10,6 @@ import pytest
 
 from z4sql.sql.lowering.tree import Column, Node, call, clause, comma_list, constant, join_operands, sql
 
-pytestmark = pytest.mark.fast
-
 A, B = Column("t", "a"), Column("t", 'b"c')
 
 

@@ -9,8 +9,6 @@ from tests.sql.planner_tables import ranges
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 from z4sql.sql.errors import SqlError
 
-pytestmark = pytest.mark.fast
-
 TEXTS = [
     ("_utf8mb4'a'", "a"),
     ("_UTF8MB4 'é'", "é"),

@@ -12,8 +12,6 @@ from sqlglot.tokenizer_core import TokenType as T
 from z4sql.sql.errors import SqlError
 from z4sql.sql.parser.tokens import NO_MODES, read_statement
 
-pytestmark = pytest.mark.fast
-
 
 def words(text: str, *modes: str) -> str:
     """Return the decoded text of every token, separated by spaces."""

@@ -19,8 +19,6 @@ from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.fold import ConstantFolder, DateTime, Null, Number, Text
 from z4sql.sql.values.temporal import EPOCH
 
-pytestmark = pytest.mark.fast
-
 EXPRESSIONS = [
     "NOW()",
     "NOW(3)",

@@ -8,8 +8,6 @@ from tests.sql.planner_tables import NOW_US, planned
 from z4sql.sql.context import StatementContext
 from z4sql.sql.planner.explain import explain_plan
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     ("where", "scanned"),

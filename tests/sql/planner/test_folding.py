@@ -16,8 +16,6 @@ from tests.sql.planner_tables import ranges, us
 from z4sql.sql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.values.temporal import try_temporal
 
-pytestmark = pytest.mark.fast
-
 DAY = "deliver_at >= '2022-01-01' AND deliver_at < '2022-01-02'"
 
 NAMES = [

@@ -9,8 +9,6 @@ import pytest
 
 from z4sql.sql.planner.fold import get_utc_bounds
 
-pytestmark = pytest.mark.fast
-
 EPOCH = datetime(1970, 1, 1)
 
 

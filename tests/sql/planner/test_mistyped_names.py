@@ -15,8 +15,6 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.fixture
 def machine(tmp_path: Path) -> Iterator[TaskMachine]:

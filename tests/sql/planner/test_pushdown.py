@@ -12,8 +12,6 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import KeyAggregate
 
-pytestmark = pytest.mark.fast
-
 WHERE = "WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
 
 

@@ -11,7 +11,7 @@ from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
 from z4sql.sql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 DAY = 86_400_000_000
 A, B = us("2022-04-16"), us("2022-04-17")

@@ -12,8 +12,6 @@ from z4sql.tasks.formats.clock_steps import NEVER_SET
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix
 from z4sql.tasks.formats.record import NONE, Record, State, new_record
 
-pytestmark = pytest.mark.fast
-
 MAIL = namespace_prefix(b"mail")
 
 

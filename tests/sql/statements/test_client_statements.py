@@ -7,7 +7,7 @@ import pytest
 from tests.sql.front_driver import FrontDriver
 from tests.sql.statements.client_statements import STATEMENTS
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 
 @pytest.mark.parametrize(("sql", "expected"), STATEMENTS, ids=[sql[:60] for sql, _ in STATEMENTS])

@@ -12,8 +12,6 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.frontend import Front
 
-pytestmark = pytest.mark.fast
-
 USERS = {
     "root": User("root", frozenset({UserRole.ADMIN})),
     "ann": User("ann", frozenset({UserRole.READ})),

@@ -12,8 +12,6 @@ from z4sql.sql.errors import ReadOnly, SqlError, TimedOut
 from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.statements.metering import Meter
 
-pytestmark = pytest.mark.fast
-
 
 class FixedResults:
     """A fake executor whose result is selected by the last word of the statement."""

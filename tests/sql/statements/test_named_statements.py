@@ -10,7 +10,7 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.statements.prepared import MAX_TOTAL_TEXT_BYTES
 from z4sql.sql.statements.session import MAX_STATEMENTS
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 
 async def test_execute_binds_user_variables_to_a_named_statement() -> None:

@@ -13,8 +13,6 @@ from tests.sql.front_driver import FrontDriver
 from z4sql.sql.errors import SqlError, Unsupported
 from z4sql.sql.statements.prepared import Parameter, literal
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     ("value", "written"),

@@ -7,8 +7,6 @@ from sqlglot import exp
 
 from tests.sql.front_driver import FrontDriver
 
-pytestmark = pytest.mark.fast
-
 WRITES = [
     "INSERT INTO tasks VALUES (1)",
     "insert into tasks select * from tasks",

@@ -9,8 +9,6 @@ import pytest
 from tests.sql.front_driver import NOW_US, FrontDriver
 from z4sql.sql.context import Consistency, StatementContext
 
-pytestmark = pytest.mark.fast
-
 
 async def context_after(*statements: str, query: str = "SELECT id FROM tasks") -> StatementContext:
     driver = FrontDriver()

@@ -13,8 +13,6 @@ from z4sql.sql.statements.explain import _classic
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION
 from z4sql.sql.values.types import Kind
 
-pytestmark = pytest.mark.fast
-
 
 async def headers(driver: FrontDriver, sql: str) -> list[str]:
     result = await driver.run(sql)

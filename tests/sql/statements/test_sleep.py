@@ -10,8 +10,6 @@ import pytest
 from tests.sql.front_driver import FrontDriver
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     "sql",

@@ -22,8 +22,6 @@ from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.machine import TaskMachine
 
-pytestmark = pytest.mark.fast
-
 Cursor = pymysql.cursors.Cursor
 
 

@@ -10,8 +10,6 @@ import pytest
 
 from z4sql.sql.values import like_patterns
 
-pytestmark = pytest.mark.fast
-
 
 def list_strings(*symbols: str) -> list[str]:
     return ["".join(chosen) for length in range(6) for chosen in product(symbols, repeat=length)]

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import pyarrow as pa
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from z4sql.sql.values.text_encoding import encode_short_column, render_text
 from z4sql.sql.values.types import Kind, SqlType
-
-pytestmark = pytest.mark.fast
 
 FIRST_US = -62_135_596_800_000_000
 LAST_US = 253_402_300_799_999_999

@@ -20,8 +20,6 @@ from z4sql.tasks.tables.requests import WINDOW_US
 from z4sql.tasks.transitions.configuration import settings_outcome
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 GOOD = NewTask("n")
 
 

@@ -33,7 +33,7 @@ from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.schedules import Schedule
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 ZONES = (
     *("UTC", "Europe/Berlin", "America/New_York", "Asia/Kolkata", "Australia/Lord_Howe", "Africa/Casablanca"),

@@ -15,8 +15,6 @@ from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import NONE
 from z4sql.tasks.reading.reader import TaskReader
 
-pytestmark = pytest.mark.fast
-
 HOUR_US = 3_600_000_000
 TIMESTAMPS = st.integers(-(1 << 60), 1 << 60)
 

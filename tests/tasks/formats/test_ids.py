@@ -11,8 +11,6 @@ from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.keys import encode_suffix, format_id, format_ids, parse_id
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US
 
-pytestmark = pytest.mark.fast
-
 TIMESTAMPS = (-(1 << 63), -1, 0, 1, 1_650_000_000_123_456, MAX_DELIVER_AT_US, (1 << 63) - 1)
 SEQUENCES = (0, 1, 31, 32, 1 << 20, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 ID_PARTS = [(instant, sequence) for instant in TIMESTAMPS for sequence in SEQUENCES]

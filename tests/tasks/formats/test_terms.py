@@ -17,8 +17,6 @@ from z4sql.tasks.formats import terms
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import Record, new_record
 
-pytestmark = pytest.mark.fast
-
 _TEXT = st.text('aZ ø"\\\n\0\u0301', max_size=4) | st.sampled_from(["z4enc:1", "z4_class", "a:types", "args"])
 _VALUES = st.recursive(
     _TEXT | st.integers() | st.floats() | st.booleans() | st.none(),

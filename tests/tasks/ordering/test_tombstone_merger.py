@@ -11,8 +11,6 @@ import pytest
 from raftcore import Batch, Store
 from z4sql.tasks.ordering.tombstones import TombstoneMerger
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize("seed", range(3))
 def test_merging_never_removes_or_restores_a_row(tmp_path: Path, seed: int) -> None:

@@ -32,7 +32,7 @@ from z4sql.tasks.transitions.changes import (
     range_outcome,
 )
 
-pytestmark = [pytest.mark.fast, pytest.mark.system]
+pytestmark = pytest.mark.system
 
 Finished = tuple[str, int]
 """A task's ID and finish time."""

@@ -20,8 +20,6 @@ from z4sql.tasks.tables import history
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange, range_outcome
 
-pytestmark = pytest.mark.fast
-
 
 class Bench:
     def __init__(self, path: Path) -> None:

@@ -14,8 +14,6 @@ from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange, change_outcome
 
-pytestmark = pytest.mark.fast
-
 
 class Queue:
     def __init__(self, path: Path, metadata: dict[str, str]) -> None:

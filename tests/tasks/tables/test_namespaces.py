@@ -19,8 +19,6 @@ from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 from z4sql.tasks.transitions.configuration import settings_outcome
 
-pytestmark = pytest.mark.fast
-
 
 def test_pattern_settings_apply_to_all_matching_namespaces(tmp_path: Path) -> None:
     machine, log = opened(tmp_path / "state"), TaskLog()

@@ -32,8 +32,6 @@ from z4sql.tasks.reading.search import count_pending, open_lookup
 from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, TaskChange
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 _NAMES = (Extra.UNIQUE_KEY, Extra.GROUP, Extra.LIMIT_KEY, Extra.BATCH, Extra.AFTER_BATCH)
 
 

@@ -25,8 +25,6 @@ from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind, 
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
-pytestmark = pytest.mark.fast
-
 
 class Driver:
     def __init__(self, path: Path) -> None:

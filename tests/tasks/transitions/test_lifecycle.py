@@ -43,8 +43,6 @@ from z4sql.tasks.transitions.retirement import retire_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome, settle_outcome
 from z4sql.versions import NEWEST
 
-pytestmark = pytest.mark.fast
-
 MINUTE_US = 60_000_000
 
 

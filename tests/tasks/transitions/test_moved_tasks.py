@@ -43,8 +43,6 @@ from z4sql.tasks.transitions.changes import (
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement, SettleOutcome, settle_outcome
 
-pytestmark = pytest.mark.fast
-
 DAY_US = 86_400_000_000
 NEVER_US = 1 << 62
 SEEDS = (1, 2)

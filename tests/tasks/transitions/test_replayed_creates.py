@@ -9,7 +9,6 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,8 +21,6 @@ from z4sql.tasks.formats.model import MAX_TTS_SECONDS, NewTask
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.requests import WINDOW_US
-
-pytestmark = pytest.mark.fast
 
 _S = 1_000_000
 _times = st.sampled_from([START_US + offset * _S for offset in (-60, -1, 0, 1, 5, 60, 1200)])

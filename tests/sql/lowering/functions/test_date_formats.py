@@ -6,8 +6,6 @@ import pytest
 
 from z4sql.sql.lowering.functions.date_formats import time_format
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     ("pattern", "expected"), [("%%H", "%H"), ("%%%H", "%05"), ("%%W %k", "%W 5"), ("%%%W", None)]

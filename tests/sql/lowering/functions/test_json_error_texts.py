@@ -15,8 +15,6 @@ import pytest
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 from z4sql.sql.lowering.functions.json_documents import read_json
 
-pytestmark = pytest.mark.fast
-
 ROWS = rows_of_corpus(200)[:2]
 LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_errors.jsonl").read_text().splitlines()
 TEXTS = ('{"a": [1, -2.5e3, "x\\u00e9\\n", null, true], "b": {"c": {}}}', '"\\ud83d\\ude00"', " [ ] ", "0")

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from z4sql.sql.lowering.functions.json_documents import JsonValue, json_key
-
-pytestmark = pytest.mark.fast
 
 SCALARS = (
     st.none()

@@ -12,8 +12,6 @@ from z4sql.sql.errors import SqlError
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 
-pytestmark = pytest.mark.fast
-
 BAD_PATHS = ("a", "$a", "", "[0]", "a.b", ".a", "a[0]", "$.", "$.a-b", "$[-1]", "$**", " a")
 GOOD_PATHS = ("$", "$.a", " $.a", '$."a b"', "$[0]", "$.a[last]")
 DOCUMENT = """'{"a": 1}'"""

@@ -12,8 +12,6 @@ import pytest
 
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 
-pytestmark = pytest.mark.fast
-
 ROWS = rows_of_corpus(200)[:20]
 LINES = (Path(__file__).resolve().parents[3] / "corpus" / "json_tables.jsonl").read_text().splitlines()
 

@@ -8,8 +8,6 @@ from tests.sql.service import run_query
 from z4sql.sql.errors import SqlError
 from z4sql.sql.executor.executor import QueryService
 
-pytestmark = pytest.mark.fast
-
 
 @pytest.mark.parametrize(
     ("expression", "code"),

@@ -8,8 +8,6 @@ import pytest
 
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus
 
-pytestmark = pytest.mark.fast
-
 ROWS = rows_of_corpus(200)
 
 

@@ -249,6 +249,7 @@ async def test_worker_serves_former_names_and_reports_removed_functions(
         app.task(name="before")(print)
 
 
+@pytest.mark.system
 def test_worker_reads_one_page_of_the_schedules_that_it_does_not_serve(
     cluster: TestCluster, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -69,7 +69,6 @@ def test_unary_calls_import_neither_grpc_nor_the_worker(
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.fast
 def test_every_public_name_can_be_imported() -> None:
     for name in z4sql.client.__all__:
         value = getattr(z4sql.client, name)

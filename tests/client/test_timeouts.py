@@ -73,7 +73,6 @@ async def test_timeout_applies_when_a_connected_peer_freezes(
     assert all(isinstance(error, OutcomeUnknown | Unavailable) for error in errors)
 
 
-@pytest.mark.fast
 def test_unresponsive_endpoints_leave_time_for_the_last_one() -> None:
     search, remaining_s, probed = Search(Discovery(["a:1", "b:1", "c:1"])), 0.75, []
     while step := search.start_next(1.0, remaining_s):

@@ -16,6 +16,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.proto import z4_pb2 as pb
 
+pytestmark = pytest.mark.system
+
 Request = pb.CreateTaskRequest
 
 
@@ -37,7 +39,6 @@ def field(number: int, data: bytes) -> bytes:
     return bytes([number << 3 | 2, len(data)]) + data
 
 
-@pytest.mark.system
 def test_original_api_encoding_creates_and_reads_a_task(channel: grpc.Channel) -> None:
     """A client that uses the protobuf field numbers of the original Go API can create and read a task.
 

@@ -76,6 +76,7 @@ def test_every_cited_test_is_labeled_with_its_target() -> None:
 def test_make_test_runs_tests_of_every_package() -> None:
     root = TESTS.parent
     packages = [path.parent for top in ("raftcore", "z4sql") for path in root.glob(f"{top}/*/__init__.py")]
+    packages.remove(root / "z4sql/contrib")  # It needs a peer, so `test_end_to_end.py` covers it.
     folders = [TESTS / package.relative_to(root).as_posix().removeprefix("z4sql/") for package in packages]
     assert [
         folder

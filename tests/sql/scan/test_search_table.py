@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.sql.scan.test_search_index import FIRST_US, World
+from tests.sql.scan.search_world import FIRST_US, World
 from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import run_query
 from tests.tasks.search_index import catch_up
@@ -116,6 +116,14 @@ async def test_search_reads_only_its_task(orders: World, condition: str) -> None
         f"SELECT * FROM search WHERE {condition.format(id=task_id)}"
     )
     assert (len(rows), scanned_rows, used_index) == (1, 1, True)
+
+
+async def test_search_for_a_user_variable_reads_only_its_task(orders: World) -> None:
+    ((task_id,),) = await run_query(orders.service, "SELECT id FROM search WHERE value = 'Ana7'")
+    for value in ("ANA7", 7, task_id):
+        context = StatementContext(0, user_variables={"who": value})
+        outcome = await orders.compare("SELECT id FROM search WHERE value = @who", context)
+        assert outcome == ([(task_id,)], 1, True), value
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.system
+
 TESTS = Path(__file__).parent
 PARAMETERS = {"timeout", "timeout_s", "rpc_timeout", "connect_timeout", "read_timeout"}
 POSITIONS = {

@@ -24,8 +24,6 @@ from z4sql.delivery.consumers.sessions import (
 )
 from z4sql.tasks.formats.model import NewTask
 
-pytestmark = pytest.mark.system
-
 LEASE_MS = 300_000
 
 

@@ -28,8 +28,6 @@ from z4sql.tasks.transitions.changes import ChangeKind, RangeChange, RangeKind
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 from z4sql.versions import NEWEST, OLDEST
 
-pytestmark = pytest.mark.system
-
 SESSION = b"s" * 16
 SLACK_S = 1.0
 """How late a timeout may be enforced, in seconds, after the last leader change."""

@@ -25,6 +25,8 @@ from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import RangeChange, RangeKind
 
+pytestmark = pytest.mark.system
+
 DELETED = 2_000
 SECOND_US = 1_000_000
 

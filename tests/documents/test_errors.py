@@ -14,6 +14,8 @@ from tests.documents.error_reasons import find_reasons
 from tests.documents.identifiers import read_code
 from tests.documents.pages import DOCS, ROOT, Page
 
+pytestmark = pytest.mark.system
+
 PAGE = Page(DOCS / "reference" / "errors.md")
 ROWS = [
     line.strip("| ").split(" | ")

@@ -18,6 +18,8 @@ from tests.documents.identifiers import IdentifierCheck
 from tests.documents.pages import DOCS, GUIDES, PAGES, ROOT, Page
 from tests.documents.reference_pages import MARKER
 
+pytestmark = pytest.mark.system
+
 MAX_OPENING_WORDS = 400
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from tests.documents.public_api import LISTING, list_public_api
 
+pytestmark = pytest.mark.system
+
 
 def test_public_api_matches_its_listing() -> None:
     listed = LISTING.read_text(encoding="utf-8").splitlines()

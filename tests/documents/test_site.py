@@ -10,6 +10,8 @@ from tests.documents.pages import DOCS, ROOT
 from tests.documents.reference_pages import GENERATED_PAGES, render_page
 from z4sql.proto.rpcs import Rpc
 
+pytestmark = pytest.mark.system
+
 EXPECTED = {
     "reference/python.md": [
         "#### `AsyncSchedules.set`",
@@ -30,7 +32,6 @@ EXPECTED = {
 }
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("uri", GENERATED_PAGES)
 def test_generated_page_is_current(uri: str) -> None:
     page = render_page(uri)

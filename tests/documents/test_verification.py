@@ -19,6 +19,8 @@ from tests.documents.named_tests import (
     validate_test_names,
 )
 
+pytestmark = pytest.mark.system
+
 DOCS = TESTS.parent / "docs"
 TEXT = remove_labels(VERIFICATION_PAGE.read_text())
 CHECKLIST_TEXT = (TESTS / "checklists.md").read_text()

@@ -294,12 +294,14 @@ def read_namespace(options: argparse.Namespace, specified: str | None = None) ->
         specified: The value of the command's positional NAMESPACE argument, if there is one.
 
     Raises:
-        CommandError: If the command line specifies no namespace.
+        CommandError: If the command line specifies no namespace, or two different ones.
     """
-    name = specified or options.namespace or options.queue
-    if not name:
+    flagged = options.namespace or options.queue
+    if specified and flagged and specified != flagged:
+        raise CommandError(f"conflicting namespaces {specified!r} and {flagged!r}: pass only one", USAGE)
+    if not specified and not flagged:
         raise CommandError("missing namespace: pass it as NAMESPACE or with -ns", USAGE)
-    return str(name)
+    return str(specified or flagged)
 
 
 def read_task_references(options: argparse.Namespace, specified: Sequence[str]) -> list[tuple[str, str]]:

@@ -177,7 +177,9 @@ def _create(options: argparse.Namespace) -> None:
 
 
 def _list(options: argparse.Namespace) -> None:
-    namespace = options.name or options.namespace or options.queue or ""
+    namespace = (
+        read_namespace(options, options.name) if options.name or options.namespace or options.queue else ""
+    )
     client = connect(options, needs_leader=options.linearizable)
     found = client.schedules.list(namespace, linearizable=options.linearizable)
     if options.output == "json":

@@ -77,13 +77,14 @@ def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: 
     wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1"], "one copy")
     run_z4t(cluster, "shard", "set", "sessions", "--replicas", "3")
     wait_for(lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer3"], "three again")
-    run_z4t(cluster, "voters", "all", "--replace-after", "3s")
+    run_z4t(cluster, "voters", "all", "--replace-after", "1h")
     lost = cluster.peers[2]
     lost.kill()
     wait_for(
         lambda: "peer3 is unreachable and will be replaced as a voter" in run_z4t(cluster, "plan"),
         "the change is reported",
     )
+    run_z4t(cluster, "voters", "all", "--replace-after", "3s")
     wait_for(
         lambda: list_replicas(cluster, "sessions") == ["peer1", "peer2", "peer4"],
         "a third copy elsewhere",

@@ -5,15 +5,13 @@ from __future__ import annotations
 import io
 import json
 import os
-import pty
 import re
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -988,32 +986,6 @@ def test_an_interrupted_consumer_exits_130(cluster: TestCluster, client: Client)
     consuming.communicate(timeout=HANG_TIMEOUT_S)
     assert consuming.returncode == 130
     assert states(client, "interrupted") == ["done"]
-
-
-def test_top_shows_alerts_until_it_is_interrupted(run: Run, client: Client, cluster: TestCluster) -> None:
-    client.create_many([NewTask("unwatched [/b]", deliver_at=datetime.now(UTC) - timedelta(hours=1))] * 3)
-    code, out, err = run("top", "--once")
-    assert (code, err) == (0, "")
-    assert "unwatched [/b] has no consumer: 3 tasks are overdue" in out and "█" in out
-    assert "unwatched [/b]" in [one["name"] for one in json.loads(run("top", "-o", "json")[1])["namespaces"]]
-    terminal, end = pty.openpty()
-    watching = subprocess.Popen(
-        [sys.executable, "-m", "z4sql.cli.z4t", "-t", cluster.address, "top"], stdout=end, stderr=end
-    )
-    os.close(end)
-    try:
-        seen = b""
-        while b"unwatched" not in seen:
-            seen += os.read(terminal, 65_536)
-        watching.send_signal(signal.SIGINT)
-        # Keep reading, as a terminal would. Otherwise the program blocks once the pty buffer is full.
-        with suppress(OSError):
-            while os.read(terminal, 65_536):
-                pass
-        assert watching.wait(HANG_TIMEOUT_S) == 130
-    finally:
-        watching.kill()
-        os.close(terminal)
 
 
 @pytest.mark.parametrize(

@@ -116,7 +116,7 @@ async def test_endpoints_of_two_clusters_are_an_error_that_names_both(
             with pytest.raises(ClusterMismatch) as raised:
                 await call
             assert all(name in str(raised.value) for name in names)
-    for argv in (["status"], ["check"], ["top"], ["voters", "1"], ["backup", str(tmp_path / "backup")]):
+    for argv in (["status"], ["check"], ["voters", "1"], ["backup", str(tmp_path / "backup")]):
         result = await z4t(",".join(endpoints), *argv)
         assert result.returncode == USAGE and all(name in result.stderr for name in names), result
 

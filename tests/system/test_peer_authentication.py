@@ -106,9 +106,9 @@ def test_client_certificate_neither_opens_the_peer_port_nor_obtains_the_token(tm
 
         keys, token_file = cluster.keys, tmp_path / "token"
         token_file.write_text(ADMIN)
-        top = f"-t {cluster.peers[0].service_address} --token-file {token_file} --ca {keys}/ca.crt top --once"
-        top += f" --cert {keys}/mallory.crt --key {keys}/mallory.key"
-        until(lambda: z4t.main(top.split()) == 0, "`z4t top` presents the client certificate")
+        command = f"-t {cluster.peers[0].service_address} --token-file {token_file} --ca {keys}/ca.crt"
+        command += f" --cert {keys}/mallory.crt --key {keys}/mallory.key namespace list"
+        until(lambda: z4t.main(command.split()) == 0, "`z4t` presents the client certificate")
         # `z4 recover` must not mistake peers that reject it for lost ones.
         found = Survivor("peer0", cluster.info(cluster.peers[0]).cluster_id, False, (), (), (), 0, 0)
         addresses = [peer.peer_address for peer in cluster.peers]

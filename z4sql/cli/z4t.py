@@ -24,7 +24,7 @@ _TOPICS: Final = {
     "tasks": ("task", "dead", "schedule", "produce", "consume", "export"),
     "namespaces and limits": ("namespace", "limit", "quota"),
     "key-value store": ("kv", "bus"),
-    "monitoring": ("status", "top", "health", "info", "check"),
+    "monitoring": ("status", "health", "info", "check"),
     "membership": ("member", "add-peer", "remove-peer", "leader", "drain", "voters"),
     "shards and backups": ("shard", "replica", "plan", "backup"),
     "tools": ("bench", "fault", "completion"),
@@ -59,7 +59,7 @@ def _run(arguments: Sequence[str] | None) -> int:
 def make_parser() -> argparse.ArgumentParser:
     """Build the parser for all commands. Commands import dependencies lazily to keep ``--help`` fast."""
     from z4sql.cli.base import completion
-    from z4sql.cli.cluster import backup, check, faults, keys, leader, members, placement, shards, status, top
+    from z4sql.cli.cluster import backup, check, faults, keys, leader, members, placement, shards, status
     from z4sql.cli.tasks import bench, consume, export, namespaces, produce, quotas, schedules, tasks
 
     parser = Parser(
@@ -92,7 +92,6 @@ def make_parser() -> argparse.ArgumentParser:
         check,
         placement,
         status,
-        top,
         backup,
         completion,
     ):

@@ -62,7 +62,6 @@ def test_no_command_sends_control_characters_to_a_terminal(
         "kv get hostile",
         "kv list hostile -o json",
         "kv watch hostile --count 1",
-        "top --once",
     ):
         screen = io.TextIOWrapper(Terminal(), encoding="utf-8", write_through=True)
         with monkeypatch.context() as patch:

@@ -22,14 +22,14 @@ class _EscapingText:
     """A text stream that escapes control characters."""
 
     def __init__(self, stream: TextIO) -> None:
-        self.unescaped = stream
+        self._stream = stream
 
     def write(self, text: str) -> int:
-        self.unescaped.write(escape_controls(text))
+        self._stream.write(escape_controls(text))
         return len(text)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self.unescaped, name)
+        return getattr(self._stream, name)
 
 
 class _EscapingBytes(io.RawIOBase):
@@ -50,14 +50,6 @@ def escaped_output() -> Iterator[None]:
     stdout, stderr = (cast("TextIO", one and _EscapingText(one)) for one in (sys.stdout, sys.stderr))
     with redirect_stdout(stdout), redirect_stderr(stderr):
         yield
-
-
-def unescaped_stdout() -> TextIO:
-    """Return stdout without escaping, for commands that print terminal control sequences.
-
-    The caller must escape any stored data that it prints.
-    """
-    return getattr(sys.stdout, "unescaped", sys.stdout)
 
 
 def data_stdout() -> BinaryIO:

@@ -40,6 +40,12 @@ FINISHED: dict[str, Any] = {
     "next_attempt_at": None,
     "finished_at": NOW - MINUTE / 7,
 }
+DJANGO: dict[str, Any] = {
+    "namespace": "django.default",
+    "metadata": {"task": "shop.tasks.job", "priority": "0"},
+    "unique_key": "5f0c1d7e9a2b4c6d8e0f1a2b3c4d5e6f:default",
+}
+"""A task as the Django backend of 0.8.0 stores it."""
 
 
 def fail(*failures: Failure) -> dict[str, Any]:
@@ -219,13 +225,33 @@ def test_redrive_has_a_warning_if_an_attempt_was_interrupted(
         ({"expire_at": NOW + HOUR}, "The task will not run"),
         ({"expire_at": NOW + 5 * HOUR}, "It expires at"),
         ({"progress": CELERY_STARTED}, "only with acks_late"),
-        ({"metadata": {"task": "job", "priority": "0"}}, "only if the Django option MAX_ATTEMPTS exceeds 1"),
+        (DJANGO, "only if the Django option MAX_ATTEMPTS exceeds 1"),
         ({"blocked_by": "a limit"}, "only if it can be delivered"),
         ({"state": "leased", "attempts": 5, "lease_until": NOW}, "becomes dead"),
     ],
 )
 def test_conclusion_promises_no_retry_that_may_not_happen(changes: dict[str, Any], conclusion: str) -> None:
     assert conclusion in describe(fail(TIMEOUT) | {"attempts": 1} | changes).splitlines()[0]
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_django"),
+    [
+        ({}, True),
+        ({"namespace": "shop-default"}, True),
+        ({"namespace": "default"}, True),
+        ({"unique_key": ""}, False),
+        ({"unique_key": "order-7:default"}, False),
+        ({"namespace": "emails"}, False),
+        ({"metadata": {}}, False),
+    ],
+)
+def test_explanation_names_django_only_for_a_task_of_its_backend(
+    changes: dict[str, Any], is_django: bool
+) -> None:
+    """Any application may use the metadata keys ``task`` and ``priority``, and Django may use any prefix."""
+    for state in ({}, FINISHED | {"state": "dead"}):
+        assert ("Django" in describe(fail(TIMEOUT) | {"attempts": 1} | state | DJANGO | changes)) == is_django
 
 
 def test_explanation_has_at_most_seven_lines_when_every_topic_has_something_to_say() -> None:

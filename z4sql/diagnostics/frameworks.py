@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 _TIME_LIMITS: Final = re.compile(rb'"timelimit": \[(?:null, )?(\d{1,9}(?:\.\d{1,9})?)[,\]]')
 _EXPIRES: Final = re.compile(rb'"expires": "([\d:.T-]{19,26}[+-]\d\d:\d\d)"')
+_DJANGO_RESULT_ID: Final = re.compile(r"[0-9a-f]{32}:(?P<queue>.+)")
 
 
 def is_celery(task: Task) -> bool:
@@ -21,6 +22,14 @@ def is_celery(task: Task) -> bool:
 
 
 def is_django(task: Task) -> bool:
+    """Return True if Django's backend has enqueued the task.
+
+    Any application may use the same metadata keys. The backend also stores the ID of Django's result as the
+    unique key, and that ID names the queue with which the namespace ends.
+    """
+    result_id = _DJANGO_RESULT_ID.fullmatch(task.unique_key)
+    if result_id is None or not task.namespace.endswith(result_id["queue"]):
+        return False
     return task.metadata.keys() >= {"task", "priority"}
 
 

@@ -21,7 +21,7 @@ as the number of stored tasks grows:
 - ``--idle-stored N`` stores N tasks and measures the first query after the SQL replica has become idle. The
   SQL replica is the copy of the tasks that queries read, and it must be recreated after an idle period.
 
-To measure searches by metadata value in a much larger set of tasks, use `benchmarks.search`.
+To measure searches by metadata value in a much larger set of tasks, use `benchmarks.far_ahead`.
 """
 
 from __future__ import annotations

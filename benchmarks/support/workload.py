@@ -18,9 +18,7 @@ _YEAR_2030_US = 1_893_456_000_000_000
 _MONTH_US = 30 * 86_400_000_000
 
 
-def build_tasks(
-    namespace: str, count: int, first_due_us: int = _YEAR_2030_US, spread_us: int = _MONTH_US
-) -> Iterator[pb.CreateTaskRequest]:
+def build_tasks(namespace: str, count: int) -> Iterator[pb.CreateTaskRequest]:
     """Yield tasks with three metadata keys, 100 bytes of JSON that is 40% random, and scattered due times."""
     generator = random.Random(count)
     for _ in range(count):
@@ -35,7 +33,7 @@ def build_tasks(
             },
             payload=f'{{"order": "{user:08}", "locale": "en-US", "v": 1, "token": "{token}"}}'.encode(),
         )
-        task.deliver_at.FromMicroseconds(first_due_us + generator.randrange(spread_us))
+        task.deliver_at.FromMicroseconds(_YEAR_2030_US + generator.randrange(_MONTH_US))
         yield task
 
 
@@ -45,7 +43,7 @@ CONTENT = {"metadata": dict(_SAMPLE.metadata), "payload": _SAMPLE.payload}
 
 
 def encode_value(task: pb.CreateTaskRequest) -> bytes:
-    """Return the metadata and payload of a task as one value, for etcd, Redis and beanstalkd."""
+    """Return the metadata and payload of a task as one value, for etcd."""
     return json.dumps(dict(task.metadata)).encode() + task.payload
 
 

@@ -10,14 +10,12 @@ import statistics
 import subprocess
 import sys
 import sysconfig
-import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 from benchmarks.support.load import find_percentile_ms
-from benchmarks.support.processes import CpuMeter
 
 Item = TypeVar("Item")
 
@@ -82,16 +80,6 @@ class Report:
         """Record the rate of one pass, and the CPU microseconds per task of each process."""
         self.record(load, system, {"Tasks per second": per_second, "CPU per task, us": sum(cpu_us.values())})
         self._cpu_us[load, system].append(cpu_us)
-
-    def measure(self, load: str, system: str, cpu: CpuMeter, count: int, run: Callable[[], object]) -> None:
-        """Time `run`, which processes `count` tasks, and record the result as one pass."""
-        cpu.wait_until_idle()
-        cpu.take_us()
-        started_s = time.perf_counter()
-        run()
-        per_second = count / (time.perf_counter() - started_s)
-        self.add(load, system, per_second, cpu.take_us(count))
-        print(f"{system:<28} {load:<34} {per_second:>9,.0f}/s", flush=True)
 
     def compute_ratios(self, load: str, figure: str, system: str, baseline: str) -> list[float]:
         """Return the ratio of each pass. A ratio above 1 means that `system` is better than `baseline`."""

@@ -643,10 +643,11 @@ class Applier:
             )
             return (), self._load
         taken = self._within_bound(entries)
+        require(taken, "a batch to apply must not be empty", wanted=lo)
+        require(taken[0].index == lo, "entries must be applied in order", wanted=lo)
         require(
-            taken and taken[0].index == lo and taken[-1].index < self.committed_end,
-            "entries must be committed before they are applied, and applied in order",
-            wanted=lo,
+            taken[-1].index < self.committed_end,
+            "entries must be committed before they are applied",
             committed_end=self.committed_end,
         )
         self.next = Index(lo + len(taken))

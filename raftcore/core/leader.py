@@ -288,11 +288,17 @@ class Leader:
         if entries is None:
             self._request_snapshot(request.peer, progress)
         elif entries and progress.next == request.lo and not progress.inflights.is_full:
+            first, last = entries[0], entries[-1]
             require(
-                entries[0].index == request.lo and entries[-1].term == self._raft.log.term(entries[-1].index),
-                "loaded entries must match the log",
+                first.index == request.lo,
+                "loaded entries must start at the requested index",
                 lo=request.lo,
-                loaded=entries[0].index,
+                loaded=first.index,
+            )
+            require(
+                last.term == self._raft.log.term(last.index),
+                "loaded entries must match the log",
+                index=last.index,
             )
             self._send(request.peer, progress, list(entries))
 

@@ -194,12 +194,13 @@ class RaftCore:
         """
         state = self.state
         require(
-            state.leader in (NO_NODE, src) and state.role is not Role.LEADER,
+            state.leader in (NO_NODE, src),
             "a term must have at most one leader",
             term=state.term,
             known=state.leader,
             other=src,
         )
+        require(state.role is not Role.LEADER, "a leader must not follow in its own term", term=state.term)
         self._become_follower(state.term, src)
 
     def reply_while_installing(self, message: Message) -> HeartbeatReply | None:
@@ -223,7 +224,8 @@ class RaftCore:
             if role is Role.LEADER:
                 self._become_leader()
                 return
-            self._become_follower(Term(state.term + (role is Role.CANDIDATE)), NO_NODE)
+            term = Term(state.term + 1) if role is Role.CANDIDATE else state.term
+            self._become_follower(term, NO_NODE)
             if role is Role.FOLLOWER:
                 return
             state.role = role
@@ -258,10 +260,10 @@ class RaftCore:
 
     def _become_leader(self) -> None:
         state = self.state
+        require(state.role is Role.CANDIDATE, "only a candidate may become the leader", role=state.role)
         require(
-            state.role is Role.CANDIDATE and state.writes.durable_vote == (state.term, state.node),
+            state.writes.durable_vote == (state.term, state.node),
             "a candidate's vote must be durable before it becomes the leader",
-            role=state.role,
             term=state.term,
         )
         state.role = Role.LEADER

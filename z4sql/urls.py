@@ -85,12 +85,8 @@ def _split(url: str) -> _Parts:
     parameters = query.split("&")
     public_parameters = [item for item in parameters if _is_public(item)]
     removed = [item for item in (*parameters, fragment) if item and item not in public_parameters]
-    return _Parts(
-        f"{scheme}://{location}{'?' * bool(public_parameters)}{'&'.join(public_parameters)}",
-        userinfo,
-        removed,
-        is_unclear,
-    )
+    public_query = f"?{'&'.join(public_parameters)}" if public_parameters else ""
+    return _Parts(f"{scheme}://{location}{public_query}", userinfo, removed, is_unclear)
 
 
 def _is_public(parameter: str) -> bool:

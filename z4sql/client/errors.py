@@ -152,7 +152,8 @@ class TaskFailed(Z4Error):
     """
 
     def __init__(self, state: TaskState, last_error: str) -> None:
-        super().__init__(f"the task finished in state {state}{last_error and f': {last_error}'}")
+        detail = f": {last_error}" if last_error else ""
+        super().__init__(f"the task finished in state {state}{detail}")
         self.state = state
         self.last_error = last_error
 

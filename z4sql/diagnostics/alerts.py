@@ -225,7 +225,9 @@ def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> 
 
 def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:
     """Return the alert for a namespace without a consumer in an application whose workers are running."""
-    work = [format_count(tasks, "waiting task")] * bool(tasks) + ["a schedule"] * has_schedule
+    work = [format_count(tasks, "waiting task")] if tasks else []
+    if has_schedule:
+        work.append("a schedule")
     text = (
         f"has {' and '.join(work)}, but no consumer: its function or queue may have been renamed or removed"
     )
@@ -245,7 +247,8 @@ def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
 def create_paused_key_alert(namespace: str, key: str, others: int, age: timedelta) -> Alert:
     """Return the alert for the paused limit key with the oldest task. `others` counts the similar keys."""
     text = f"has a task that is overdue by {format_duration(age)} behind the paused limit key {key!r}"
-    text += f", and {format_count(others, 'other such key')}" * bool(others)
+    if others:
+        text += f", and {format_count(others, 'other such key')}"
     search = {"q": _quote_phrase(key), "state": "overdue"}
     return _create_late_alert(namespace, f"{text}. {suggest_resuming_key(namespace, key)}", search)
 

@@ -81,9 +81,9 @@ def describe_steps(task: Task) -> str:
     if not task.steps:
         return ""
     sleeps = sum(step.wake_at is not None for step in task.steps)
-    steps = format_count(len(task.steps), "step") + f", including {format_count(sleeps, 'sleep')}," * bool(
-        sleeps
-    )
+    steps = format_count(len(task.steps), "step")
+    if sleeps:
+        steps += f", including {format_count(sleeps, 'sleep')},"
     return f"It has stored {steps} since {format_time(task.steps[0].finished_at)}."
 
 
@@ -113,7 +113,7 @@ def explain_error(task: Task) -> str:
     if failure.error_type not in error and failure.error_type not in _INTERRUPTION_TYPES:
         error = f"{failure.error_type}: {error}"
     subject = "Last error" if len(task.failures) == 1 else "Last error (earlier ones are in task_failures)"
-    where = f" on {failure.last_worker}" * bool(failure.last_worker)
+    where = f" on {failure.last_worker}" if failure.last_worker else ""
     if call := find_last_call(task.traceback):
         where += f", in {call.function} of {call.path.rpartition('/')[2]}"
     return f"{subject}, at {format_time(failure.last_at)}{where}: {error}"
@@ -125,9 +125,10 @@ def explain_same_cause(task: Task, same: SameCause | None) -> str:
         return ""
     # Interrupted attempts share a fingerprint, whatever has caused them.
     shared = "error" if is_interruption(find_last_failure(task)) else "cause"
-    since = format_time(same.since) + " or earlier" * (not same.is_complete)
+    since, others = format_time(same.since), format_count(same.tasks, "other task")
+    if not same.is_complete:
+        since, others = f"{since} or earlier", f"At least {others}"
     verb = "has" if same.tasks == 1 else "have"
-    others = f"{'At least ' * (not same.is_complete)}{format_count(same.tasks, 'other task')}"
     return (
         f"{others} of {task.namespace!r} {verb} failed with the same {shared} "
         f"(fingerprint {task.error_fingerprint}) since {since}."

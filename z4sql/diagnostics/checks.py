@@ -149,7 +149,8 @@ def _check_paused_keys(
         lanes = reader.limit_keys(entry.name, "", limit + 1)
         # There can be a key for each task, but the history names the keys that were paused recently.
         if len(lanes) > limit:
-            notes += [_KEYS_NOTE] * (_KEYS_NOTE not in notes)
+            if _KEYS_NOTE not in notes:
+                notes.append(_KEYS_NOTE)
             rows = reader.history().read_newest_first(entry.name, "limit_changed")
             keys = {json.loads(row.detail).get("limit_key") for row in rows}
             lanes += (reader.lane(entry.name, limit_key_lane(key)) for key in keys if key)

@@ -89,7 +89,7 @@ def _explain_obstacle(case: Situation) -> str:
         return explain_delay(task, history, now)
     if task.blocked_by:
         return f"At present, {task.blocked_by}."
-    return f"No consumer of {task.namespace!r} is connected." * case.is_unserved
+    return f"No consumer of {task.namespace!r} is connected." if case.is_unserved else ""
 
 
 def _explain_lease(case: Situation) -> str:
@@ -108,10 +108,10 @@ def _explain_lease(case: Situation) -> str:
         )
     if lease.is_buffered:
         return ""
-    progress = f" Its last reported progress is: {task.progress}" * bool(
-        task.progress and not is_celery(task)
-    )
-    return explain_timeout(task, lease, case.now) + progress
+    text = explain_timeout(task, lease, case.now)
+    if task.progress and not is_celery(task):
+        text += f" Its last reported progress is: {task.progress}"
+    return text
 
 
 def _suggest_remedy(case: Situation) -> str:
@@ -124,7 +124,9 @@ def _suggest_remedy(case: Situation) -> str:
             return suggest_resuming_key(task.namespace, task.limit_key)
         if case.is_unserved and case.due_at <= case.now and not (case.is_paused or task.blocked_by):
             may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
-            return "Start a worker." + _RENAMED * (may_be_typed and not task.namespace.endswith(HOOK_SUFFIX))
+            if may_be_typed and not task.namespace.endswith(HOOK_SUFFIX):
+                return f"Start a worker.{_RENAMED}"
+            return "Start a worker."
     if task.state not in ("dead", "canceled", "expired") or is_continued(task):
         return ""
     holder = case.evidence.key_holder
@@ -139,5 +141,8 @@ def _suggest_remedy(case: Situation) -> str:
     if task.state != "dead" and task.deliver_at > case.now:
         purpose += " when it is due"
     group = "dead" if task.state == "dead" else "task"
-    steps = f"{'resume the namespace and ' * needs_resume}run `z4t {group} redrive {name} {task.id}`"
-    return f"{_INTERRUPTED * was_interrupted(task)}{purpose}, {steps}"
+    steps = f"run `z4t {group} redrive {name} {task.id}`"
+    if needs_resume:
+        steps = f"resume the namespace and {steps}"
+    warning = _INTERRUPTED if was_interrupted(task) else ""
+    return f"{warning}{purpose}, {steps}"

@@ -156,13 +156,13 @@ def _describe_change(change: Change) -> str:
 def _explain_skipped(task_id: str, history: Sequence[Change]) -> Iterator[str]:
     for row in history:
         if row.kind == "skipped" and row.task_id == task_id and row.tasks:
-            differs = any(one.get("same_payload") is False for one in row.detail.get("requests", ()))
-            yield (
+            text = (
                 f"{format_count(row.tasks, 'later create')} with its unique key "
                 f"{'was' if row.tasks == 1 else 'were'} skipped, most recently at {format_time(row.last_at)}."
-                + f" {'It' if row.tasks == 1 else 'At least one'} had different arguments."
-                * differs
             )
+            if any(one.get("same_payload") is False for one in row.detail.get("requests", ())):
+                text += f" {'It' if row.tasks == 1 else 'At least one'} had different arguments."
+            yield text
 
 
 def explain_pause(history: Sequence[Change]) -> str:

@@ -41,7 +41,7 @@ def explain_blocker(task: Task, evidence: Evidence, now: datetime) -> str:
     starts = {"group": "It is blocked by", "batch": "One unfinished member is"}
     start = starts.get(task.blocker_kind, "One task that uses the limit is")
     state = _describe_state(blocker, evidence.blocker_lease, now)
-    error = f" That task last failed with: {blocker.last_error}" * bool(blocker.last_error)
+    error = f" That task last failed with: {blocker.last_error}" if blocker.last_error else ""
     return f"{start} {name_task(blocker, with_arguments=True)}, which {state}.{error}"
 
 
@@ -81,5 +81,7 @@ def explain_origin(task: Task, parent: Task | None, *, is_replaced: bool) -> str
         "with release {}": task.producer_release,
     }
     origin = " ".join(form.format(value) for form, value in parts.items() if value).removesuffix(",")
+    if not origin:
+        return f"{created}."
     # A replacement stores its own creator.
-    return f"{created}{', and last replaced' * is_replaced} {origin}." if origin else f"{created}."
+    return f"{created}, and last replaced {origin}." if is_replaced else f"{created} {origin}."

@@ -142,7 +142,7 @@ def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
     if is_django(task) and read_error_kind(task) is ErrorKind.TIMED_OUT:
         return f"{text} only if the Django option MAX_ATTEMPTS exceeds {task.attempts}."
     text += f" as Celery retry {retries}" if retries else f", after {format_count(task.attempts, 'attempt')}"
-    return f"{text}{', but only if it can be delivered then' * is_blocked}."
+    return f"{text}, but only if it can be delivered then." if is_blocked else f"{text}."
 
 
 def _describe_consumers(case: Situation) -> str:
@@ -195,7 +195,9 @@ def _explain_finished(case: Situation) -> str:
             f"The task failed, and Celery sent retry {count_retries(task) + 1} as a new task at {at}. "
             f"To find that task, search for the Celery ID {task.metadata.get('task_id')}."
         )
-    after = f", after {format_count(task.attempts, 'attempt')}" * bool(task.attempts and not is_celery(task))
+    after = (
+        f", after {format_count(task.attempts, 'attempt')}" if task.attempts and not is_celery(task) else ""
+    )
     match task.state:
         case "done":
             return f"The task completed at {at}. {_describe_last_run(case)}"
@@ -227,7 +229,7 @@ def _describe_last_run(case: Situation) -> str:
     delay = find_delay(task, case.history, case.now)
     reference = "late" if subject == "It" else "after the task became due"
     late = f" started {format_duration(delay.length)} {reference}, and" if delay else ""
-    worker = f" on {task.worker_name}" * bool(task.worker_name)
+    worker = f" on {task.worker_name}" if task.worker_name else ""
     return f"{subject}{late} took {format_duration(task.finished_at - task.last_attempt_at)}{worker}."
 
 
@@ -237,8 +239,10 @@ def _describe_death(case: Situation) -> str:
     if limit is not None and task.attempts >= limit:
         if is_celery(task):
             return f"it failed in {_name_attempt(task)}, and z4's max_attempts is used up"
-        uncounted = ", and an earlier, interrupted attempt did not count" * has_uncounted_attempt(task)
-        return f"it has no attempts left ({task.attempts} of {limit} used){uncounted}"
+        text = f"it has no attempts left ({task.attempts} of {limit} used)"
+        if has_uncounted_attempt(task):
+            text += ", and an earlier, interrupted attempt did not count"
+        return text
     if is_celery(task):
         return f"it failed in {_name_attempt(task)}, and Celery sent no further retry"
     if is_django(task):

@@ -13,7 +13,7 @@ _BREAKS: Final = re.compile(r"[\s\0-\x1f\x7f-\x9f\ud800-\udfff]+")
 
 def format_count(count: int, noun: str) -> str:
     """Return a phrase such as ``1 task`` or ``2,000 tasks``."""
-    return f"{count:,} {noun}{'s' * (count != 1)}"
+    return f"{count:,} {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def format_time(at: datetime | None, now: datetime | None = None) -> str:

@@ -35,7 +35,7 @@ class _LossyStream:
         with self._lock:
             if self._lost:
                 notice = json.dumps({"event": "log_lines_lost", "count": self._lost, "level": "warning"})
-                text = "\n" * self._is_cut + f"{notice}\n{text}"
+                text = f"\n{notice}\n{text}" if self._is_cut else f"{notice}\n{text}"
             data = text.encode(errors="backslashreplace")
             for at in range(0, len(data), PIPE_BUF):
                 try:

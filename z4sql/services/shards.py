@@ -293,7 +293,8 @@ def _validate_sets(data: bytes) -> list[kv.Set]:
     """
     command = parse(kv.Command, data)
     operations = command.batch.operations
-    sets = [command.set] * command.HasField("set") + [item.set for item in operations if item.HasField("set")]
+    sets = [command.set] if command.HasField("set") else []
+    sets += [item.set for item in operations if item.HasField("set")]
     for name in (command.lease.name, *(key.key for key in sets), *(key.lease for key in sets)):
         try:
             name.decode()

@@ -339,7 +339,7 @@ def _fill(rpc_request: pb.SetKeyRequest, body: bytes) -> None:
     for name in provided:
         if name not in _FIELDS:
             hint = did_you_mean(name, _FIELDS)
-            raise invalid(truncate(name), f"unknown field{hint and f'; {hint}'}")
+            raise invalid(truncate(name), f"unknown field; {hint}" if hint else "unknown field")
     if ("value" in provided) == ("value_base64" in provided):
         raise invalid("value", "specify exactly one of value (a string) and value_base64 (binary data)")
     for name in ("value", "value_base64", "lease"):

@@ -216,7 +216,10 @@ def _show_statement(cursor: Cursor, statement: str, *, expected: str) -> None:
     # The demo must fit on two screens, so it shows only one explained task, and the start of an error.
     rows = re.split(r"\n(?=\*+ \d+\. row)", output)
     shown = next((row for row in rows if expected in row), output)
-    for line in (*shown.splitlines(), *["..."] * (shown != output)):
+    lines = shown.splitlines()
+    if shown != output:
+        lines.append("...")
+    for line in lines:
         max_lines = _ERROR_LINES if line.startswith("ERROR") else None
         print(textwrap.fill(line, _SCREEN_COLUMNS, break_on_hyphens=False, max_lines=max_lines))
     if expected not in output:

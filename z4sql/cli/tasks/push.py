@@ -216,7 +216,7 @@ class Endpoint:
             if len(token := value.rpartition(" ")[2]) >= _MIN_TOKEN_LENGTH:
                 text = text.replace(token, "***")
         text = " ".join(self._client.redactor.redact(text).split())[:_MAX_ERROR_LENGTH]
-        return f"HTTP {response.status}{text and f': {text}'}"
+        return f"HTTP {response.status}: {text}" if text else f"HTTP {response.status}"
 
 
 def _report(message: str) -> None:

@@ -139,9 +139,8 @@ class Discovery:
             if all(map(is_loopback, self.endpoints)):
                 remedy = "start a local peer with `z4 dev`, or set the endpoints of your cluster"
         peers = ", ".join(sorted(self.endpoints))
-        return Unavailable(
-            f"no response from {peers} within {timeout_s:g} s{cause and f' ({cause})'}: {remedy}"
-        )
+        detail = f" ({cause})" if cause else ""
+        return Unavailable(f"no response from {peers} within {timeout_s:g} s{detail}: {remedy}")
 
     def on_call_succeeded(self, address: str, *, is_write: bool) -> None:
         """Record that a call to `address` succeeded, which ends any series of rejected calls."""

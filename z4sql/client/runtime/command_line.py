@@ -131,7 +131,7 @@ def reject_repeated_flags(parser: argparse.ArgumentParser, words: Iterable[str])
 
 def format_value(action: argparse.Action) -> str:
     """Return the placeholder for the value of an argument, such as ``[NAME]`` or ``{table,json}``."""
-    choices = action.choices and f"{{{','.join(map(str, action.choices))}}}"
+    choices = f"{{{','.join(map(str, action.choices))}}}" if action.choices else ""
     name = str(action.metavar or choices or action.dest.upper())
     # A placeholder of several words already shows which of them are optional.
     return name if " " in name else _REPETITIONS.get(action.nargs, "{}").format(name)

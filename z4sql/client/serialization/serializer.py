@@ -179,8 +179,10 @@ class Serializer:
         try:
             return self.encode_result(value)
         except ValueError as error:
-            advice = ". To annotate a lambda or a library's function, call it from your own function"
-            raise ValueError(f"{error}{advice * (self._annotations['return'] is Any)}") from None
+            message = str(error)
+            if self._annotations["return"] is Any:
+                message += ". To annotate a lambda or a library's function, call it from your own function"
+            raise ValueError(message) from None
 
     def load_result(self, data: bytes) -> Any:
         """Return a result of `encode_result` as the function's return type, or raise `ValueError`."""

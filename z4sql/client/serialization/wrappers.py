@@ -34,7 +34,7 @@ def wrap(value: Any, dumped: Any) -> dict[str, Any]:
     if isinstance(value, datetime | time):
         # pydantic would round an offset to minutes.
         zone, text = identify_zone(value), re.sub(r"\+00:00$", "Z", value.isoformat())
-        dumped = text + (f"[{zone}]" if isinstance(zone, str) else "") + _FOLD * value.fold
+        dumped = text + (f"[{zone}]" if isinstance(zone, str) else "") + (_FOLD if value.fold else "")
     elif kind is not tuple:
         dumped = to_jsonable_python(value)  # The options of an enclosing model do not apply.
     return {CLASS_TAG: kind.__name__, VALUE_TAG: dumped}

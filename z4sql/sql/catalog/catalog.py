@@ -52,7 +52,8 @@ class Z4Catalog:
 
     def __init__(self, *, has_archive: bool = False, recent_hours: int = 0) -> None:
         """Build the catalog. It includes the table ``archived_tasks`` only if ``has_archive`` is true."""
-        own = (SEARCH, *TABLES, *build_views(recent_hours), *[ARCHIVED_TASKS] * has_archive)
+        archive = [ARCHIVED_TASKS] if has_archive else []
+        own = (SEARCH, *TABLES, *build_views(recent_hours), *archive)
         self._tables = {**SYSTEM_TABLES, DATABASE: own}
         self._by_name = {
             (database, table.name.lower()): table

@@ -62,7 +62,7 @@ def _type(column_type: str) -> SqlType:
     match kind:
         case Kind.INT:
             if found["unsigned"] is not None:
-                return SqlType(Kind.UINT, _LENGTHS[name] - (name != "bigint"))
+                return SqlType(Kind.UINT, _LENGTHS[name] if name == "bigint" else _LENGTHS[name] - 1)
             return SqlType(Kind.BOOL if inner == "1" else kind, _LENGTHS[name])
         case Kind.STRING | Kind.BINARY:
             return SqlType(kind, _characters(name, inner))

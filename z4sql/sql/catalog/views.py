@@ -64,7 +64,8 @@ class View(TableDefinition):
         else:
             names = ",".join(map(repr, self.names))
             terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
-            terms += ["`attempts` > 0"] * self.failed
+            if self.failed:
+                terms.append("`attempts` > 0")
         condition = " and ".join(f"({table}.{term})" for term in terms)
         return f"{select} where {f'({condition})' if terms[1:] else condition}"
 

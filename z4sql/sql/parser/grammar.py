@@ -410,7 +410,7 @@ class MySQL(mysql.MySQL):
                 and len(tokens) < 5
             ):
                 tokens = tokens[1:-1]
-            texts = tokens[tokens[0].token_type in (T.PLUS, T.INTRODUCER) :]
+            texts = tokens[1:] if tokens[0].token_type in (T.PLUS, T.INTRODUCER) else tokens
             if all(token.token_type in (T.STRING, T.NATIONAL_STRING) for token in texts):
                 return str(texts[0].text).lstrip(" ")
             if len(tokens) == 2 and tokens[0].token_type is T.PLUS:
@@ -857,7 +857,8 @@ class MySQL(mysql.MySQL):
                 self._defer_error(unsupported(f"the character set introducer {name}", by="MySQL"))
             except UnicodeDecodeError as error:
                 hex_bytes = data[error.start : error.start + 6].hex().upper()
-                hex_bytes += "..." * (len(data) > error.start + 6)
+                if len(data) > error.start + 6:
+                    hex_bytes += "..."
                 set_ = "utf8mb3" if name == "_utf8" else name[1:]
                 other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
                 wrong = SqlError(

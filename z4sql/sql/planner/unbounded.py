@@ -91,7 +91,7 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
     assert table is not None
     problem = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     listed = ", ".join(f'"{branch}"' for branch in first.branches)
-    branches = listed and f" in every branch of OR; missing in: {listed}"
+    branches = f" in every branch of OR; missing in: {listed}" if listed else ""
     example = f". For example, add {first.hint}"
     corrected = None
     if len(references) > _MAX_REPORTED_REFERENCES:

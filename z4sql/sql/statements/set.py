@@ -202,8 +202,11 @@ class _Reader:
         start = cursor.at
         while not cursor.finished:
             kind = self._source.tokens[cursor.at].token_type
-            depth += (kind is T.L_PAREN) - (kind is T.R_PAREN)
-            if kind is T.COMMA and depth == 0:
+            if kind is T.L_PAREN:
+                depth += 1
+            elif kind is T.R_PAREN:
+                depth -= 1
+            elif kind is T.COMMA and depth == 0:
                 break
             cursor.at += 1
         if cursor.at == start:

@@ -126,7 +126,9 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
         case Kind.BINARY:
             characters = octets = column.type.length
         case Kind.BOOL | Kind.INT | Kind.UINT:
-            digits, scale = _DIGITS[data_type] + (column.column_type == "bigint unsigned"), 0
+            digits, scale = _DIGITS[data_type], 0
+            if column.column_type == "bigint unsigned":
+                digits += 1
         case Kind.DOUBLE:
             digits = _DIGITS[data_type]
         case Kind.DECIMAL:

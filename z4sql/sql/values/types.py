@@ -267,7 +267,7 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
         digits = Decimal(repr(number)).normalize().as_tuple().digits
     first, *others = digits
     trailing = "." + "".join(map(str, others)) if others else ""
-    return f"{'-' * sign}{first}{trailing}{power}".encode()
+    return f"{'-' if sign else ''}{first}{trailing}{power}".encode()
 
 
 def time_text(microseconds: int, fsp: int) -> bytes:

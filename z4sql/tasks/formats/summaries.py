@@ -24,7 +24,9 @@ FAILURE_COLUMNS: Final = (
     *("fingerprint", "error_type", "error", "worker", "last_worker"),
     *("occurrences", "first_attempt", "first_at", "last_at"),
 )
-_read_values: Final = attrgetter(*(name + "_us" * name.endswith("_at") for name in FAILURE_COLUMNS))
+_read_values: Final = attrgetter(
+    *(f"{name}_us" if name.endswith("_at") else name for name in FAILURE_COLUMNS)
+)
 
 
 def encode_summary(task_key: bytes, record: Record, failures: Iterable[Failure]) -> bytes:

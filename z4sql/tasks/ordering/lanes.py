@@ -287,9 +287,11 @@ class Lane:
             return (queue.head is None or is_full) and not queue.index_entry
         ahead_us = now.clock_us - now.monotonic_us
         _, by_clock, at_us, _ = WAITING_VALUE.unpack(queue.head[1])
-        from_us = self.starts_from_us(at_us - by_clock * ahead_us, limits, now.monotonic_us)
+        from_us = self.starts_from_us(at_us - ahead_us if by_clock else at_us, limits, now.monotonic_us)
         index, index_time_us = split_index_entry(queue.index_entry)
-        return from_us <= index_time_us - (index == AT_TIME) * ahead_us <= max(from_us, now.monotonic_us)
+        if index == AT_TIME:
+            index_time_us -= ahead_us
+        return from_us <= index_time_us <= max(from_us, now.monotonic_us)
 
     def is_up_to_date(self, settings: NamespaceSettings | None, now: ClusterMoment) -> bool:
         """Return True if this group, limit key or batch needs no update from `LaneTable.refresh`."""

@@ -212,7 +212,7 @@ def _encode(quota: Quota) -> bytes:
             _RECORDS_MARKER, quota.max_records, quota.used_records, len(quota.records_cursor)
         )
         value = header + quota.records_cursor + value
-    return _HOOK_MARKER * quota.covers_hook + value
+    return _HOOK_MARKER + value if quota.covers_hook else value
 
 
 class QuotaTable:

@@ -132,7 +132,7 @@ def zero_date(text: str, pattern: str) -> str | None:
     parts |= {} if day else {"d": "00", "e": "0", "D": "0th"}
     timestamp = datetime(max(year, MINYEAR + 1), month or 1, day or 1, hour, minute, second)
     # For week numbers and weekdays, a zero day or month counts as the one before the first.
-    counted = timestamp - timedelta(31 * (not month) + (not day))
+    counted = timestamp - timedelta(days=(0 if month else 31) + (0 if day else 1))
 
     def known(letter: re.Match[str]) -> str:
         if letter[1] in "UVWXajuvwx":
@@ -201,7 +201,9 @@ def time_format(microseconds: int, pattern: str) -> str | None:
     parts |= {"Y": "0000", "c": "0", "e": "0", **dict.fromkeys("dmy", "00")}
     written = re.sub("%(.)", lambda found: parts.get(found[1], found[0]), pattern)
     text = date_format(EPOCH + timedelta(microseconds=abs(microseconds) % DAY_US), written)
-    return None if text is None else "-" * (microseconds < 0) + text
+    if text is None:
+        return None
+    return f"-{text}" if microseconds < 0 else text
 
 
 @function("GET_FORMAT", TEXT)
@@ -225,7 +227,9 @@ def _first_week(year: int, mode: int) -> int:
     # Depending on the mode, week 1 is the first week that starts in the year or the first with four days in
     # it.
     must_start_week = bool(mode & 1) == bool(mode & 4)
-    return first - weekday + 7 * (weekday > (0 if must_start_week else 3))
+    if weekday > (0 if must_start_week else 3):
+        return first - weekday + 7
+    return first - weekday
 
 
 def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
@@ -235,7 +239,10 @@ def _week(moment: datetime, mode: int, *, in_year: bool) -> tuple[int, int]:
     """
     day, year = moment.toordinal(), moment.year
     if not in_year:
-        year += (day >= _first_week(year + 1, mode)) - (day < _first_week(year, mode))
+        if day >= _first_week(year + 1, mode):
+            year += 1
+        elif day < _first_week(year, mode):
+            year -= 1
     return year, (day - _first_week(year, mode)) // 7 + 1
 
 
@@ -372,7 +379,9 @@ def _clock(parts: Mapping[str, str]) -> timedelta:
     if (is_halved and not 1 <= hour <= 12) or ("p" in parts and not is_halved):
         raise ValueError
     if is_halved:
-        hour = hour % 12 + 12 * (parts.get("p", "").upper() == "PM")
+        hour %= 12
+        if parts.get("p", "").upper() == "PM":
+            hour += 12
     micros = int(parts.get("f", "").ljust(6, "0"))
     return datetime.combine(date.min, time(hour, minute, second, micros)) - datetime.min
 

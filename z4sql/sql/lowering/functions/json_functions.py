@@ -410,7 +410,7 @@ def _as_type(value: Typed, target: exp.Expression, *, column: bool = False) -> N
             digits = sql("(case when {} not like '% ' then my_json_digits({}) end)", text, value)
             return sql("try_cast({} as double)", digits)
         case Kind.DECIMAL:
-            precision = min([*sizes, 10][0], 38)
+            precision = min(sizes[0], 38) if sizes else 10
             return sql("try_cast(my_json_digits({}) as decimal({},{}))", value, precision, type_.scale)
         case Kind.JSON:
             return value.node

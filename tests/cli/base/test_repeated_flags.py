@@ -42,7 +42,7 @@ def test_flag_before_the_command_is_not_replaced_by_one_after_it(words: str) -> 
     assert "can be given only once" in result.stderr
 
 
-@pytest.mark.parametrize("words", ["task cancel a -m k=v --yes", "namespace pause a", "schedule list a"])
+@pytest.mark.parametrize("words", ["task cancel a -m k=v --yes", "namespace resume a", "schedule list a"])
 def test_namespace_flag_is_not_ignored_beside_another_namespace(words: str) -> None:
     result = run_cli("z4t", *words.split(), "-ns", "b")
     assert result.returncode == 2

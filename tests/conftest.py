@@ -244,14 +244,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Skip modules without selected tests before they are imported.
 
-    Importing them takes time, and `make test` does not install the packages that the system tests import.
+    Importing them takes time, and `make test` does not install the packages that the other tests import.
     """
     tier = config.getoption("--tier")
     if tier is None or not collection_path.match("test_*.py"):
         return None
     source = collection_path.read_text()
     if tier == "main":
-        return "pytest.mark.system" in read_module_markers(source) or None
+        markers = read_module_markers(source)
+        return "pytest.mark.system" in markers or "pytest.mark.client" in markers or None
     return "pytest.mark.system" not in source or None
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.core.errors import StorageError
+from tests.ports import free_address
 from tests.raftcore.host.led_host import FIRST
 from tests.raftcore.host.parent_shard import FAILOVER, add_up_to, cluster, host_at, join, total
 from tests.waiting import until
@@ -50,7 +51,7 @@ async def test_hosts_with_swapped_state_directories_fail_to_start_and_keep_the_d
 
 async def test_host_with_state_but_no_log_does_not_form_a_cluster(tmp_path: Path) -> None:
     (state := tmp_path / "peer1" / "state-1-7").mkdir(parents=True)
-    host = host_at(tmp_path, "peer1", "127.0.0.1:1")
+    host = host_at(tmp_path, "peer1", free_address())
     await host.start(bootstrap=True)
     await until(host.fatal.done)
     assert "contains the log of no replica" in str(host.fatal.exception())

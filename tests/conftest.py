@@ -171,6 +171,13 @@ def shared_peer() -> Iterator[TestCluster]:
         yield started
 
 
+@pytest.fixture
+def private_cluster() -> Iterator[TestCluster]:
+    """Provide a cluster whose clock the test may advance."""
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
+        yield started
+
+
 @pytest.fixture(scope="module")
 def cluster(shared_peer: TestCluster) -> Iterator[TestCluster]:
     """Provide a cluster of one peer that has no namespaces and no keys when the module starts.

@@ -15,7 +15,7 @@ from z4sql.app import App, TaskPolicy
 
 app = App(os.environ["APP_NAME"])
 LIMITED: TaskPolicy = {
-    "attempt_timeout": timedelta(seconds=2),
+    "attempt_timeout": timedelta(hours=1),
     "max_attempts": 2,
     "min_backoff": timedelta(0),
 }

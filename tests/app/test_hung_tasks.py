@@ -9,6 +9,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
+from datetime import timedelta
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -70,6 +71,18 @@ class Program:
     def wait_for_state(self, task: tuple[str, str], state: str) -> None:
         wait_for(lambda: self.get(task).state == state, description=f"{task} is {state}")
 
+    def time_out(self, function: str, task: tuple[str, str], attempt: int) -> None:
+        """Let the attempt with the number `attempt` time out once it has started."""
+        namespaces, (namespace, _), starts = self.cluster.client.namespaces, task, self.directory / function
+        wait_for(lambda: starts.exists() and len(starts.read_text()) == attempt, f"{function} to start")
+        assert namespaces.get(namespace).attempt_timeout == timedelta(hours=1)
+        # The pause delays the next attempt until the timeout has been restored.
+        namespaces.pause(namespace)
+        namespaces.set(namespace, attempt_timeout=0.1)
+        wait_for(lambda: self.get(task).state != "leased", f"{function} to time out")
+        namespaces.set(namespace, attempt_timeout=timedelta(hours=1))
+        namespaces.resume(namespace)
+
     def probe(self) -> int:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=HANG_TIMEOUT_S)
         try:
@@ -89,9 +102,11 @@ def program(cluster: TestCluster, tmp_path: Path) -> Iterator[Program]:
 
 
 def test_other_functions_run_after_hung_ones_have_used_their_attempts(program: Program) -> None:
-    program.start_command("--concurrency=1", "--log-level=debug")
-    hung = {name: program.enqueue(name) for name in ("thread", "heedless", "process", "executor")}
-    for name, task in hung.items():
+    program.start_command("--concurrency=1", "--cleanup=0.2", "--log-level=debug")
+    for name in ("thread", "heedless", "process", "executor"):
+        task = program.enqueue(name)
+        for attempt in (1, 2):
+            program.time_out(name, task, attempt)
         program.wait_for_state(task, "dead")
         assert (program.directory / name).read_text() == ".."
     quick = program.enqueue("quick", b'{"secret": "hunter2"}')

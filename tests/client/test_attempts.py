@@ -12,22 +12,21 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 from urllib.request import urlopen
 
 import pytest
 
 from tests.client.workers import running
 from tests.metrics import read_metrics
-from tests.waiting import HANG_TIMEOUT_S, until, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until, wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt
+from z4sql.client.workers.handlers import HandlerRun
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
-
-TIMEOUT = timedelta(seconds=2.5)
-"""The timeout of a handler, which includes the time between the report of a start and the call."""
 
 
 @pytest.mark.parametrize(
@@ -42,7 +41,7 @@ TIMEOUT = timedelta(seconds=2.5)
     ],
 )
 def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
-    cluster: TestCluster, kind: str, cause: str
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch, kind: str, cause: str
 ) -> None:
     """When a handler is interrupted, the next task of its group starts only after that handler has stopped.
 
@@ -51,6 +50,13 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
     client, namespace, events = cluster.client, f"{kind}.{cause}", []
     client.namespaces.set(namespace, max_attempts=1)
     interrupted, proceed = threading.Event(), threading.Event()
+    runs: list[HandlerRun] = []
+
+    def record_run(*args: Any, **kwargs: Any) -> HandlerRun:
+        runs.append(HandlerRun(*args, **kwargs))
+        return runs[-1]
+
+    monkeypatch.setattr("z4sql.client.workers.runner.HandlerRun", record_run)
 
     async def handle_async(task: Task) -> None:
         events.append(task.payload)
@@ -71,22 +77,25 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
             events.append(current_attempt().cancel_reason)
 
     worker = Worker(cluster.address, cleanup=HANG_TIMEOUT_S)
-    worker.handler(namespace, attempt_timeout=TIMEOUT if cause == "handler_timeout" else None)(
+    worker.handler(namespace, attempt_timeout=UNREACHED_TIMEOUT_S if cause == "handler_timeout" else None)(
         handle_async if kind == "async" else handle_in_thread
     )
     first, _ = (client.create(namespace, payload=name, group="g") for name in (b"first", b"second"))
     with running(worker):
-        wait_for(lambda: bool(events))
+        wait_for(lambda: events and runs)
         if cause == "cancel":
             client.cancel(namespace, first)
         elif cause == "namespace_timeout":
             client.namespaces.set(namespace, attempt_timeout=0.1)
+        else:
+            # The test replaces the worker's timer, which could otherwise expire before the handler starts.
+            runs[0].ended.get_loop().call_soon_threadsafe(runs[0]._on_timeout)
         assert interrupted.wait(HANG_TIMEOUT_S)
         client.namespaces.set(namespace, attempt_timeout=None)
         time.sleep(0.5)  # A faulty leader would now deliver the second task.
         proceed.set()
         wait_for(lambda: len(events) == 3)
-    timeout_s = 0.1 if cause == "namespace_timeout" else TIMEOUT.total_seconds()
+    timeout_s = 0.1 if cause == "namespace_timeout" else UNREACHED_TIMEOUT_S
     reason = "the task was canceled" if cause == "cancel" else f"the attempt timed out after {timeout_s} s"
     assert events == [b"first", reason, b"second"]
     task = client.get(namespace, first)
@@ -121,13 +130,6 @@ async def test_lease_call_returns_when_a_held_task_is_canceled(cluster: TestClus
         await client.cancel("polled", task_id)
         async with asyncio.timeout(HANG_TIMEOUT_S):
             assert [item.lease_token for item in (await waiting).revoked] == [token]
-
-
-@pytest.fixture
-def private_cluster() -> Iterator[TestCluster]:
-    """Provide a cluster whose clock the test may advance."""
-    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
-        yield started
 
 
 async def test_polled_attempts_count_from_their_reported_starts(private_cluster: TestCluster) -> None:

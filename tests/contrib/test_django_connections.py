@@ -53,18 +53,16 @@ class Project:
     def read_log(self) -> str:
         return (self.directory / "log").read_text()
 
+    def enqueue(self, namespace: str, action: str) -> str:
+        arguments = {"args": [action]} if namespace.startswith("django") else {"action": action}
+        return self.client.create(
+            namespace, metadata={"task": "jobs.run"}, payload=json.dumps(arguments).encode()
+        )
+
     def run(self, namespace: str, *actions: str) -> list[Any]:
         """Run one task for each action concurrently, and return their results."""
         self.client.namespaces.set(namespace, min_backoff=timedelta(0))
-        is_django = namespace.startswith("django")
-        ids = [
-            self.client.create(
-                namespace,
-                metadata={"task": "jobs.run"},
-                payload=json.dumps({"args": [action]} if is_django else {"action": action}).encode(),
-            )
-            for action in actions
-        ]
+        ids = [self.enqueue(namespace, action) for action in actions]
         return [json.loads(self.client.wait(namespace, task_id, timeout=HANG_TIMEOUT_S)) for task_id in ids]
 
 
@@ -133,9 +131,15 @@ def test_task_inherits_no_transaction_or_broken_connection(
 
 
 def test_hung_tasks_stop_at_max_attempts_and_do_not_exhaust_the_pool(project: Project) -> None:
-    with project.run_worker(*DJANGO, "--concurrency=1", "--timeout=2", "--cleanup=0"):
-        for _ in range(2):
+    client, namespace, hangs = project.client, "django.default", project.directory / "hangs"
+    hangs.touch()
+    with project.run_worker(*DJANGO, "--concurrency=1", "--timeout=1h", "--cleanup=0"):
+        for count in (1, 2):
+            task_id = project.enqueue(namespace, "hang")
+            wait_for(lambda count=count: hangs.read_text() == "1:00:00\n" * count, "the task to hang")
+            client.namespaces.set(namespace, attempt_timeout=0.1)
             with pytest.raises(TaskFailed, match="timed out"):
-                project.run("django.default", "hang")
+                client.wait(namespace, task_id, timeout=HANG_TIMEOUT_S)
+            client.namespaces.set(namespace, attempt_timeout=None)
         assert project.run("django.default", "check") == [[True, True]]
     assert project.read_log().count("handler_abandoned") == 2

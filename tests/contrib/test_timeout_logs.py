@@ -19,7 +19,7 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 TIMEOUT_S = 1
-TIME_LIMIT_S = 2
+TIME_LIMIT_S = 0.2
 LAST_LINE = f"hang: document 99 of {'é' * 20}"
 
 

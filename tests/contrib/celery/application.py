@@ -24,6 +24,8 @@ from kombu.common import Broadcast
 from tests.waiting import wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
+CLOCK_JUMP_S = 3600
+"""The time that a worker skips, in seconds. See `run_worker`."""
 
 
 def create_app(url: str, backend: str = "") -> Celery:
@@ -46,6 +48,9 @@ if os.environ.get("SPAWNS"):
     if VERSION < (5, 7):  # Celery 5.7 does this when it finds that setting.
         os.environ["FORKED_BY_MULTIPROCESSING"] = "1"
         billiard.set_start_method("spawn", force=True)
+if _jump := os.environ.get("CLOCK_JUMP_FILE"):
+    _monotonic = time.monotonic
+    time.monotonic = lambda: _monotonic() + (CLOCK_JUMP_S if os.path.exists(_jump) else 0)
 
 
 class Shop:
@@ -86,14 +91,17 @@ def run_worker(
     source: Path = ROOT,
     backend: str = "",
     spawns: bool = False,
+    clock_jump_file: Path | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start a worker with the command line `options`, wait until it is ready, and kill it afterwards.
 
     The worker imports z4 from the directory `source`. If `spawns` is True, its prefork pool does not fork.
+    Once `clock_jump_file` exists, `time.monotonic` is `CLOCK_JUMP_S` ahead in the worker and its children.
     """
     command = [sys.executable, "-m", "celery", "-A", __name__, "worker", "--loglevel=info", *options]
     environment = os.environ | {"BROKER_URL": url, "LEASE_SECONDS": str(lease_s), "C_FORCE_ROOT": "1"}
     environment |= {"BACKEND_URL": backend, "SPAWNS": "1" if spawns else ""}
+    environment["CLOCK_JUMP_FILE"] = str(clock_jump_file or "")
     environment["PYTHONPATH"] = os.pathsep.join([*filter(None, [os.environ.get("PYTHONPATH")]), str(ROOT)])
     with log.open("w") as output:
         worker = subprocess.Popen(

@@ -141,13 +141,16 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
     }
 
 
-def test_killed_worker_loses_only_running_tasks_without_acks_late(shop: Shop, tmp_path: Path) -> None:
+def test_killed_worker_loses_only_running_tasks_without_acks_late(
+    private_cluster: TestCluster, private_shop: Shop, tmp_path: Path
+) -> None:
+    shop = private_shop
     early, late = block.delay(str(tmp_path / "early")), block_late.delay(str(tmp_path / "late"))
-    with run_worker(shop.url, tmp_path / "log1", "--concurrency=2", lease_s=4):
+    with run_worker(shop.url, tmp_path / "log1", "--concurrency=2"):
         wait_for(lambda: read_lines(tmp_path / "late") and shop.find_tasks(early)[0].progress, "two starts")
         prefetched = add.delay(1, 2)
-        first = shop.wait_for_states(prefetched, "leased").lease_until
-        wait_for(lambda: (shop.find_tasks(prefetched)[0].lease_until or first) > first, "an extension")
+        shop.wait_for_states(prefetched, "leased")
+    private_cluster.clock.advance(minutes=1)
     (tmp_path / "continue").touch()
     with run_worker(shop.url, tmp_path / "log2", "--pool=solo"):
         assert prefetched.get(HANG_TIMEOUT_S) == 3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
@@ -27,7 +26,6 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-LEASE_S = 4
 on_each_backend = pytest.mark.parametrize("backend", ["z4", "redis"], indirect=True)
 
 
@@ -215,7 +213,7 @@ def test_paused_worker_does_not_change_a_final_result(shop: Shop, tmp_path: Path
     paths = {ending: tmp_path / ending for ending in ("succeed", "retry", "fail")}
     canvases = [Canvas(shop, tmp_path, tasks.end_late.s(str(path), name)) for name, path in paths.items()]
     plain = tasks.end_late.delay(str(path := tmp_path / "plain"), "succeed")
-    with start_worker(shop, tmp_path / "log1", "-c4", "--queues=celery", lease_s=LEASE_S) as paused:
+    with start_worker(shop, tmp_path / "log1", "-c4", "--queues=celery") as paused:
         wait_for(lambda: all(map(read_lines, [path, *paths.values()])))
         wait_for(lambda: Cluster(shop.url).read_key(f"kombu/cancellations/lock/{shop.namespace}") is None)
         os.killpg(paused.pid, signal.SIGSTOP)
@@ -269,7 +267,8 @@ def test_spawned_processes_behave_like_forked_ones(shop: Shop, tmp_path: Path, m
     failed, expected = tasks.fail_after_warning.delay(), tasks.buy.delay("listed")
     link = (tasks.block.s(str(path := tmp_path / "records")) | echo.s()).delay()
     log, spawns = tmp_path / "log", method == "spawn"
-    with start_worker(shop, log, "--concurrency=1", spawns=spawns, lease_s=LEASE_S) as worker:
+    jump = tmp_path / "jump"
+    with start_worker(shop, log, "--concurrency=1", spawns=spawns, clock_jump_file=jump) as worker:
         (failure,) = shop.client.get(shop.namespace, shop.wait_for_states(failed, "dead").id).failures
         assert f"started by {method}" in failure.log
         shop.wait_for_states(expected, "done")
@@ -277,7 +276,7 @@ def test_spawned_processes_behave_like_forked_ones(shop: Shop, tmp_path: Path, m
         # The paused main process cannot terminate its child.
         worker.send_signal(signal.SIGSTOP)
         shop.client.cancel(shop.namespace, shop.find_tasks(link.parent)[0].id)
-        time.sleep(LEASE_S)  # The child checks its task only after the first lease has ended.
+        jump.touch()  # The child checks its task only after the first lease has ended.
         path.with_name("continue").touch()
         wait_for(lambda: "Discarding the outcome" in log.read_text() or shop.find_tasks(link))
         assert not shop.find_tasks(link)

@@ -1,4 +1,4 @@
-"""Tests which settlements of a Celery worker wait for others to join their request."""
+"""Tests that a Celery worker extends its leases, and which of its settlements wait for others."""
 
 import time
 from contextlib import closing
@@ -7,7 +7,7 @@ from uuid import uuid4
 
 import pytest
 
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.contrib.celery import leases
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.proto import z4_pb2 as pb
@@ -15,6 +15,28 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
+
+
+def test_lease_of_a_prefetched_task_is_extended_repeatedly(cluster: TestCluster) -> None:
+    client, namespace = cluster.client, uuid4().hex
+    task_id = client.create(namespace)
+
+    def read_lease_end() -> Any:
+        return client.get(namespace, task_id, linearizable=True).lease_until
+
+    with (
+        closing(Cluster(f"z4://{cluster.address}")) as peer,
+        closing(leases.Leases(peer, UNREACHED_TIMEOUT_S)) as held,
+    ):
+        assert held.extension_interval_s == UNREACHED_TIMEOUT_S / 3
+        held.extension_interval_s = 0.05
+        request = pb.LeaseRequest(namespaces=[namespace], lease_ms=held.duration_ms, wait_ms=1_000)
+        (delivery,) = wait_for(lambda: peer.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries)
+        lease = held.hold(delivery, time.monotonic())
+        for _ in range(2):
+            end, expires_s = read_lease_end(), lease.expires_s
+            wait_for(lambda end=end: read_lease_end() > end, "an extension")
+            wait_for(lambda expires_s=expires_s: lease.expires_s > expires_s, "its confirmation")
 
 
 @pytest.mark.parametrize(

@@ -15,6 +15,7 @@ from django.db import connections, transaction
 from startup import query
 
 from z4sql.app import App
+from z4sql.client import current_attempt
 
 try:
     from django.tasks import task
@@ -32,6 +33,8 @@ def perform(action: str) -> list[object]:
         os._exit(1)
     elif action == "hang":
         query("default", "SELECT 1")
+        with open("hangs", "a") as hangs:
+            print(current_attempt().timeout, file=hangs)
         threading.Event().wait()
     elif action == "leave_atomic":
         for alias in connections:

@@ -4,9 +4,11 @@ import logging
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 
 from celery import Celery
+from celery.worker.request import Request
 
 from z4sql.app import App
 
@@ -32,6 +34,15 @@ def dispatch(action: str, path: str) -> None:
     export(action, path)
 
 
+class GatedRequest(Request):
+    """A request that blocks the worker's timers, including its time limit, until the task has logged."""
+
+    def on_accepted(self, *args: object, **kwargs: object) -> None:
+        super().on_accepted(*args, **kwargs)
+        while not Path(self.args[1]).exists() and self.time_limits[0]:
+            time.sleep(0.01)
+
+
 plain = app.task(name="export", process=True)(dispatch)
 encrypted = app.task(name="secret", process=True, encrypt=["action"])(export)
-celery.task(name="export", shared=False)(export)
+celery.task(name="export", shared=False, Request=GatedRequest)(export)

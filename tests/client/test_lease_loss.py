@@ -20,6 +20,7 @@ import pytest
 from tests.client.breaking_proxy import BreakingProxy
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, current_attempt
+from z4sql.client.lease_loss import _POLL_S
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -60,24 +61,33 @@ async def running(worker: Worker) -> AsyncIterator[None]:
 async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
-    ttl = timedelta(seconds=5)  # The lease must not expire before the lock is set.
     async with (
         AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as holder,
-        holder.keys.lease(ttl=ttl) as lease,
+        holder.keys.lease(ttl=SHORT) as lease,
+        asyncio.timeout(HANG_TIMEOUT_S),
     ):
-        await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
+        while True:
+            # As in an application, the lease may expire before the lock is set, until its next renewal.
+            lease.lost.clear()
+            with suppress(PreconditionFailed):
+                await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
+                break
+            await asyncio.sleep(0.01)
         waiting = asyncio.create_task(lease.lost.wait())
         proxy.drops_all = True
-        async with asyncio.timeout(HANG_TIMEOUT_S):
-            while True:
-                with suppress(PreconditionFailed):
-                    await rival.keys.set("lock", "rival", expected_version=0)
-                    break
-                await asyncio.sleep(0.01)
-        assert lease.lost.is_set() and waiting.done()
+        while True:
+            with suppress(PreconditionFailed):
+                await rival.keys.set("lock", "rival", expected_version=0)
+                break
+            await asyncio.sleep(0.01)
+        assert lease.lost.is_set()
+        await asyncio.sleep(_POLL_S)  # The timer of the waiting task precedes this one, even after a pause.
+        assert waiting.done()
         proxy.drops_all = False
         proxy.disconnect_all()
         await until(lambda: lease.lost.remaining_s() > 0)
+        deadline_s = lease.lost.deadline_s
+        await until(lambda: lease.lost.deadline_s > deadline_s, "another renewal")
         assert lease.lost.is_set(), "a renewal must not hide the loss"
         lease.lost.clear()
         await until(lambda: not lease.lost.is_set() or lease.lost.clear())

@@ -9,6 +9,7 @@ import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
 from tests.client.failing_addresses import failing_address
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import AsyncClient, Client, OutcomeUnknown, Unavailable
 from z4sql.client.connections.discovery import Discovery, Search
 from z4sql.client.errors import Code
@@ -63,10 +64,12 @@ async def test_timeout_applies_when_a_connected_peer_freezes(
     cluster: TestCluster, kind: type[Client | AsyncClient], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Discovery, "addresses", property(lambda self: self.endpoints))
-    timeout_s = 4
+    timeout_s = 2
     async with BreakingProxy(cluster.address) as proxy:
-        client = kind(proxy.address, rpc_timeout=timeout_s)
+        client = kind(proxy.address, rpc_timeout=HANG_TIMEOUT_S)
         await create(client)
+        # Only the calls that cannot succeed have a short timeout.
+        (client._inline if isinstance(client, Client) else client)._sender._timeout_s = timeout_s
         proxy.drops_all = True
         errors = await fail_concurrently(client, timeout_s)
         await close(client)

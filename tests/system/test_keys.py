@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.system.support.peers import FaultyCluster
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client import Client
 
@@ -28,6 +28,12 @@ ACTIVE_FLOWS = 500
 """The number of flows that one balancer has at a time."""
 LEASE_END_S = 15
 """A time after a failover by which a lease that is no longer renewed has expired, in seconds."""
+RUN_WITH_LONG_LEASE = f"""
+import runpy, sys
+from z4sql.client.resources.keys import AsyncKeys
+AsyncKeys.lease.__kwdefaults__["ttl"] = {UNREACHED_TIMEOUT_S}
+runpy.run_path(sys.argv.pop(1), run_name="__main__")
+"""
 
 
 class Report(NamedTuple):
@@ -42,11 +48,12 @@ class Report(NamedTuple):
 class Balancer:
     """A process that runs ``examples/balancer.py``."""
 
-    def __init__(self, name: str, endpoints: str, log: Path) -> None:
+    def __init__(self, name: str, endpoints: str, log: Path, has_long_lease: bool) -> None:
         self._log = log
+        python = [sys.executable, "-u", *(["-c", RUN_WITH_LONG_LEASE] if has_long_lease else [])]
         with log.open("wb") as output:
             self.process = subprocess.Popen(
-                [sys.executable, "-u", str(ROOT / "examples" / "balancer.py"), name, endpoints],
+                [*python, str(ROOT / "examples" / "balancer.py"), name, endpoints],
                 stdout=output,
                 stderr=output,
                 env={"PYTHONPATH": str(ROOT)},
@@ -72,9 +79,9 @@ class Balancer:
 
 
 @contextmanager
-def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]]:
+def balancers(cluster: LocalCluster, directory: Path, has_long_lease: bool) -> Iterator[list[Balancer]]:
     endpoints = ",".join(peer.service_address for peer in cluster.peers)
-    created = [Balancer(name, endpoints, directory / name) for name in "ab"]
+    created = [Balancer(name, endpoints, directory / name, has_long_lease) for name in "ab"]
     try:
         yield created
     finally:
@@ -83,19 +90,25 @@ def balancers(cluster: LocalCluster, directory: Path) -> Iterator[list[Balancer]
             one.process.wait()
 
 
-def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(tmp_path: Path) -> None:
+@pytest.mark.parametrize("has_long_lease", [True, pytest.param(False, marks=pytest.mark.scenario)])
+def test_balancers_share_flows_without_loss_when_a_peer_or_balancer_is_killed(
+    tmp_path: Path, has_long_lease: bool
+) -> None:
+    """With the default lease, a balancer that is paused for several seconds loses its flows."""
     with FaultyCluster(tmp_path) as cluster:
         cluster.form()
         with (
             Client([peer.service_address for peer in cluster.peers], rpc_timeout=HANG_TIMEOUT_S) as client,
-            balancers(cluster, tmp_path) as (first, second),
+            balancers(cluster, tmp_path, has_long_lease) as (first, second),
         ):
             wait_for(lambda: first.read_reports() and second.read_reports(), "the balancers to start")
             first.wait_for_flows()
             cluster.leader().kill()
-            first.wait_for_flows(min_reports=LEASE_END_S)
+            first.wait_for_flows(min_reports=0 if has_long_lease else LEASE_END_S)
             second.wait_for_flows()
             second.process.kill()
+            if has_long_lease:
+                assert client.keys.revoke_lease("balancer/b")
             wait_for(lambda: not any(client.keys.list("flows/b/")), "the killed balancer's flows to expire")
             wait_for(first.mirrors_only_own_flows, "the mirror to drop the expired flows")
             assert {report.lost for one in (first, second) for report in one.read_reports()} == {0}

@@ -12,7 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -148,7 +150,14 @@ def test_status_decides_the_outcome_whatever_the_body_is(server: Server) -> None
     assert {
         path: create_endpoint(f"http://{server.address}/{path}").post(TASK) for path in results
     } == results
-    assert create_endpoint(f"http://{server.address}/drip", "--request-timeout", "4s").post(TASK) == b""
+
+
+def test_request_timeout_cuts_off_a_slow_body(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client's clock advances by a minute whenever it is read."""
+    monkeypatch.setattr(
+        "z4sql.cli.tasks.http_client.time", SimpleNamespace(monotonic=count(step=60).__next__)
+    )
+    assert create_endpoint(f"http://{server.address}/drip", "--request-timeout", "5m").post(TASK) == b""
 
 
 @pytest.mark.parametrize("path", ["loop", "away"])

@@ -28,6 +28,7 @@ import uvloop
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host, HostConfig
+from raftcore.host.members import _CatchUpTracker
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.rocks_machine import RocksMachine
 
@@ -40,6 +41,7 @@ class Driver:
     def __init__(self, name: str, address: str, directory: Path) -> None:
         self.machines: list[DictMachine | RocksMachine] = []
         self.directory = directory
+        self.add_timeout: asyncio.Timeout | None = None
         config = HostConfig(
             name=name,
             address=address,
@@ -136,6 +138,27 @@ class Driver:
 
     async def begin_add(self, name, address, timeout_s):
         self.adding = asyncio.create_task(self.host.add_member(name, address, timeout_s))
+
+    async def watch_add_timeout(self):
+        """Record the timeout of each later addition, for `add_deadline` and `shorten_add_timeout`."""
+        extend = _CatchUpTracker.extend_timeout
+
+        def record(tracker, timeout, timeout_s):
+            if timeout is not self.add_timeout:
+                self.add_timeout, self.add_timeout_s = timeout, timeout_s
+            extend(tracker, timeout, self.add_timeout_s)
+
+        _CatchUpTracker.extend_timeout = record
+
+    async def add_deadline(self):
+        return self.add_timeout and self.add_timeout.when()
+
+    async def shorten_add_timeout(self, timeout_s):
+        self.add_timeout_s = timeout_s
+        self.add_timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+
+    async def limit_snapshots(self, bytes_per_s):
+        object.__setattr__(self.host.config, "snapshot_bytes_per_s", bytes_per_s)
 
     async def added(self):
         """Wait for the operation started by `begin_add`, and return the new member's node ID."""

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from tests.raftcore.host.peers import CallFailed, Peer, leader_of
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 
 pytestmark = pytest.mark.system
 
@@ -309,19 +309,26 @@ async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int
 @pytest.mark.failover
 async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(peers: list[Peer]) -> None:
     leader, newcomer = peers[:2]
-    await with_a_slow_snapshot(leader, newcomer, bytes_per_s=2 << 20)
-    await leader.call("begin_add", "peer2", newcomer.address, 3.0)
-    await sent(leader, 1 << 20)
+    await with_a_slow_snapshot(leader, newcomer, bytes_per_s=256 << 10)
+    await leader.call("watch_add_timeout")
+    await leader.call("begin_add", "peer2", newcomer.address, UNREACHED_TIMEOUT_S)
+    await sent(leader, 1)
+    # From now on, only the transfer of the snapshot can postpone the deadline.
+    deadlines_s = set()
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(deadlines_s - {None}) < 2:
+            deadlines_s.add(await leader.call("add_deadline"))
+            await asyncio.sleep(0.02)
     assert (await leader.call("status"))["members"] == ["peer1", "peer2"]
     newcomer.process.send_signal(signal.SIGSTOP)
+    await leader.call("shorten_add_timeout", 0.5)
     await leader.until(lambda status: status["members"] == ["peer1"])
-    with pytest.raises(CallFailed, match="peer2 .* made no progress for 3.0 s"):
+    with pytest.raises(CallFailed, match="peer2 .* made no progress"):
         await leader.call("added")
     await write(leader, 0, 10)
+    await leader.call("limit_snapshots", 128 << 20)
     newcomer.process.send_signal(signal.SIGCONT)
-    started = asyncio.get_running_loop().time()
-    await leader.call("add", "peer2", newcomer.address, 3.0)
-    assert asyncio.get_running_loop().time() - started > 4, "the snapshot was to take six seconds"
+    await leader.call("add", "peer2", newcomer.address, HANG_TIMEOUT_S)
     assert (await leader.call("status"))["voters"] == ["peer1", "peer2"]
     await assert_same_digest(peers[:2])
 

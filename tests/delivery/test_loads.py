@@ -77,14 +77,14 @@ def test_equal_batches_through_a_follower_are_each_created(cluster: LocalCluster
 
 
 def test_stalled_consumer_does_not_block_others(cluster: LocalCluster) -> None:
-    namespace, number = "slow", 200
+    namespace, number, lease_ms = "slow", 200, 6_000
     with (
         grpc.insecure_channel(cluster.peers[0].service_address) as stuck_channel,
         grpc.insecure_channel(cluster.peers[0].service_address) as channel,
     ):
         create_many(channel, [pb.CreateTaskRequest(namespace=namespace, payload=b"x" * 200_000)] * number)
-        expires_s = time.monotonic() + 6
-        stuck = StuckConsumer(stuck_channel, namespace, credit=150, lease_ms=6_000)
+        expires_s = time.monotonic() + lease_ms / 1_000
+        stuck = StuckConsumer(stuck_channel, namespace, credit=150, lease_ms=lease_ms)
         held = f'z4_tasks{{state="leased",task_namespace="{namespace}"}}'
         wait_for(
             lambda: (

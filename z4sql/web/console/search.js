@@ -70,7 +70,7 @@ export const SEARCHED_FIELDS =
   "Plain text must equal a whole argument value, task name, metadata value, request ID, unique key, group, limit key, batch or worker, or be part of the last error. In key:value, the key is a metadata key. To find an argument, enter only its value.";
 
 // Match a value of the arguments or the metadata. The column `keywords` has both, but only in lowercase.
-function matchValue({ text, before, after, isPartial, pattern }, isQuoted) {
+function matchValue({ text, before = "", after = "", isPartial = false, pattern = "" }, isQuoted) {
   const encoded = JSON.stringify(text).slice(1, -1),
     keyword = ["LOWER(?) MEMBER OF (keywords)", [text]];
   if (isQuoted)

@@ -51,7 +51,7 @@ def atoms(alias: str) -> st.SearchStrategy[str]:
         st.builds(lambda n: f"{alias}.metadata->>'$.n' IN ('{n}')", st.integers(-7, 7)),
         st.builds(lambda hour: f"HOUR({alias}.deliver_at) >= {hour}", st.integers(0, 23)),
         st.builds(lambda at: f"{alias}.id = '@{at}'", st.integers(0, 38)),
-        st.sampled_from(["NULL", "1 = 1", f"{alias}.lease_owner IS NULL", f"{alias}.last_error = 'x'"]),
+        st.sampled_from(["NULL", "1 = 1", f"{alias}.finished_at IS NULL", f"{alias}.last_error = 'x'"]),
         oddly_bounding(alias),
     )
 
@@ -150,7 +150,7 @@ def queries(draw: st.DrawFn) -> str:
         f"SELECT id FROM tasks x WHERE {x} ORDER BY {order} {limit}",
         f"SELECT COUNT(*), MIN(deliver_at), MAX(deliver_at) FROM tasks x WHERE {x}",
         f"SELECT COUNT(*), MAX(x.deliver_at) FROM tasks x WHERE {where}",
-        "SELECT id, n FROM (SELECT id, namespace, deliver_at, metadata, metadata->>'$.n' AS n, lease_owner, "
+        "SELECT id, n FROM (SELECT id, namespace, deliver_at, metadata, metadata->>'$.n' AS n, finished_at, "
         f"last_error FROM tasks) x WHERE {renamed}",
         f"SELECT x.id FROM (SELECT * FROM tasks UNION ALL SELECT * FROM tasks) x WHERE {renamed}",
         f"WITH c AS (SELECT * FROM tasks x WHERE {x}) SELECT c.id, d.id FROM c JOIN c d USING (deliver_at)",

@@ -164,9 +164,9 @@ def test_demo_loads_the_documented_number_of_flights(terminal: Terminal) -> None
     assert f"load {count:,} flights" in MAKE
 
 
-def test_make_test_would_run_lint_and_tests(tmp_path: Path) -> None:
+def test_make_test_would_run_the_tests_without_lint(tmp_path: Path) -> None:
     output = Terminal(tmp_path).run(f"{MAKE_TEST} --dry-run -C {ROOT}")
-    assert all(f"bin/{program}" in output for program in ("ruff", "mypy", "pytest"))
+    assert [program for program in ("ruff", "mypy", "pytest") if f"bin/{program}" in output] == ["pytest"]
 
 
 def test_readme_and_decisions_are_short() -> None:

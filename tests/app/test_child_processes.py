@@ -117,10 +117,11 @@ def test_children_share_no_descriptor_and_survive_the_end_of_each_other(host: Ho
 
     (host.directory / "task.child").write_text("wait")
     tasks = [host.enqueue("child_function") for _ in range(2)]
+    arguments = (*COMMAND, "staged", "--concurrency=2", "--only=child_function")
     # The worker has inheritable descriptors, as it would under socket activation.
     launch = (
         "import os, sys; [os.set_inheritable(end, True) for end in os.pipe()]; "
-        f"os.execv(sys.executable, [sys.executable, *{STAGED}, '--concurrency=2', '--only=child_function'])"
+        f"os.execv(sys.executable, [sys.executable, *{arguments}])"
     )
     with host.run("-c", launch) as worker:
         wait_for(lambda: host.count_stage("task") == 2)
@@ -288,7 +289,7 @@ def test_reloading_django_worker_imports_task_modules_before_a_child_gets_a_task
 def test_pool_grows_to_the_concurrency(host: Host) -> None:
     (host.directory / "task.child").write_text("wait")
     tasks = [host.enqueue("child_coroutine") for _ in range(4)]
-    with host.run(*STAGED, "--only", "child_coroutine", "--concurrency=3"):
+    with host.run(*COMMAND, "staged", "--only", "child_coroutine", "--concurrency=3"):
         wait_for(lambda: host.count_stage("task") == 3)
         assert Counter(host.get(task).state for task in tasks) == {"leased": 3, "scheduled": 1}
         (host.directory / "task.child").unlink()

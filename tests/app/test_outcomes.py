@@ -114,9 +114,16 @@ def test_repeated_delivery_after_a_timeout_stores_no_other_failure(host: Observe
     if not host.kind.startswith("django"):
         pytest.skip("only Django's worker has its own limit of one attempt")
     task = host.start("timeout")
-    host.client.namespaces.set(task[0], attempt_timeout=1, max_attempts=2, min_backoff=0.01)
+    day_s = 86_400
+    host.client.namespaces.set(
+        task[0], attempt_timeout=1, max_attempts=2, min_backoff=day_s, max_backoff=day_s
+    )
+    wait_for(lambda: host.get(task).state == "scheduled", "the timeout")
+    # Only the first delivery may time out, however long the second one takes.
+    host.client.namespaces.set(task[0], attempt_timeout=HANG_TIMEOUT_S)
+    host.client.run_now(*task)
     stored = wait_for(lambda: (found := host.get(task)).state == "dead" and found, "the task to be dead")
-    host.client.namespaces.set(task[0], attempt_timeout=HANG_TIMEOUT_S, max_attempts=1)
+    host.client.namespaces.set(task[0], max_attempts=1)
     assert [failure.error_type for failure in stored.failures] == ["Timeout"]
     assert "run_attempt" not in stored.traceback
     wait_for(lambda: len(host.find("log", task, "task_finished")) == 2, "the end of both deliveries")

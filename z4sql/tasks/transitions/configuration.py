@@ -110,7 +110,8 @@ def set_limit(tables: Tables, limit: pb.SetLimit) -> None:
     sets_limit = bool(limit.rate_limit or limit.burst) or (
         limit.HasField("max_concurrency") and limit.max_concurrency >= 0
     )
-    check_records(tables, ns_prefix, sets_limit and not tables.lanes.is_counted(ns_prefix, name))
+    adds_record = sets_limit and not tables.lanes.is_counted(ns_prefix, name)
+    check_records(tables, ns_prefix, 1 if adds_record else 0)
     tables.namespaces.ensure_exist(tables.batch, {ns_prefix}, tables.now.monotonic_us)
     before = tables.lanes.read_limits(ns_prefix, name)
     tables.lanes.set_limits(

@@ -38,7 +38,7 @@ from z4sql.client import (
     Worker,
     current_attempt,
 )
-from z4sql.client.model import BatchResult
+from z4sql.model import BatchResult
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.formats.keys import SEQUENCE_BITS

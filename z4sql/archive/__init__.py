@@ -4,5 +4,5 @@ The ``archiver`` module implements ``z4 archive`` as an ordinary client of the c
 stores plain Parquet files, and ``delta`` stores a Delta Lake table. ``parquet`` defines the file schema, and
 ``paths`` defines which files belong to a namespace. ``reader`` finds the files for SQL queries.
 
-This package may import `z4sql.client` and any package that `z4sql.client` may import.
+Only ``archiver`` may import `z4sql.client`, because the peer and the SQL process use the other modules.
 """

@@ -34,8 +34,8 @@ from typing import Final
 from z4sql.archive.destination import AFTER_KEY, CLUSTER_KEY, ArchiveError, Destination
 from z4sql.archive.parquet import ParquetWriter
 from z4sql.archive.paths import DAY_PREFIX, PART_SUFFIX, format_folder_name, is_partial_file
-from z4sql.client import Task
 from z4sql.client.connections.connection import ClusterConnection
+from z4sql.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.urls import strip_credentials

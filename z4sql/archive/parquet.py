@@ -10,7 +10,7 @@ from typing import Any, Final
 import pyarrow as pa
 import pyarrow.parquet
 
-from z4sql.client import Task
+from z4sql.model import Task
 from z4sql.proto.fields import TASK_FIELDS, FieldType, format_json_list, format_json_object
 
 _TIMESTAMP: Final = pa.timestamp("us", "UTC")

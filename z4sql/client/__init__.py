@@ -7,8 +7,8 @@ which finds the leader and retries. Names are imported on first use, so a progra
 with `Client` loads neither gRPC nor the worker.
 
 This package is also distributed without the server, as ``z4sql-client``. It may therefore import only
-`z4sql.patterns`, `z4sql.proto`, `z4sql.urls`, `z4sql.versions`, grpcio, protobuf, pydantic for typed values
-and, if it is installed, OpenTelemetry.
+`z4sql.model`, `z4sql.patterns`, `z4sql.proto`, `z4sql.urls`, `z4sql.versions`, grpcio, protobuf, pydantic for
+typed values and, if it is installed, OpenTelemetry.
 
 Importing this package sets ``GRPC_ENABLE_FORK_SUPPORT=0`` in the environment unless the variable is set.
 """
@@ -51,18 +51,7 @@ if TYPE_CHECKING:
         WaitTimeout,
         Z4Error,
     )
-    from z4sql.client.model import (
-        BatchResult,
-        ConnectedConsumer,
-        Failure,
-        KeyChange,
-        Limit,
-        Namespace,
-        NewTask,
-        Step,
-        Task,
-        TaskEvent,
-    )
+    from z4sql.client.model import KeyChange, Limit, NewTask
     from z4sql.client.resources.keys import Key, KeyLease, Mirror
     from z4sql.client.resources.quotas import Quota
     from z4sql.client.resources.schedules import Schedule, ScheduleOutcome
@@ -70,6 +59,7 @@ if TYPE_CHECKING:
     from z4sql.client.workers.attempts import Attempt, current_attempt
     from z4sql.client.workers.tracing import current_traceparent
     from z4sql.client.workers.worker import Worker
+    from z4sql.model import BatchResult, ConnectedConsumer, Failure, Namespace, Step, Task, TaskEvent
     from z4sql.proto.fields import BulkChange, CatchUp, OnExisting, Overlap, TaskState
 
 __all__ = [
@@ -147,7 +137,7 @@ _MODULES = (
         "workers.worker",
     ),
 )
-"""The modules that define the public names. The slow ones come last, so that they load only if needed."""
+"""The modules that provide the public names. The slow ones come last, so that they load only if needed."""
 
 if not TYPE_CHECKING:  # Type checkers must still report unknown names.
 

@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from z4sql.client.connections.connection import BulkCall, ClusterConnection, R
 from z4sql.client.errors import InvalidArgument, NotFound
-from z4sql.client.model import Task
+from z4sql.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_CHANGED_IDS
 from z4sql.proto.rpcs import Rpc

@@ -6,15 +6,15 @@ import re
 from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
-from z4sql.client.serialization.results import read_unstored_reason
 from z4sql.diagnostics.evidence import OpenLease, SameCause
 from z4sql.diagnostics.frameworks import find_time_limit, is_celery
 from z4sql.diagnostics.wording import format_count, format_time
+from z4sql.model import read_unstored_reason
 from z4sql.proto.failures import ErrorKind, ReasonKind, find_last_call
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Failure, Task, TaskEvent
+    from z4sql.model import Failure, Task, TaskEvent
 
 _SLEEP_SIGNATURE: Final = re.compile(r" #\S{22}$")
 _INTERRUPTION_TYPES: Final = ("Timeout", "WorkerLost")

@@ -6,7 +6,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Task
+    from z4sql.model import Task
 
 
 class OpenLease(NamedTuple):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from z4sql.proto.failures import CELERY_STARTED, ErrorKind, classify
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Task
+    from z4sql.model import Task
 
 _TIME_LIMITS: Final = re.compile(rb'"timelimit": \[(?:null, )?(\d{1,9}(?:\.\d{1,9})?)[,\]]')
 _EXPIRES: Final = re.compile(rb'"expires": "([\d:.T-]{19,26}[+-]\d\d:\d\d)"')

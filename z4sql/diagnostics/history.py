@@ -13,7 +13,7 @@ from z4sql.tasks.formats.keys import parse_id
 from z4sql.times import format_duration, to_datetime
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Namespace, Task, TaskEvent
+    from z4sql.model import Namespace, Task, TaskEvent
 
 _MIN_DELAY: Final = timedelta(seconds=1)
 _MIN_SHARE: Final = 0.2

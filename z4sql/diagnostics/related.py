@@ -15,7 +15,7 @@ from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
-    from z4sql.client.model import Task
+    from z4sql.model import Task
 
 _MAX_ARGUMENT_CHARACTERS: Final = 60
 _MAX_PARSED_BYTES: Final = 16 << 10

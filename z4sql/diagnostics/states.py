@@ -30,7 +30,7 @@ from z4sql.proto.failures import ErrorKind
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
-    from z4sql.client.model import ConnectedConsumer, Namespace, Task
+    from z4sql.model import ConnectedConsumer, Namespace, Task
 
 _LATE_THRESHOLD: Final = timedelta(seconds=1)
 

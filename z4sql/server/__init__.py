@@ -3,7 +3,7 @@
 `main.run` is the entry point. `Settings` holds the configuration, `Security` loads users and certificates,
 `wiring` creates the other components, and `Peer` starts and stops them.
 
-This package may import every other package except `z4sql.testing` and `z4sql.cli`.
+Neither this package nor those that it uses may import `z4sql.client`, `z4sql.app` or `z4sql.contrib`.
 """
 
 import z4sql.grpc_defaults  # noqa: F401

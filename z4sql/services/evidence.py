@@ -15,8 +15,8 @@ from itertools import islice
 from typing import Final
 
 from z4sql.access.users import Grant
-from z4sql.client.model import Task
 from z4sql.diagnostics.evidence import Evidence, OpenLease, SameCause
+from z4sql.model import Task
 from z4sql.patterns import matches_pattern
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import Extra

@@ -42,7 +42,7 @@ from tests.tasks.audit import audit
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
 from z4sql.client import AsyncClient
-from z4sql.client.model import Task
+from z4sql.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.machine import TaskMachine

@@ -12,9 +12,10 @@ from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.consumer.stalls import STALL_S, StallDetector
 from z4sql.client.errors import MAX_DELAY_S, PublicText, format_error, invalid
 from z4sql.client.lease_loss import SAFE_FRACTION, LeaseLoss, lease_clock_s
-from z4sql.client.model import Task, encode_result, to_lease_ms, to_ms
+from z4sql.client.model import encode_result, to_lease_ms, to_ms
 from z4sql.client.runtime.worker_log import log
 from z4sql.client.serialization.equality import is_plain
+from z4sql.model import Task
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ERROR_KINDS, NO_REPORT, ErrorKind, FailureReport, ReasonKind
 from z4sql.proto.fields import MAX_PROGRESS_BYTES, find_step_name_problem

@@ -15,15 +15,14 @@ from z4sql.client.errors import (
 )
 from z4sql.client.model import (
     ARGUMENT_NAMES,
-    ConnectedConsumer,
     Limit,
-    Namespace,
     build_message,
     encode_duration,
     encode_limit,
     set_timestamp,
     to_timeout_s,
 )
+from z4sql.model import ConnectedConsumer, Namespace
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import SETTINGS
 from z4sql.proto.rpcs import Rpc

@@ -10,7 +10,8 @@ from datetime import date, datetime, timedelta
 from typing import Literal, cast
 
 from z4sql.client.connections.connection import ClusterConnection
-from z4sql.client.model import build_message, to_datetime, to_ms
+from z4sql.client.model import build_message, to_ms
+from z4sql.model import to_datetime
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import CatchUp, Overlap, TaskState
 from z4sql.proto.rpcs import Rpc

@@ -14,11 +14,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 from z4sql.client.consumer.leases import AsyncDelivery, TimedOut, encode_progress
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import PublicText
-from z4sql.client.model import Task
 from z4sql.client.runtime.loops import find_running_loop
 from z4sql.client.workers.attempt_logs import AttemptLog
 from z4sql.client.workers.concealment import conceal_error
 from z4sql.client.workers.steps import StepCipher, StepRunner, StepSink
+from z4sql.model import Task
 
 P = ParamSpec("P")
 T = TypeVar("T")

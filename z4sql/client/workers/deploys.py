@@ -11,8 +11,8 @@ from typing import Final
 
 from z4sql.client.client import Client
 from z4sql.client.errors import AccessDenied, PublicText, Snooze, Z4Error
-from z4sql.client.model import Task
 from z4sql.client.runtime.worker_log import log
+from z4sql.model import Task
 from z4sql.patterns import is_pattern
 from z4sql.proto.fields import INCOMPATIBLE_PREFIX
 

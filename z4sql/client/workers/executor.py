@@ -30,7 +30,7 @@ from typing import Any, Final
 from z4sql.client.consumer.leases import AsyncDelivery, TimedOut
 from z4sql.client.consumer.progress import ProgressSink
 from z4sql.client.errors import Dead, InvalidArgument, PublicText, Snooze, format_error
-from z4sql.client.model import Task, encode_result
+from z4sql.client.model import encode_result
 from z4sql.client.runtime.hook_checks import is_async, is_generator
 from z4sql.client.runtime.origins import Parent, running_parent
 from z4sql.client.runtime.worker_log import log
@@ -56,6 +56,7 @@ from z4sql.client.workers.failures import (
 from z4sql.client.workers.outcomes import AttemptOutcome
 from z4sql.client.workers.steps import StepSink
 from z4sql.client.workers.tracing import HandlerSpan
+from z4sql.model import Task
 from z4sql.proto.failures import NO_REPORT, FailureReport
 
 _GENERATORS: Final = (GeneratorType, AsyncGeneratorType)

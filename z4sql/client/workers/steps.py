@@ -25,9 +25,10 @@ from typing import Any, Final, NamedTuple, NoReturn, Protocol
 from z4sql.client.consumer.leases import INTERRUPTED, AsyncDelivery
 from z4sql.client.consumer.outbox import Outbox, Outcome
 from z4sql.client.errors import MAX_DELAY_S, Dead, HandlerVerdict, PublicText, Snooze, Z4Error, flatten_errors
-from z4sql.client.model import Task, to_timedelta
+from z4sql.client.model import to_timedelta
 from z4sql.client.serialization.serializer import Serializer, build_result_serializer
 from z4sql.client.workers.deploys import postpone_incompatible
+from z4sql.model import Task
 from z4sql.proto.fields import ANNOTATION_ENDINGS, find_step_excess, find_step_name_problem
 
 STEP_NOTE_PREFIX: Final = "in step "

@@ -13,9 +13,9 @@ from datetime import timedelta
 from typing import Final
 
 from z4sql.client.errors import HandlerVerdict, format_error
-from z4sql.client.model import Task
 from z4sql.client.runtime.worker_log import log
 from z4sql.client.workers.attempts import running_attempt
+from z4sql.model import Task
 from z4sql.proto.failures import NO_REPORT, FailureReport
 
 try:

@@ -276,7 +276,7 @@ class Show:
             pattern = cursor.string()
             cursor.end()
             conditions.append(f"{listing.tested_column} LIKE {self._source.written(at)}")
-            return listing.select(conditions, first_header and f"{first_header} ({pattern})")
+            return listing.select(conditions, f"{first_header} ({pattern})" if first_header else "")
         listed = listing.select(conditions, first_header)
         if not cursor.accept("WHERE"):
             cursor.end()

@@ -23,6 +23,7 @@ with atheris.instrument_imports(include=["z4sql.sql.binder", "z4sql.sql.planner"
     from z4sql.sql.catalog.catalog import Z4Catalog
     from z4sql.sql.context import StatementContext
     from z4sql.sql.errors import SqlError
+    from z4sql.sql.executor.task_lowering import TaskLowering
     from z4sql.sql.lowering.statement import lower
     from z4sql.sql.parser.grammar import parse
     from z4sql.sql.planner.planner import Planner
@@ -49,7 +50,7 @@ def run_input(data: bytes) -> None:
     with suppress(SqlError, RecursionError):
         Planner(bound, text, context).plan()
     with suppress(SqlError, RecursionError):
-        _check(lower(bound, context).sql)
+        _check(lower(bound, TaskLowering(context)).sql)
 
 
 def _check(sql: str) -> None:

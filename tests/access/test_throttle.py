@@ -106,8 +106,8 @@ async def log_in_sql(stack: AsyncExitStack, port: int, user: bytes, password: by
 
 
 async def test_change_user_shares_the_throttle_of_logins(tmp_path: Path) -> None:
-    users, settings = create_book(tmp_path, "ann", "bob").by_name, WireSettings(failed_login_pause_s=3_600)
-    async with serving(users=users, settings=settings) as (port, _), AsyncExitStack() as stack:
+    users = create_book(tmp_path, "ann", "bob").by_name
+    async with serving(users=users, first_delay_s=3_600) as (port, _), AsyncExitStack() as stack:
 
         async def change_to_ann(password: bytes) -> int:
             client = await stack.enter_async_context(raw(port))
@@ -126,8 +126,8 @@ async def test_throttled_login_frees_its_connection_when_the_client_disconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(throttle, "MAX_WAIT_S", 7_200)
-    settings = WireSettings(failed_login_pause_s=3_600, login_timeout_s=3_600)
-    async with serving(users=create_book(tmp_path, "ann").by_name, settings=settings) as (port, front):
+    users, settings = create_book(tmp_path, "ann").by_name, WireSettings(login_timeout_s=3_600)
+    async with serving(users=users, settings=settings, first_delay_s=3_600) as (port, front):
         async with AsyncExitStack() as stack:
             assert await log_in_sql(stack, port, b"ann", b"guess") == 1045
         for _ in range(20):

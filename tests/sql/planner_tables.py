@@ -38,6 +38,7 @@ TASKS = TableDefinition(
         ColumnDefinition("payload_json", SqlType(Kind.JSON), "json"),
     ),
     bounded=True,
+    has_flat_json=True,
     aliases={"queue": "namespace"},
 )
 NAMESPACES = TableDefinition(

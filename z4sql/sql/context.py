@@ -11,8 +11,7 @@ from datetime import UTC, tzinfo
 from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
-from z4sql.access.users import EVERYTHING, Grant
-from z4sql.sql.options import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
+from z4sql.sql.defaults import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
 from z4sql.sql.values.types import Collation, TableDefinition
 
 
@@ -40,7 +39,7 @@ class ResourceLimits:
     select_limit: int | None = None
     """Maximum rows returned by a query that has no LIMIT clause. None means no limit, and 0 means no rows."""
     preview_rows: int = 0
-    """The largest value of LIMIT plus OFFSET that is allowed in a query that reads tasks without a filter."""
+    """The largest value of LIMIT plus OFFSET that is allowed in a query that reads a table without bounds."""
 
 
 class ReplicaPosition(Protocol):
@@ -64,6 +63,28 @@ class FixedPosition(NamedTuple):
 
 
 NO_REPLICA: Final = FixedPosition()
+
+
+class Grant(Protocol):
+    """The values of `TableDefinition.grant_column` whose rows a user may read."""
+
+    @property
+    def patterns(self) -> tuple[str, ...]: ...
+
+    @property
+    def everything(self) -> bool: ...
+
+    def allows(self, value: str, /) -> bool: ...
+
+
+class _FullGrant:
+    patterns, everything = ("*",), True
+
+    def allows(self, _: str) -> bool:
+        return True
+
+
+EVERYTHING: Final[Grant] = _FullGrant()
 
 
 @dataclass(slots=True, frozen=True)
@@ -94,7 +115,7 @@ class StatementContext:
     limits: ResourceLimits = ResourceLimits()
     consistency: Consistency = Consistency.LOCAL
     grant: Grant = EVERYTHING
-    """The user's permissions, which determine the namespaces that are visible."""
+    """The user's permissions, which determine the rows that are visible."""
     position: ReplicaPosition = NO_REPLICA
 
 
@@ -104,7 +125,7 @@ class Catalog(Protocol):
     def databases(self) -> list[str]: ...
 
     def table(self, database: str, name: str) -> TableDefinition | None:
-        """Return the table with this name or alias (such as ``task`` for ``tasks``), or None.
+        """Return the table with this name or alias, or None.
 
         Names are case-insensitive.
         """

@@ -9,6 +9,7 @@ from typing import Final, Self
 
 from z4sql.access.tls import TlsFiles
 from z4sql.runtime.budget import MAX_DEFAULT_BUDGET_BYTES, MAX_DEFAULT_QUERY_BYTES, CacheSizes
+from z4sql.sql.defaults import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
 
 OPTIONS_VARIABLE: Final = "Z4_SQL_PROCESS_OPTIONS"
 """The environment variable that holds the encoded `ProcessOptions`.
@@ -16,9 +17,7 @@ OPTIONS_VARIABLE: Final = "Z4_SQL_PROCESS_OPTIONS"
 They may contain credentials, so they are not passed on the command line, which other users can read.
 """
 DEFAULT_RECENT_HOURS: Final = 24
-DEFAULT_TIMEOUT_MS: Final = 30_000
 MAX_TIMEOUT_MS: Final = 3_600_000
-DEFAULT_MAX_SCANNED_ROWS: Final = 20_000_000
 _DEFAULT_CACHES: Final = CacheSizes.of(MAX_DEFAULT_BUDGET_BYTES)
 
 

@@ -36,7 +36,7 @@ class SqlQueries:
     """A client for the JSON socket of the SQL process.
 
     `json_socket` is the path of the socket, or None if SQL is disabled on this peer.
-    `z4sql.sql.wire.json_queries` describes the protocol.
+    `z4sql.sql.json_queries` describes the protocol.
     """
 
     def __init__(self, json_socket: Path | None, guard: Guard | None, bodies: BodyReader) -> None:

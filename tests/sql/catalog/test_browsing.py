@@ -20,7 +20,6 @@ from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.help_topics import find_help_topics
 from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.sql.wire.server import WireServer
@@ -224,7 +223,7 @@ async def test_help_describes_every_table_and_column(server: Server) -> None:
         " WHERE table_schema = 'z4' GROUP BY 1"
     )
     for name, comment in (*comments, ("explanation", "Why the task failed"), ("all_tasks", "explanation")):
-        (topic,) = find_help_topics(Z4Catalog(), name)
+        (topic,) = Z4Catalog().find_help_topics(name)
         assert topic.name == name and comment in topic.description
     ((_, _, example),) = await server.rows("HELP 'Explanation'")
     assert "explanation" in [column[0] for column in (await server.run(example))[0]]

@@ -17,6 +17,7 @@ SYSTEM = [table for database in CATALOG.databases() if database != "z4" for tabl
 
 class View:
     user = "o'neil"
+    database = "z4"
 
     def processes(self) -> Sequence[ConnectionInfo]:
         return [ConnectionInfo(3, "root", "h:1", "z4", "Query", 2.5, "SELECT 1")]

@@ -53,7 +53,7 @@ def served() -> Iterator[tuple[int, FixedFront]]:
 
 @pytest.fixture
 def guarded() -> Iterator[int]:
-    with serving_in_thread(users=USERS, settings=WireSettings(failed_login_pause_s=0)) as (port, _):
+    with serving_in_thread(users=USERS) as (port, _):
         yield port
 
 
@@ -310,7 +310,7 @@ def test_multi_packet_statements_arrive_whole(served: tuple[int, FixedFront], pu
 
 @pytest.mark.parametrize("library", [asyncio, uvloop], ids=["asyncio", "uvloop"])
 def test_tls_logins_stream_and_cancel_on_either_loop(tmp_path: Path, library: Any) -> None:
-    settings = WireSettings(tls=server_tls(tmp_path), tls_required=True, failed_login_pause_s=0)
+    settings = WireSettings(tls=server_tls(tmp_path), tls_required=True)
     insecure = ssl.create_default_context()
     insecure.check_hostname = False
     insecure.verify_mode = ssl.CERT_NONE

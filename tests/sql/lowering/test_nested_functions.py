@@ -12,6 +12,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
+from z4sql.sql.executor.task_lowering import TaskLowering
 from z4sql.sql.lowering.functions.registry import all_functions
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
@@ -39,7 +40,7 @@ def length(nested: str, column: str, depth: int) -> int:
     for _ in range(depth):
         expression = nested.format(expression)
     text = f"SELECT {expression} FROM tasks"
-    return len(lower(bind(parse(text), Z4Catalog(), "z4"), StatementContext(NOW_US)).sql)
+    return len(lower(bind(parse(text), Z4Catalog(), "z4"), TaskLowering(StatementContext(NOW_US))).sql)
 
 
 @pytest.mark.parametrize("column", ["id", "deliver_at"])

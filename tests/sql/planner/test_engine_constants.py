@@ -13,10 +13,10 @@ from sqlglot import exp
 
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import run_query
+from z4sql.sql.binder.fold import ConstantFolder, DateTime, Null, Number, Text
 from z4sql.sql.context import StatementContext
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.parser.grammar import parse
-from z4sql.sql.planner.fold import ConstantFolder, DateTime, Null, Number, Text
 from z4sql.sql.values.temporal import EPOCH
 
 EXPRESSIONS = [
@@ -68,7 +68,7 @@ async def test_folded_constants_match_the_engine(service: QueryService, zone: tz
         select = parse(f"SELECT {expression}")
         assert isinstance(select, exp.Select)
         folder = ConstantFolder(context)
-        folded = folder.fold(select.expressions[0])
+        folded = folder.fold_without_engine(select.expressions[0])
         assert folded is not None and not isinstance(folded, Null), expression
         moment = isinstance(folded, (DateTime, Text))
         selected = f"CAST({expression} AS DATETIME(6))" if moment else expression

@@ -23,6 +23,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.context import StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.sql.executor.task_lowering import TaskLowering
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.temporal import transitions
@@ -72,7 +73,7 @@ def evaluate_condition(select: str, at: list[int], zone: tzinfo) -> list[object]
 
     Each task's ``id`` is its index in ``at``.
     """
-    lowered = lower(bind(parse(select), Tables(), "z4"), StatementContext(NOW_US, zone))
+    lowered = lower(bind(parse(select), Tables(), "z4"), TaskLowering(StatementContext(NOW_US, zone)))
     table = pa.table(
         {
             "namespace": ["a"] * len(at),

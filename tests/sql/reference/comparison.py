@@ -18,6 +18,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.context import Catalog, StatementContext
 from z4sql.sql.engine.engine import Engine
 from z4sql.sql.errors import SqlError
+from z4sql.sql.executor.task_lowering import TaskLowering
 from z4sql.sql.lowering.statement import Lowered, lower
 from z4sql.sql.parser.grammar import parse
 from z4sql.sql.values.text_encoding import render_text
@@ -129,7 +130,7 @@ class Z4Runner:
             return "error"
 
     def _rows(self, sql: str) -> list[Row]:
-        lowered = lower(bind(parse(sql), self.catalog, self.context.database), self.context)
+        lowered = lower(bind(parse(sql), self.catalog, self.context.database), TaskLowering(self.context))
         self.headers = lowered.columns
         return printed_rows(self._engine, self._table, lowered)
 

@@ -19,8 +19,8 @@ import pytest
 from tests.sql.front_driver import NOW_US
 from tests.sql.reference.reference_server import ReferenceServer
 from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled_machine, statements
-from z4sql.sql.catalog.catalog import SYSTEM_TABLES
 from z4sql.sql.catalog.z4_tables import TASKS
+from z4sql.sql.dictionary.catalog import SYSTEM_TABLES
 from z4sql.sql.statements.frontend import Front
 
 pytestmark = pytest.mark.system

@@ -18,8 +18,8 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
 from z4sql.sql.context import ResourceLimits, StatementContext
 from z4sql.sql.errors import LimitExceeded
+from z4sql.sql.executor import computed_columns as functions
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.lowering.functions import schedules as functions
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.schedule_scan import ScheduleSource

@@ -155,7 +155,7 @@ async def test_explain_shows_the_plan_in_each_format() -> None:
 
 def test_the_classic_plan_has_a_row_for_each_table() -> None:
     steps = [("consistency", "local"), ("scan a", "one"), ("scan b", "two"), ("filter a", "id in [1]")]
-    rows = _classic([*steps, ("scan a", "three")])
+    rows = _classic([*steps, ("scan a", "three")], "deliver")
     assert [(row[2], row[-1]) for row in rows] == [
         ("a", "one; filter: id in [1]; three"),
         ("b", "two"),

@@ -22,12 +22,12 @@ import pyarrow.compute as pc
 from h2rpc.sockets import listening_sockets
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access.users import User, UserRole, password_hashes
+from z4sql.sql.accounts import SqlAccounts, Users
 from z4sql.sql.errors import SqlError, SqlSyntaxError, TimedOut, UnknownDatabase, UnknownTable
 from z4sql.sql.executor.result import Ok, Result, ResultSet
 from z4sql.sql.statements.prepared import Parameter
 from z4sql.sql.values.types import Kind, ResultColumn, SqlType
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.login import Users
 from z4sql.sql.wire.server import WireServer
 from z4sql.sql.wire.stream import WireSettings
 
@@ -289,11 +289,13 @@ async def serving(
     front: FixedFront | None = None,
     users: Users | None = None,
     settings: WireSettings | None = None,
+    *,
+    first_delay_s: float = 0.0,
 ) -> AsyncIterator[tuple[int, FixedFront]]:
     """Run a wire server on the current event loop and yield (port, front)."""
     front = front or FixedFront()
-    settings = settings or WireSettings(failed_login_pause_s=0.0)
-    server = WireServer(front, users, settings, front.connections)
+    accounts = None if users is None else SqlAccounts(users, first_delay_s)
+    server = WireServer(front, accounts, settings, front.connections)
     port = await server.start(listening_sockets("127.0.0.1", 0))
     try:
         yield port, front

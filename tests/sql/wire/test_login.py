@@ -33,7 +33,6 @@ from z4sql.sql.wire.stream import WireSettings
 pytestmark = pytest.mark.system
 
 USERS = {"ann": reader("ann", "old", "new")}.get
-QUICK = WireSettings(failed_login_pause_s=0.0)
 
 
 async def alive(port: int) -> None:

@@ -17,7 +17,6 @@ from typing import Final, Self, TypeAlias, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.catalog.views import SEARCH, View
 from z4sql.sql.context import Catalog
 from z4sql.sql.errors import (
     NoDatabase,
@@ -35,7 +34,7 @@ from z4sql.sql.parser.nodes import (
     join_with_and,
     strip_parentheses,
 )
-from z4sql.sql.values.types import TableDefinition
+from z4sql.sql.values.types import TableDefinition, ViewDefinition
 
 _BINDING_KEY: Final = "meaning"
 """The key under which a syntax tree node's ``meta`` stores what the node refers to.
@@ -141,7 +140,7 @@ class TableReference(_Shared):
     arms: Sequence[QueryBlock] = ()
     relation: str = ""
     """For a catalog table, the unique name of its relation in the engine."""
-    view: View | None = None
+    view: ViewDefinition | None = None
     """The view that the query names, if any. `definition` is then the view's base table."""
     optional: bool = False
     """Whether the table is on the nullable side of an outer join."""
@@ -616,7 +615,7 @@ class _Binder:
                 block.named.setdefault(listed.alias_or_name.lower(), []).append(len(block.items))
             block.headers.append(_header(select, at))
             block.items.append(listed.unalias())
-        _add_search_order(block)
+        _add_default_order(block)
         where, group, having, order = map(select.args.get, ("where", "group", "having", "order"))
         if where is not None:
             self._expression(where, replace(names, clause="where clause"))
@@ -734,7 +733,7 @@ class _Binder:
         definition = self._definition(node)
         columns = tuple(column.name for column in definition.columns)
         view, invisible = None, definition.invisible
-        if isinstance(definition, View):
+        if isinstance(definition, ViewDefinition):
             view, definition = definition, definition.base
             omitted = tuple(column.name for column in definition.columns if column.name not in columns)
             columns, invisible = columns + omitted, invisible.union(omitted)
@@ -799,13 +798,17 @@ class _Binder:
         return join
 
 
-def _add_search_order(block: QueryBlock) -> None:
-    """Sort the rows of the table ``search`` if the SELECT lists them without an ORDER BY clause."""
-    select, table = block.select, next((one for one in block.tables if one.view is SEARCH), None)
+def _add_default_order(block: QueryBlock) -> None:
+    """Apply the default order of a view if the SELECT lists its rows without an ORDER BY clause."""
+    select = block.select
+    table = next((one for one in block.tables if one.view and one.view.default_order), None)
     if table is None or select.args.get("order") or select.args.get("distinct") or aggregates(select):
         return
-    state, *others = (build_column_node(BoundColumn(table, name)) for name in ("state", "deliver_at", "id"))
-    keys = (exp.EQ(this=state, expression=exp.Literal.string("done")), *others)
+    assert table.view is not None
+    keys = []
+    for name, last in table.view.default_order:
+        column = build_column_node(BoundColumn(table, name))
+        keys.append(column if last is None else exp.EQ(this=column, expression=exp.Literal.string(last)))
     select.set("order", exp.Order(expressions=[exp.Ordered(this=key, nulls_first=True) for key in keys]))
 
 

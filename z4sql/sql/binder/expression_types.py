@@ -29,7 +29,6 @@ from z4sql.sql.binder.bind import (
     list_item,
 )
 from z4sql.sql.binder.origins import selects
-from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import mysql_error, unsupported
 from z4sql.sql.errors.codes import ErrorCode
@@ -292,8 +291,8 @@ class Types:
     def of_column(self, column: BoundColumn) -> SqlType:
         table = column.table.definition
         if table is not None and (declared := table.column(column.name)) is not None:
-            is_stored = table.database == DATABASE and column not in column.table.computed
-            return _of_column(declared.type, flat=is_stored)
+            is_flat = table.has_flat_json and column not in column.table.computed
+            return _of_column(declared.type, flat=is_flat)
         return self.of_table(column.table)[column.table.columns.index(column.name)]
 
     def of_table(self, table: TableReference | CommonTable) -> Sequence[SqlType]:

@@ -1,7 +1,7 @@
-"""Defines the tables, system variables and character sets that exist.
+"""Defines the tables, views and help topics of the `z4` database.
 
-`Z4Catalog` finds a `TableDefinition` by name. The definitions are in the ``.txt`` and ``.toml`` files. Rows
-come from `scan`, or from `statements.system_rows` for system tables.
+`Z4Catalog` passes them to the MySQL front end. The columns are listed in ``z4_tables.txt``, and the rows come
+from `scan`.
 
-This package may import `errors`, `values` and `z4sql.tasks.formats.record`.
+This package may import the front end's `values` and `dictionary`, `z4sql.proto` and `z4sql.tasks`.
 """

@@ -3,22 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
 
-from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import SEARCH, View
-from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.dictionary.catalog import HelpTopic
 from z4sql.sql.values.like_patterns import LikePattern
-from z4sql.sql.values.types import ColumnDefinition
-
-
-class HelpTopic(NamedTuple):
-    """A topic, with the fields that HELP returns for it."""
-
-    name: str
-    description: str
-    example: str
+from z4sql.sql.values.types import ColumnDefinition, TableDefinition
 
 
 def _describe_columns(columns: Iterable[ColumnDefinition]) -> str:
@@ -87,32 +78,28 @@ SELECT id, value, input FROM search WHERE value LIKE 'ada%' LIMIT 20;
 )
 
 
-def list_help_topics(catalog: Z4Catalog) -> list[HelpTopic]:
-    """Return the topics in the table of contents, sorted by name."""
-    tables = "".join(f"{table.name:18} {table.comment}\n" for table in catalog.tables(DATABASE))
-    return [BOUNDS, RECIPES, SEARCHING, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
-
-
-def find_help_topics(catalog: Z4Catalog, search: str) -> list[HelpTopic]:
+def find_topics(definitions: Sequence[TableDefinition], search: str) -> list[HelpTopic]:
     """Return the topics whose name matches a LIKE pattern, or else those that have a word starting with it.
 
     Every table name and column name is a topic too, although the table of contents omits it.
     """
-    topics, search = list_help_topics(catalog), search.lower()
+    tables = "".join(f"{table.name:18} {table.comment}\n" for table in definitions)
+    topics = [BOUNDS, RECIPES, SEARCHING, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
+    search = search.lower()
     if search == "contents":
         return topics
-    topics += (topic for topic in _describe_names(catalog) if topic.name != SEARCHING.name)
+    topics += (topic for topic in _describe_names(definitions) if topic.name != SEARCHING.name)
     pattern = LikePattern(search, "\\")
     return [topic for topic in topics if pattern.matches(topic.name)] or [
         topic for topic in topics if f" {search}" in f" {topic.name} {topic.description}".lower()
     ]
 
 
-def _describe_names(catalog: Z4Catalog) -> Iterator[HelpTopic]:
+def _describe_names(definitions: Sequence[TableDefinition]) -> Iterator[HelpTopic]:
     """Yield one topic for each name. A name such as ``dead`` belongs to both a table and a column."""
     tables: dict[str, str] = {}
     meanings: dict[str, dict[str, list[str]]] = {}
-    for table in catalog.tables(DATABASE):
+    for table in definitions:
         unlisted = (table.base if isinstance(table, View) and table.view else table).unlisted
         listed = (*table.columns, *table.computed, *unlisted)
         tables[table.name] = f"{table.comment}\n{_describe_columns(listed)}"

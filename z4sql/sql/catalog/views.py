@@ -11,10 +11,9 @@ from typing import Final
 
 from z4sql.sql.catalog.z4_tables import DATABASE, SEARCH_ADDITIONS, TASK_FAILURES, TASKS
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
-from z4sql.sql.values.types import TableDefinition
+from z4sql.sql.values.types import TableDefinition, ViewDefinition
 from z4sql.tasks.formats.record import STATE_NAMES, State
 
-VIEW_DEFINER: Final = "`z4`@`localhost`"
 NEAREST_ROWS: Final = 2_000
 """The number of tasks that a view by state returns in order of their distance from now, before the others."""
 _FIRST_COLUMNS: Final = (
@@ -24,7 +23,7 @@ _LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_j
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
-class View(TableDefinition):
+class View(ViewDefinition):
     """A view that selects the rows of ``base`` by their recency or by their state, or else all of them.
 
     Attributes:
@@ -34,7 +33,6 @@ class View(TableDefinition):
         failed: Whether to include only tasks that have had at least one attempt.
     """
 
-    base: TableDefinition
     window_hours: int = 0
     states: tuple[State, ...] = ()
     time: str = ""
@@ -101,14 +99,13 @@ _SEARCH_COLUMNS: Final = (
 def _define_search() -> View:
     base = replace(TASKS, unlisted=(*TASKS.unlisted, *SEARCH_ADDITIONS.columns))
     columns = tuple(replace(column, key="") for name in _SEARCH_COLUMNS if (column := base.column(name)))
-    comment = SEARCH_ADDITIONS.comment
-    return View(
-        DATABASE, SEARCH_ADDITIONS.name, columns, comment=comment, invisible=frozenset({VALUE}), base=base
-    )
+    view = View(DATABASE, SEARCH_ADDITIONS.name, columns, comment=SEARCH_ADDITIONS.comment, base=base)
+    order = (("state", "done"), ("deliver_at", None), ("id", None))
+    return replace(view, invisible=frozenset({VALUE}), default_order=order)
 
 
 SEARCH: Final = _define_search()
-"""The view that finds tasks by value. See `z4sql.sql.binder.value_matches`.
+"""The view that finds tasks by value. See `z4sql.sql.planner.value_matches`.
 
 Clients see it as a table, because MySQL's views have neither a comment nor invisible columns.
 """

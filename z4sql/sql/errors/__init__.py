@@ -28,7 +28,7 @@ class SqlError(Exception):
     text = "{}"
 
     def __init__(self, *arguments: object, code: int | None = None, state: str | None = None) -> None:
-        self.message = self.text.format(*arguments)
+        self.message = self.text.format(*arguments) + REMEDIES.get(type(self), "")
         super().__init__(self.message)
         self.code = int(self.code if code is None else code)
         self.state = ErrorCode(self.code).state if state is None else state
@@ -43,6 +43,10 @@ class SqlError(Exception):
             ErrorCode.TABLEACCESS_DENIED_ERROR,
             ErrorCode.SPECIFIC_ACCESS_DENIED_ERROR,
         )
+
+
+REMEDIES: Final[dict[type[SqlError], str]] = {}
+"""The advice that the application appends to the messages of an error class."""
 
 
 def mysql_error(code: ErrorCode, *arguments: object) -> SqlError:
@@ -97,14 +101,11 @@ class ReadOnly(SqlError):
     """The statement would modify data, but the SQL interface is read-only."""
 
     code = ErrorCode.OPTION_PREVENTS_STATEMENT
-    text = (
-        "The MySQL server is running with the --read-only option so it cannot execute this "
-        "statement: to modify tasks, use z4t or the gRPC API"
-    )
+    text = "The MySQL server is running with the --read-only option so it cannot execute this statement"
 
 
 class Unbounded(SqlError):
-    """A query reads the ``tasks`` table without restricting ``namespace`` and ``deliver_at``.
+    """A query reads a `TableDefinition.bounded` table without restricting its key range.
 
     Attributes:
         corrected: The full statement with the missing conditions added, or None if they could not be added.
@@ -134,20 +135,9 @@ class Interrupted(SqlError):
     text = "Query execution was interrupted"
 
 
-NARROWING_ADVICE: Final = (
-    "Select fewer namespaces, add or shorten a range such as deliver_at >= NOW() - INTERVAL 1 DAY"
-)
-"""The remedy for a query that reads too many tasks. It also applies to views, which need no range."""
-
-
 class TimedOut(SqlError):
     code = ErrorCode.QUERY_TIMEOUT
-    text = (
-        f"Query execution was interrupted, maximum statement execution time exceeded. {NARROWING_ADVICE}, or "
-        "raise the timeout (the lower of the session's max_execution_time and the peer's "
-        "Z4_SQL_STATEMENT_TIMEOUT). Searches are slow while `z4t status` reports that the cluster is still "
-        "indexing its tasks"
-    )
+    text = "Query execution was interrupted, maximum statement execution time exceeded"
 
 
 class ReplicaUnavailable(SqlError):

@@ -67,11 +67,7 @@ class ErrorCode(IntEnum):
     WRONG_VALUE_COUNT_ON_ROW = 1136, "21S01", "Column count doesn't match value count at row {}"
     MIX_OF_GROUP_FUNC_AND_FIELDS = 1140, "42000"
     NONEXISTING_GRANT = 1141, "42000", "There is no such grant defined for user '{}' on host '%'"
-    TABLEACCESS_DENIED_ERROR = (
-        1142,
-        "42000",
-        "SELECT command denied to user '{}'@'{}' for table 'tasks': namespace '{}' is not granted",
-    )
+    TABLEACCESS_DENIED_ERROR = 1142, "42000", "SELECT command denied to user '{}'@'{}' for table {}"
     NO_SUCH_TABLE = 1146, "42S02"
     NET_PACKET_TOO_LARGE = 1153, "08S01", "The statement exceeds the size limit of {} bytes"
     NET_PACKETS_OUT_OF_ORDER = 1156, "08S01", "Got packets out of order"

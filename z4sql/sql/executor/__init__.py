@@ -1,9 +1,10 @@
 """Compiles a parsed query, admits it, and connects its scans to the engine.
 
-`executor.QueryService` is the entry point and returns a `result.ResultSet`. `compiled_query` binds, plans
-and lowers a query, `access_paths` chooses how it reads its tables, and `statement_cache` reuses that work.
+`executor.QueryService` is the entry point and implements the front end's `QueryRunner`. `compiled_query`
+binds, plans and lowers a query, and `task_lowering` translates z4's own views and columns for it.
+`access_paths` chooses how it reads its tables, and `statement_cache` reuses that work.
 `query_run.QueryRun` produces the batches in a thread. Queries that only select columns bypass the engine
 (`projection`).
 
-This package may import every layer from `values` to `scan`, the store, and `z4sql.tasks`.
+This package may import the front end, `catalog`, `planner`, `scan`, the store, and `z4sql.tasks`.
 """

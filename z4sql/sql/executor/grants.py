@@ -26,7 +26,8 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
         return
     for one in ranges:
         if not context.grant.allows(one.namespace):
-            raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, context.user, context.host, one.namespace)
+            denied = f"'tasks': namespace '{one.namespace}' is not granted"
+            raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, context.user, context.host, denied)
 
 
 def select_patterns(names: Iterable[str] | None, context: StatementContext) -> tuple[str, ...]:
@@ -45,12 +46,12 @@ def filter_granted_rows(table: TableDefinition, rows: pa.Table, context: Stateme
     """
     if context.grant.everything or table.database != DATABASE or table.is_public:
         return rows
-    if table.namespace_column is None:
+    if table.grant_column is None:
         raise SqlError(
             f"SELECT command denied to user '{context.user}'@'{context.host}' for table '{table.name}': "
             "it requires the role 'read' in all namespaces",
             code=ErrorCode.TABLEACCESS_DENIED_ERROR,
         )
-    namespaces = rows.column(table.namespace_column).to_pylist()
+    namespaces = rows.column(table.grant_column).to_pylist()
     granted = [not namespace or context.grant.allows(namespace) for namespace in namespaces]
     return rows.filter(pc.equal(pa.array(granted, pa.bool_()), True))

@@ -4,5 +4,5 @@
 values, which combine a `tree.Node` with its MySQL type. Operators and functions are in `functions`. An
 unknown construct is an error, and is never passed to the engine unchanged.
 
-This package may import `planner`, the layers below it, and `errors`, `memory` and `context`.
+This package may import `binder`, the layers below it, `dictionary` and `memory`.
 """

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TypeVar
 
 from sqlglot import exp
@@ -20,16 +19,12 @@ from z4sql.sql.binder.bind import (
     list_item,
 )
 from z4sql.sql.binder.expression_types import Rule, Types, define
-from z4sql.sql.binder.value_matches import ValueMatch, find_matches, parse_match
-from z4sql.sql.catalog.views import SEARCH, VALUE
-from z4sql.sql.catalog.z4_tables import SCHEDULES
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, unsupported
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.lowering.computed_columns import compare_value, compute_column, list_values
-from z4sql.sql.lowering.explanations import explain_key, has_explanation
+from z4sql.sql.lowering.deferred import fetch_deferred
 from z4sql.sql.lowering.long_values import LongValues, Sized, compares_huge_values
-from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause, join_operands, sql
+from z4sql.sql.lowering.tree import Column, Node, Operand, Value, call, clause
 from z4sql.sql.lowering.typed import Typed, to_datetime, to_local, with_arguments_once
 from z4sql.sql.values.temporal import fixed_offset_us, from_utc_us, naive_text
 from z4sql.sql.values.types import Kind, SqlType, TableDefinition
@@ -141,8 +136,8 @@ class LoweredQuery:
     """
     distinct: bool = False
     """Whether this is a UNION that removes duplicate rows."""
-    task_keys: tuple[int, ...] = ()
-    """The positions of the columns that hold the key of a task in place of its explanation."""
+    deferred_keys: tuple[int, ...] = ()
+    """The positions of the columns that hold a key in place of a deferred value."""
     row: tuple[Value, ...] | None = None
     """The result, if it is a single row of constants."""
 
@@ -185,12 +180,16 @@ def lowers(*kinds: type[exp.Expression], reads: str, result_type: Rule | None = 
 
 @dataclass(slots=True)
 class Lowering:
-    """The state of one statement's translation to DuckDB SQL. It cannot be reused after an error."""
+    """The state of one statement's translation to DuckDB SQL. It cannot be reused.
+
+    An application with views or computed columns translates them in a subclass, which overrides the methods
+    from `lower_special` to `is_string_array`.
+    """
 
     context: StatementContext
-    lower_query: Callable[[Lowering, exp.Expression], LoweredQuery]
     in_order: bool = False
     """Whether the table scans already return rows in the order that the outermost query requires."""
+    lower_query: Callable[[Lowering, exp.Expression], LoweredQuery] = field(init=False)
     types: Types = field(init=False)
     scopes: list[Scope] = field(default_factory=list)
     tables: list[TableReference] = field(default_factory=list)
@@ -198,10 +197,10 @@ class Lowering:
     columns: dict[BoundColumn, Typed] = field(default_factory=dict)
     """The columns that the query needs, each with its expression in the generated SQL."""
     stored_inputs: list[BoundColumn] = field(default_factory=list)
-    """The stored columns of tasks from which the query's computed columns are derived."""
-    has_explanations: bool = False
-    task_keys: set[BoundColumn] = field(default_factory=set)
-    """The columns of derived tables that hold the key of a task in place of its explanation."""
+    """The stored columns from which the query's computed columns are derived."""
+    reads_deferred: bool = False
+    deferred_keys: set[BoundColumn] = field(default_factory=set)
+    """The columns of derived tables that hold a key in place of a deferred value."""
     with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
     over: Operand = ""
@@ -229,6 +228,27 @@ class Lowering:
 
     def __post_init__(self) -> None:
         self.types = Types(self.context)
+
+    def lower_special(self, node: exp.Expression) -> Node | None:
+        """Translate an expression to which the application gives its own meaning, or else return None."""
+        return None
+
+    def lower_column(self, column: BoundColumn) -> Node:
+        """Return the expression for ``column``, before any conversion of its time zone."""
+        node = Column(column.table.engine_alias, column.name)
+        return fetch_deferred(node) if column in self.deferred_keys else node
+
+    def lower_view_condition(self, table: TableReference) -> Node | None:
+        """Return the condition that selects a view's rows among those that are scanned, if it needs one."""
+        return None
+
+    def is_expensive(self, column: BoundColumn) -> bool:
+        """Return whether ``column`` should be computed only for the rows that remain after LIMIT."""
+        return False
+
+    def is_string_array(self, column: BoundColumn) -> bool:
+        """Return whether ``column`` is a flat JSON array of strings, in which numbers are strings too."""
+        return False
 
     @property
     def result_type(self) -> SqlType:
@@ -284,7 +304,7 @@ class Lowering:
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=ErrorCode.STACK_OVERRUN_NEED_MORE)
-        result = self._lower_match(node) or handler(self, node)
+        result = self.lower_special(node) or handler(self, node)
         self.depth -= 1
         lowered = result if isinstance(result, Typed) else Typed(result, self.result_type)
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
@@ -296,24 +316,6 @@ class Lowering:
                 del self.scopes[-1].ungrouped[ungrouped_count:]
                 return grouped.after_grouping
         return lowered
-
-    def _lower_match(self, node: exp.Expression) -> Node | None:
-        """Translate ``node`` if it is a match on the table ``search``, and return None otherwise."""
-        match = parse_match(node)
-        # After grouping, `value` is the key of the group.
-        if match is None or (self.scopes[-1].aggregated and not self.in_aggregate):
-            return None
-        values = list_values(partial(self.read_stored, match.table))
-        return sql("list_bool_or(list_transform({}, lambda value_: {}))", values, self._compare_value(match))
-
-    def _find_matching_value(self, table: TableReference) -> Node:
-        """Return the first of a task's values that satisfies a match on ``table``."""
-        condition = join_operands(" or ", ["false", *map(self._compare_value, find_matches(table))])
-        values = list_values(partial(self.read_stored, table))
-        return sql("list_extract(list_filter({}, lambda value_: {}), 1)", values, condition)
-
-    def _compare_value(self, match: ValueMatch) -> Node:
-        return compare_value(list(map(self.expression, match.constants)), is_pattern=match.is_pattern)
 
     def _lower_list_item(self, item: ListItem) -> Typed:
         """Translate a reference to a select list item of this query or of an enclosing query."""
@@ -332,16 +334,7 @@ class Lowering:
         """Return the DuckDB expression for ``column``, and record that the query needs the column."""
         if column in self.columns:
             return self.columns[column]
-        node: Node = Column(column.table.engine_alias, column.name)
-        if column.table.view is SEARCH and column.name == VALUE:
-            node = self._find_matching_value(column.table)
-        elif column in column.table.computed:
-            node = compute_column(column.name, partial(self.read_stored, column.table))
-            self.has_explanations |= has_explanation(node)
-        elif column in self.task_keys:
-            node = explain_key(node)
-        elif column.table.definition is SCHEDULES and column.name == "next_times":
-            node = call("my_next_times", node)
+        node = self.lower_column(column)
         found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
         if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.

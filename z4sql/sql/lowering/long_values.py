@@ -109,8 +109,8 @@ class LongValues:
         elif operands:
             size_bytes = min(_result_bytes(node, operands), _UNKNOWN_BYTES)
         elif isinstance(node, exp.Column) and (column := get_column(node)) is not None:
-            is_from_payload = value.kind is Kind.JSON and column in column.table.computed
-            stored_bytes = _LONG_BYTES if value.kind is Kind.BINARY or is_from_payload else _SHORT_BYTES
+            is_computed = value.kind is Kind.JSON and column in column.table.computed
+            stored_bytes = _LONG_BYTES if value.kind is Kind.BINARY or is_computed else _SHORT_BYTES
             is_derived = column.table.definition is None
             size_bytes = self._columns.setdefault(column, self.longest_bytes if is_derived else stored_bytes)
         else:

@@ -26,15 +26,13 @@ from z4sql.sql.binder.bind import (
     unique_names,
 )
 from z4sql.sql.binder.dependencies import functionally_dependent_columns
-from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError, mysql_error, udf_error, unsupported
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.lowering.computed_columns import EXPENSIVE_COLUMNS
-from z4sql.sql.lowering.explanations import (
+from z4sql.sql.lowering.deferred import (
     LateColumns,
-    explain_key,
+    fetch_deferred,
     find_key,
-    has_explanation,
+    has_deferred,
     replace_columns,
 )
 from z4sql.sql.lowering.expressions import (
@@ -104,13 +102,12 @@ class Lowered:
         return str(self.node)
 
 
-def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = False) -> Lowered:
+def lower(bound: BoundQuery, lowering: Lowering) -> Lowered:
     """Translate a bound MySQL query into SQL for DuckDB.
 
     Args:
         bound: The query, with its names resolved.
-        context: The session settings and the current time.
-        in_order: Whether the scans already return rows in the requested order, so ORDER BY can be omitted.
+        lowering: The new state of the translation, with the session settings and the current time.
 
     Raises:
         SqlError: If MySQL would reject the query, if it uses an unsupported feature (1235), or if it is too
@@ -118,7 +115,7 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
     """
     load_function_modules()
     query = bound.query
-    lowering = Lowering(context, lower_query, in_order=in_order)
+    lowering.lower_query = lower_query
     if isinstance(query, exp.Select):
         may_assign(lowering, query)
     lowered = lower_query(lowering, query)
@@ -134,29 +131,29 @@ def lower(bound: BoundQuery, context: StatementContext, *, in_order: bool = Fals
             columns = tuple(dict.fromkeys(column.name for column in used))
             sources[table.relation] = SourceUse(table.relation, table.definition, columns)
     row = lowered.row if isinstance(query, exp.Select) else None
-    is_deterministic = lowering.is_deterministic and not lowering.has_explanations
+    is_deterministic = lowering.is_deterministic and not lowering.reads_deferred
     return Lowered(lowered.node, lowering.types.headers(query), sources, is_deterministic, row)
 
 
 def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
     """Translate a SELECT, a set operation or a parenthesized query, including its WITH clause."""
-    return _explain_keys(_lower_with_keys(lowering, query))
+    return _fetch_keys(_lower_with_keys(lowering, query))
 
 
-def _explain_keys(lowered: LoweredQuery) -> LoweredQuery:
-    if not lowered.task_keys:
+def _fetch_keys(lowered: LoweredQuery) -> LoweredQuery:
+    if not lowered.deferred_keys:
         return lowered
     names = _headers(lowered.query)
-    values = {names[at]: explain_key(Column("", names[at])) for at in lowered.task_keys}
+    values = {names[at]: fetch_deferred(Column("", names[at])) for at in lowered.deferred_keys}
     return LoweredQuery(replace_columns(lowered.node, values), lowered.query)
 
 
 def _note_keys(lowering: Lowering, lowered: LoweredQuery, *readers: TableReference) -> None:
-    lowering.task_keys.update(table.visible[at] for table in readers for at in lowered.task_keys)
+    lowering.deferred_keys.update(table.visible[at] for table in readers for at in lowered.deferred_keys)
 
 
 def _lower_with_keys(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
-    """Translate a query like `lower_query`, but return the keys of tasks in place of their explanations."""
+    """Translate a query like `lower_query`, but return keys in place of deferred values."""
     with_ = query.args.get("with_")
     prefix = None if with_ is None else _lower_with(lowering, with_)
     if isinstance(query, exp.Subquery):
@@ -197,8 +194,8 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     types, headers = lowering.types.columns(query), _headers(query)
     distinct = bool(query.args.get("distinct"))
     word = query.key
-    if distinct or word != "union" or left.task_keys != right.task_keys:
-        left, right = _explain_keys(left), _explain_keys(right)
+    if distinct or word != "union" or left.deferred_keys != right.deferred_keys:
+        left, right = _fetch_keys(left), _fetch_keys(right)
     flat = word == "union" and left.sides and (distinct or not left.distinct)
     united = (*left.sides, right) if flat else (left, right)
     names = [f"c{position}" for position in range(len(types))]
@@ -220,7 +217,7 @@ def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQu
     return _apply_order_and_limit(
         lowering,
         query,
-        LoweredQuery(node, query, united if word == "union" else (), distinct, left.task_keys),
+        LoweredQuery(node, query, united if word == "union" else (), distinct, left.deferred_keys),
     )
 
 
@@ -310,7 +307,7 @@ def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: L
         keys = comma_list(order_key(lowering, each) for each in order.expressions)
         node = clause("{} order by {}", node, keys)
         lowering.scopes.pop()
-    return LoweredQuery(clause("{}{}", node, limit_clause(query)), query, task_keys=lowered.task_keys)
+    return LoweredQuery(clause("{}{}", node, limit_clause(query)), query, deferred_keys=lowered.deferred_keys)
 
 
 def limit_clause(query: exp.Expression) -> str:
@@ -369,9 +366,9 @@ def _output_column(cell: Typed, name: str) -> Node:
     return clause("{} as {}", cell, quote_identifier(name))
 
 
-def _is_expensive(item: exp.Expression) -> bool:
+def _is_expensive(lowering: Lowering, item: exp.Expression) -> bool:
     column = get_column(item)
-    return column is not None and column.table.definition is not None and column.name in EXPENSIVE_COLUMNS
+    return column is not None and lowering.is_expensive(column)
 
 
 def _is_too_long(value: Value) -> bool:
@@ -413,7 +410,7 @@ class _Select:
         names = unique_names(self._block.headers)
         if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
-        task_keys, late = self._defer_columns(names)
+        deferred_keys, late = self._defer_columns(names)
         cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
         cells += [
             clause("{} + 1 as {}", Column(table.engine_alias, step), quote_identifier(step))
@@ -433,27 +430,27 @@ class _Select:
         node = clause("select {}{}{}{}{}{}{}{}", *parts)
         if self._running:
             node = with_running_totals(node, names, self._running)
-        return LoweredQuery(late.apply(node), query, task_keys=task_keys, row=self._row())
+        return LoweredQuery(late.apply(node), query, deferred_keys=deferred_keys, row=self._row())
 
     def _defer_columns(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
         """Remove expensive columns from the select list. Return the positions of keys, and the others."""
-        task_keys, late = [], LateColumns()
+        deferred_keys, late = [], LateColumns()
         is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
         defers_columns = (
             is_top_n and self._lowering.is_deterministic and self._query is self._lowering.outermost
         )
-        if not (self._lowering.has_explanations or defers_columns) or self._distinct or self._running:
+        if not (self._lowering.reads_deferred or defers_columns) or self._distinct or self._running:
             return (), late
         for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
             if get_column(strip_parentheses(item)) and (key := find_key(cell.node)):
-                task_keys.append(at)
+                deferred_keys.append(at)
                 self._cells[at] = cell.like(key)
-            elif (has_explanation(cell.node) or (defers_columns and _is_expensive(item))) and not (
-                self._aggregated or item.find(exp.Window, exp.Query)
-            ):
+            elif (
+                has_deferred(cell.node) or (defers_columns and _is_expensive(self._lowering, item))
+            ) and not (self._aggregated or item.find(exp.Window, exp.Query)):
                 late.add(names[at], cell.node)
                 self._cells[at] = cell.like(Constant(None))
-        return tuple(task_keys), late
+        return tuple(deferred_keys), late
 
     # FROM. MySQL manual: JOIN Clause.
 
@@ -522,12 +519,12 @@ class _Select:
         if condition is None:
             return None
         whole = to_condition(self._lowering.expression(condition))
-        if self._lowering.has_explanations and isinstance(condition, exp.And) and has_explanation(whole):
-            # The engine reorders the operands of AND, so it could explain rows that another operand rejects.
+        if self._lowering.reads_deferred and isinstance(condition, exp.And) and has_deferred(whole):
+            # The engine reorders the operands of AND, so it could fetch values for rejected rows.
             operands = (each for each in condition.flatten() if isinstance(each, exp.Expression))
             parts = [to_condition(self._lowering.expression(each)) for each in operands]
             if self._lowering.is_deterministic and (
-                cheap := [each for each in parts if not has_explanation(each)]
+                cheap := [each for each in parts if not has_deferred(each)]
             ):
                 first = join_operands(" and ", cheap)
                 return sql("({} and case when {} then {} end)", first, first, whole)
@@ -683,12 +680,7 @@ class _Select:
         self._require_grouped(f"expression #{at} of ORDER BY clause")
         key = order_text(value)
         listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), 0)
-        if (
-            listed_at
-            and key == value.node
-            and not self._lowering.is_deterministic
-            and not has_explanation(key)
-        ):
+        if listed_at and key == value.node and not self._lowering.is_deterministic and not has_deferred(key):
             # Sort by position, because evaluating RAND() again would give a different value.
             return clause("{}{}", listed_at, direction(ordered))
         if self._distinct:
@@ -863,11 +855,7 @@ def _table(lowering: Lowering, table: TableReference) -> Node:
     if table.definition is not None:
         lowering.tables.append(table)
         rows: Operand = quote_identifier(table.relation)
-        if table.view is not None and table.view.states:
-            states = comma_list(map(Constant, table.view.names))
-            condition = sql("{}::varchar in ({})", lowering.read_stored(table, "state"), states)
-            if table.view.failed:
-                condition = sql("{} and {} > 0", condition, lowering.read_stored(table, "attempts"))
+        if (condition := lowering.lower_view_condition(table)) is not None:
             rows = clause(
                 "(select * from {} as {} where {})", rows, quote_identifier(table.engine_alias), condition
             )

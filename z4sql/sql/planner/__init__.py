@@ -1,9 +1,9 @@
 """Finds the key ranges that a query must read, and rejects queries that are unbounded.
 
 `planner.Planner` turns a `BoundQuery` into a `plan.Plan`, from which each table gets a
-`requests.ScanRequest`. A range may be too wide but never too narrow. `fold` evaluates constants, `predicates`
-and `enclosure` derive bounds from conditions, and `unbounded` explains which bound is missing. `optimizer`
-finds shortcuts, and `explain` describes the plan.
+`requests.ScanRequest`. A range may be too wide but never too narrow. `evaluator` computes constants,
+`predicates` and `enclosure` derive bounds from conditions, and `unbounded` explains which bound is missing.
+`optimizer` finds shortcuts, and `explain` describes the plan.
 
-This package may import `binder`, the layers that `binder` may import, and `z4sql.tasks`.
+This package may import `binder`, the layers that `binder` may import, `catalog` and `z4sql.tasks`.
 """

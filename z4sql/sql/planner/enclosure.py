@@ -23,8 +23,9 @@ from typing import Final
 
 from sqlglot import exp
 
+from z4sql.sql.binder.fold import DateTime, Number, Text
 from z4sql.sql.parser.nodes import build_call, function_name, is_closed, join_with_and
-from z4sql.sql.planner.fold import ConstantFolder, DateTime, Number, Text
+from z4sql.sql.planner.evaluator import EngineFolder
 from z4sql.sql.values.temporal import find_time_zone, fixed_offset_us, transitions
 
 PERIOD: Final = "period"
@@ -247,7 +248,7 @@ class Enclosures:
     The ``known`` callback supplies the bounds of columns and subqueries.
     """
 
-    def __init__(self, folder: ConstantFolder, known: EnclosureLookup) -> None:
+    def __init__(self, folder: EngineFolder, known: EnclosureLookup) -> None:
         self._folder = folder
         self._known = known
         self.max_clock_setback_us = max_clock_setback_us(folder.zone)

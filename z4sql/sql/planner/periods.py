@@ -9,12 +9,9 @@ from typing import Final
 from z4sql.sql.values.temporal import (
     DAY_US,
     EPOCH,
+    LAST_US,
     MICROSECOND,
 )
-
-FIRST_US: Final = (datetime(1, 1, 1) - EPOCH) // MICROSECOND
-LAST_US: Final = (datetime(9999, 12, 31, 23, 59, 59, 999_999) - EPOCH) // MICROSECOND
-
 
 Period = tuple[int, int]
 """A half-open range ``[from, to)`` of the session's local time, in microseconds."""

@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import BoundColumn, TableReference, get_column
+from z4sql.sql.binder.fold import Constant, DateTime, Text, computed, to_expression
 from z4sql.sql.binder.origins import build_standalone_query, conditions, origins
 from z4sql.sql.catalog.z4_tables import NAMESPACES
 from z4sql.sql.parser.nodes import function_name, join_with_and, strip_parentheses
@@ -19,7 +20,7 @@ from z4sql.sql.planner.enclosure import (
     Order,
     max_clock_setback_us,
 )
-from z4sql.sql.planner.fold import Constant, ConstantFolder, DateTime, Text, computed, to_expression
+from z4sql.sql.planner.evaluator import EngineFolder
 from z4sql.sql.planner.periods import FULL_PERIOD
 from z4sql.sql.planner.requests import TimeRange
 from z4sql.sql.values.temporal import from_utc_us
@@ -43,7 +44,7 @@ class Values:
             slow, and a plan that depends on it cannot be reused when the query runs again.
     """
 
-    folder: ConstantFolder
+    folder: EngineFolder
     read: Mapping[TableReference, Sequence[TimeRange]]
     can_list_namespaces: bool = False
 

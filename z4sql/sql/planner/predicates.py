@@ -19,6 +19,18 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.bind import get_column
+from z4sql.sql.binder.fold import (
+    Bytes,
+    Constant,
+    DateTime,
+    Null,
+    Number,
+    Text,
+    get_utc_bounds,
+    midnight,
+    to_expression,
+    to_number,
+)
 from z4sql.sql.parser.nodes import (
     COMPARISONS,
     build_call,
@@ -35,19 +47,7 @@ from z4sql.sql.planner.enclosure import (
     PeriodCondition,
     max_clock_setback_us,
 )
-from z4sql.sql.planner.fold import (
-    Bytes,
-    Constant,
-    ConstantFolder,
-    DateTime,
-    Null,
-    Number,
-    Text,
-    get_utc_bounds,
-    midnight,
-    to_expression,
-    to_number,
-)
+from z4sql.sql.planner.evaluator import EngineFolder
 from z4sql.sql.planner.periods import FULL_PERIOD
 from z4sql.sql.planner.possible_values import Values
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
@@ -255,7 +255,7 @@ _REGEXP_PREFIX: Final = re.compile(r"\^([\d: -]+)(?![\d: -]|[*?{+])[^|]*", re.DO
 class Predicates:
     """Derives scan bounds from predicates for one table reference."""
 
-    def __init__(self, folder: ConstantFolder, role: Role, values: Values) -> None:
+    def __init__(self, folder: EngineFolder, role: Role, values: Values) -> None:
         """Create an analyzer.
 
         Args:
@@ -656,7 +656,7 @@ def _truth_choices(node: exp.Expression) -> list[Choice]:
     return []
 
 
-def resolve_pending(found: Bounds, folder: ConstantFolder) -> Bounds:
+def resolve_pending(found: Bounds, folder: EngineFolder) -> Bounds:
     """Convert the conditions in ``found.held`` to time intervals, and return the narrowed bounds.
 
     The conditions are dropped if they cannot restrict `deliver_at`, or if ``found`` already has both a lower

@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 
 from z4sql.sql.context import ResourceLimits
-from z4sql.sql.errors import NARROWING_ADVICE, Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
 from z4sql.sql.planner.requests import AccessPath
+from z4sql.sql.remedies import NARROWING_ADVICE
 
 
 class QueryLimits:

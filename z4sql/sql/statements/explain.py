@@ -97,10 +97,11 @@ def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
     return RaisedCondition(ErrorCode.YES, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
 
 
-def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat) -> ResultSet:
+def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat, key: str) -> ResultSet:
     """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `requested`.
 
     The traditional format has one row per table and per other step, with the details in the Extra column.
+    It reports that each table is read through the index `key`.
     """
     explain = (ResultColumn("EXPLAIN", LONG_TEXT),)
     match requested:
@@ -113,10 +114,10 @@ def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat) -> Resu
             return result_set(explain, [(lines + "\n",)])
         case PlanFormat.TRADITIONAL:
             columns = [ResultColumn(name, _TYPES.get(name, TEXT)) for name in _HEADERS]
-            return result_set(columns, _classic(steps))
+            return result_set(columns, _classic(steps, key))
 
 
-def _classic(steps: Sequence[tuple[str, str]]) -> list[tuple[object, ...]]:
+def _classic(steps: Sequence[tuple[str, str]], key: str) -> list[tuple[object, ...]]:
     """Return traditional EXPLAIN rows: one per scanned or filtered table, then one per other step."""
     tables: dict[str, list[str]] = {}
     others: list[str] = []
@@ -127,7 +128,7 @@ def _classic(steps: Sequence[tuple[str, str]]) -> list[tuple[object, ...]]:
         else:
             others.append(f"{step}: {detail}")
     read: list[tuple[object, ...]] = [
-        (1, "SIMPLE", table, None, "range", "deliver", "deliver", None, None, None, None, "; ".join(details))
+        (1, "SIMPLE", table, None, "range", key, key, None, None, None, None, "; ".join(details))
         for table, details in tables.items()
     ]
     return read + [(1, "SIMPLE", *[None] * 9, other) for other in others]

@@ -1,4 +1,4 @@
-"""The SQL front end, which handles session statements itself and passes queries to the executor."""
+"""The SQL front end, which handles session statements itself and passes queries to a `QueryRunner`."""
 
 from __future__ import annotations
 
@@ -14,14 +14,11 @@ import pyarrow as pa
 from sqlglot import exp
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.access.users import EVERYTHING, Grant, UserRole
-from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.help_topics import HelpTopic, find_help_topics
-from z4sql.sql.catalog.system_variables import Value
-from z4sql.sql.context import NO_REPLICA, ReplicaPosition, ResourceLimits, StatementContext
+from z4sql.sql.context import EVERYTHING, NO_REPLICA, Grant, ReplicaPosition, ResourceLimits, StatementContext
+from z4sql.sql.dictionary.catalog import HelpTopic, ServerCatalog
+from z4sql.sql.dictionary.system_variables import Value
 from z4sql.sql.errors import SqlError, SqlSyntaxError, UnknownDatabase, UnknownTable, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.executor.executor import QueryService, run_off_loop_if_long
 from z4sql.sql.executor.result import (
     ObservedBatches,
     Ok,
@@ -46,6 +43,7 @@ from z4sql.sql.statements.prepared import (
     read_prepare,
 )
 from z4sql.sql.statements.process_list import ProcessList
+from z4sql.sql.statements.runner import QueryRunner, run_off_loop_if_long
 from z4sql.sql.statements.session import (
     NO_ACCOUNTS,
     NO_DIAGNOSTICS,
@@ -98,8 +96,8 @@ class Front:
 
     def __init__(
         self,
-        runner: QueryService,
-        catalog: Z4Catalog,
+        runner: QueryRunner,
+        catalog: ServerCatalog,
         connections: ProcessList,
         now_us: Callable[[], int],
         *,
@@ -194,7 +192,7 @@ class Front:
         Raises:
             UnknownTable: If the table does not exist (1146).
         """
-        database = session.database or "z4"
+        database = session.database or self._catalog.database
         found = self._catalog.table(database, table)
         if found is None:
             raise UnknownTable(f"Table '{database}.{table}' doesn't exist")
@@ -450,7 +448,7 @@ class Front:
         await self._query_columns(session, explain.query)
         context = self._context(session, explain.query.hints)
         steps = await self._runner.explain(query, explain.query.text, context, explain.analyze)
-        plan_output = format_plan(steps, explain.format)
+        plan_output = format_plan(steps, explain.format, self._catalog.scan_key)
         if explain.format is not PlanFormat.TREE:
             plan_output.warnings.precede([rewritten_query_note(query)])
             session.diagnostics = Diagnostics.of(plan_output.warnings)
@@ -509,7 +507,7 @@ class Front:
             case Verb.EXPLAIN:
                 explain = read_explain(source)
                 if explain is not None:
-                    return format_plan([], explain.format).columns
+                    return format_plan([], explain.format, self._catalog.scan_key).columns
                 return await self._listed_columns(session, self._show(session, source).describe())
             case Verb.PREPARE | Verb.EXECUTE | Verb.DEALLOCATE:
                 raise mysql_error(ErrorCode.UNSUPPORTED_PS)
@@ -547,18 +545,18 @@ class Front:
 
     def _is_administrator(self, session: Session) -> bool:
         user = self._users.by_name(session.user)
-        return user is not None and user.has(UserRole.ADMIN)
+        return user is not None and user.is_admin
 
     def _grant(self, session: Session) -> Grant:
-        """Return the namespaces that the session's user is currently permitted to read.
+        """Return the rows that the session's user is currently permitted to read.
 
         Raises:
             SqlError: If the user was deleted or lost read permission after logging in (1045).
         """
         user = self._users.by_name(session.user)
-        if user is None or not user.has(UserRole.READ):
+        if user is None or not user.can_read:
             raise mysql_error(ErrorCode.ACCESS_DENIED_ERROR, session.user, session.host)
-        return EVERYTHING if user.has(UserRole.ADMIN) else user.grant
+        return EVERYTHING if user.is_admin else user.grant
 
     def _show(self, session: Session, source: Statement) -> Show:
         return Show(source, session, self._catalog, self._users)
@@ -569,10 +567,11 @@ class Front:
         return ServerState(
             session,
             self._connections,
+            self._catalog.database,
             everything=self._is_administrator(session),
             uptime_s=self._uptime_s(),
             statements=self._statements,
-            is_restricted=user is None or user.restricted,
+            is_restricted=user is None or not (user.is_admin or user.grant.everything),
         )
 
     def _uptime_s(self) -> int:
@@ -624,7 +623,7 @@ def without_limit(query: exp.Expression, source: Statement) -> tuple[exp.Express
     return query, (skipped, skipped + int(limit.expression.name))
 
 
-def help_statement(source: Statement, catalog: Z4Catalog) -> ResultSet:
+def help_statement(source: Statement, catalog: ServerCatalog) -> ResultSet:
     """Return the topic that a HELP statement matches, or a list of names unless there is exactly one.
 
     See "HELP Statement" in the MySQL manual.
@@ -632,7 +631,7 @@ def help_statement(source: Statement, catalog: Z4Catalog) -> ResultSet:
     cursor = Cursor(source, 1)
     wanted = cursor.name() if source.word(1) else cursor.string()
     cursor.end()
-    topics = find_help_topics(catalog, wanted)
+    topics = catalog.find_help_topics(wanted)
     if len(topics) == 1:
         return result_set(text_columns(*HelpTopic._fields), topics)
     return result_set(text_columns("name", "is_it_category"), [(topic.name, "N") for topic in topics])

@@ -1,4 +1,4 @@
-"""Counts statements, their outcomes and their durations for the peer's metrics."""
+"""Counts statements, their outcomes and their durations."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ _WORDS: Final = frozenset({"select", "with", "show", "set", "explain", "describe
 class Meter:
     """A collector of statement metrics: counts by first keyword and outcome, durations and row counts.
 
-    The SQL process writes these counts to its standard output, and the peer reads them and exports them as
-    metrics.
+    The application collects the counts with `take`.
     """
 
     def __init__(self) -> None:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from z4sql.access.users import EVERYTHING, Grant, User, anonymous_user
-from z4sql.sql.catalog.system_variables import (
+from z4sql.sql.context import EVERYTHING, Consistency, Grant, ResourceLimits, StatementContext
+from z4sql.sql.dictionary.system_variables import (
     SELECT_LIMIT_NONE,
     Value,
     system_variable,
     variable_in,
 )
-from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.tokens import MODES, Statement
@@ -25,18 +24,38 @@ from z4sql.sql.values.types import Collation, find_collation
 from z4sql.sql.values.warnings import RaisedCondition, Warnings
 
 
+class User(Protocol):
+    """The permissions of a user. An administrator may read all rows, and manage other users' connections."""
+
+    @property
+    def is_admin(self) -> bool: ...
+
+    @property
+    def can_read(self) -> bool: ...
+
+    @property
+    def grant(self) -> Grant: ...
+
+
 class UserDirectory(Protocol):
-    """The users and their current permissions. `z4sql.access.users.UserStore` implements it."""
+    """The users and their current permissions."""
 
     def by_name(self, name: str) -> User | None: ...
 
 
+class _AnonymousUser(NamedTuple):
+    is_admin: bool
+    can_read: bool = True
+    grant: Grant = EVERYTHING
+
+
 class _NoAccounts:
-    by_name = staticmethod(anonymous_user)
+    def by_name(self, name: str) -> User:
+        return _AnonymousUser(is_admin=name == "root")
 
 
 NO_ACCOUNTS: Final[UserDirectory] = _NoAccounts()
-"""The user directory that is used when authentication is disabled. It accepts every user name."""
+"""The user directory if authentication is disabled. Every name may read, and ``root`` is an administrator."""
 
 
 OWN_ATTRIBUTES: Final = "_z4_"
@@ -275,7 +294,7 @@ class Session:
         Args:
             now_us: The statement's start time, in UTC microseconds.
             hinted_time_ms: The value of a MAX_EXECUTION_TIME hint, or 0 if there is none.
-            grant: The namespaces that the user is permitted to read.
+            grant: The rows that the user is permitted to read.
         """
         fixed_us = round(float(self._set.get("timestamp") or 0) * 1_000_000)
         started_s = (fixed_us or now_us) / 1_000_000

@@ -13,8 +13,8 @@ from typing import Final
 
 from sqlglot.tokenizer_core import TokenType as T
 
-from z4sql.sql.catalog.charsets import character_set, default_collation
-from z4sql.sql.catalog.system_variables import system_variable
+from z4sql.sql.dictionary.charsets import character_set, default_collation
+from z4sql.sql.dictionary.system_variables import system_variable
 from z4sql.sql.errors import ReadOnly, SqlSyntaxError, access_denied, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.parser.tokens import Cursor, Statement, read_statement, syntax_error

@@ -15,10 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from z4sql.access.users import UserRole
-from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.views import VIEW_DEFINER, View
-from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.dictionary.catalog import VIEW_DEFINER, ServerCatalog
 from z4sql.sql.errors import (
     NoDatabase,
     SqlError,
@@ -41,7 +38,14 @@ from z4sql.sql.statements.fixed_results import (
     text_columns,
 )
 from z4sql.sql.statements.session import Session, UserDirectory
-from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, ResultColumn, TableDefinition
+from z4sql.sql.values.types import (
+    Collation,
+    ColumnDefinition,
+    Kind,
+    ResultColumn,
+    TableDefinition,
+    ViewDefinition,
+)
 
 
 @dataclass(slots=True, frozen=True)
@@ -118,7 +122,9 @@ _ADMINISTRATION_WORDS: Final = frozenset({words[0] for words in _PRIVILEGES} | {
 class Show:
     """A parser and handler for one SHOW, DESCRIBE or CHECK TABLE statement in a session."""
 
-    def __init__(self, source: Statement, session: Session, catalog: Z4Catalog, users: UserDirectory) -> None:
+    def __init__(
+        self, source: Statement, session: Session, catalog: ServerCatalog, users: UserDirectory
+    ) -> None:
         self._source = source
         self._users = users
         self._session = session
@@ -166,7 +172,7 @@ class Show:
                 return self._variables()
             case "GRANTS":
                 cursor.accept("GRANTS")
-                return show_grants(cursor, self._session, self._users)
+                return show_grants(cursor, self._session, self._users, self._catalog.database)
             case "PRIVILEGES":
                 cursor.accept("PRIVILEGES")
                 cursor.end()
@@ -250,7 +256,8 @@ class Show:
             self._cursor.end()
         if word == "OPEN":
             # No table is ever open, so use a condition that matches nothing.
-            self._database(self._cursor.name() if self._cursor.accept_any("FROM", "IN") else DATABASE)
+            if self._cursor.accept_any("FROM", "IN"):
+                self._database(self._cursor.name())
             equal["TABLE_NAME"] = ""
         return self._filter_listing(listing, equal, "Database" if listing is _LISTINGS["DATABASES"] else "")
 
@@ -367,7 +374,7 @@ class Show:
         if kind in NO_SUCH_PROGRAM:
             raise NO_SUCH_PROGRAM[kind](name)
         table = self.table(database, name)
-        if isinstance(table, View) and table.view:
+        if isinstance(table, ViewDefinition) and table.view:
             return _create_view(table)
         if kind == "VIEW":
             raise mysql_error(ErrorCode.WRONG_OBJECT, table.database, table.name)
@@ -436,7 +443,7 @@ NO_SUCH_PROGRAM: dict[str, Callable[[str], SqlError]] = {
 """MySQL's "does not exist" error for each kind of stored program. z4 has no stored programs."""
 
 
-def _create_view(view: View) -> ResultSet:
+def _create_view(view: ViewDefinition) -> ResultSet:
     """Return the result of SHOW CREATE VIEW. See "SHOW CREATE VIEW Statement" in the MySQL manual."""
     text = f"CREATE ALGORITHM=UNDEFINED DEFINER={VIEW_DEFINER} SQL SECURITY INVOKER VIEW {quoted(view.name)}"
     columns = text_columns("View", "Create View", "character_set_client", "collation_connection")
@@ -487,7 +494,7 @@ def _column(column: ColumnDefinition, *, is_invisible: bool) -> str:
     return " ".join(parts)
 
 
-def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> ResultSet:
+def show_grants(cursor: Cursor, session: Session, users: UserDirectory, database: str) -> ResultSet:
     """Return the result of SHOW GRANTS. `cursor` must be positioned after the keyword GRANTS.
 
     Raises:
@@ -504,16 +511,15 @@ def show_grants(cursor: Cursor, session: Session, users: UserDirectory) -> Resul
     found = users.by_name(name)
     if name != session.user:
         own = users.by_name(session.user)
-        if own is None or not own.has(UserRole.ADMIN):
-            message = f"SELECT command denied to user '{session.user}'@'{session.host}' for table 'user'"
-            raise SqlError(message, code=ErrorCode.TABLEACCESS_DENIED_ERROR)
+        if own is None or not own.is_admin:
+            raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, session.user, session.host, "'user'")
         if found is None:
             raise mysql_error(ErrorCode.NONEXISTING_GRANT, name)
     account = f"{quoted(name)}@`%`"
     lines = [(f"GRANT USAGE ON *.* TO {account}",)]
-    if found is None or found.has(UserRole.READ):
+    if found is None or found.can_read:
         # Metabase reads the second row to determine which tables it may sync.
-        lines.append((f"GRANT SELECT ON `z4`.* TO {account}",))
+        lines.append((f"GRANT SELECT ON {quoted(database)}.* TO {account}",))
     return result_set((ResultColumn(f"Grants for {name}@%", LONG_TEXT),), lines)
 
 

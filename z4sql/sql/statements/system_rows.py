@@ -11,27 +11,31 @@ from zoneinfo import available_timezones
 
 import pyarrow as pa
 
-from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.catalog.charsets import CHARACTER_SETS, COLLATIONS
-from z4sql.sql.catalog.help_topics import list_help_topics
-from z4sql.sql.catalog.system_variables import VARIABLES
-from z4sql.sql.catalog.views import VIEW_DEFINER, View
-from z4sql.sql.catalog.z4_tables import DATABASE
+from z4sql.sql.dictionary.catalog import VIEW_DEFINER, ServerCatalog
+from z4sql.sql.dictionary.charsets import CHARACTER_SETS, COLLATIONS
+from z4sql.sql.dictionary.system_variables import VARIABLES
 from z4sql.sql.parser.tokens import ALL_KEYWORDS, RESERVED_KEYWORDS
 from z4sql.sql.statements.process_list import ConnectionInfo, ProcessList
 from z4sql.sql.statements.session import SSL_CIPHER, SSL_VERSION, Session
-from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, TableDefinition, arrow_type
+from z4sql.sql.values.types import (
+    Collation,
+    ColumnDefinition,
+    Kind,
+    TableDefinition,
+    ViewDefinition,
+    arrow_type,
+)
 
 Row = Sequence[object]
 """The values of a row's leading columns. The remaining columns are NULL."""
 
 _CREATED = datetime(2025, 1, 1)
 _SYSTEM_COLLATION = "utf8mb3_general_ci"
-_WITH_UTF8MB4 = frozenset({DATABASE, "performance_schema"})
+_WITH_UTF8MB3 = frozenset({"information_schema", "mysql", "sys"})
 _TABLE_COLLATIONS = {"mysql": "utf8mb3_bin"}
 
 
-def static_rows(definition: TableDefinition, view: ServerState, catalog: Z4Catalog) -> pa.Table:
+def static_rows(definition: TableDefinition, view: ServerState, catalog: ServerCatalog) -> pa.Table:
     """Return the rows of a system table, with the Arrow types that `z4sql.sql.values.types` defines.
 
     Args:
@@ -39,9 +43,9 @@ def static_rows(definition: TableDefinition, view: ServerState, catalog: Z4Catal
         catalog: The databases and tables that ``information_schema`` describes.
 
     Raises:
-        KeyError: If the table is in the `z4` database, whose rows come from the store.
+        KeyError: If the table is in the application's database.
     """
-    if definition.database == DATABASE:
+    if definition.database == catalog.database:
         raise KeyError(definition.name)
     generate = _SERVER_STATE_TABLES.get((definition.database, definition.name.lower()))
     if generate is None:
@@ -50,7 +54,7 @@ def static_rows(definition: TableDefinition, view: ServerState, catalog: Z4Catal
 
 
 @cache
-def _fixed_rows(definition: TableDefinition, catalog: Z4Catalog) -> pa.Table:
+def _fixed_rows(definition: TableDefinition, catalog: ServerCatalog) -> pa.Table:
     generate = _FIXED.get((definition.database, definition.name.lower()))
     return _to_arrow(definition, [] if generate is None else list(generate(catalog)))
 
@@ -67,15 +71,15 @@ def get_column_collation(column: ColumnDefinition, table: TableDefinition) -> st
     """Return the collation that DESCRIBE shows for a column, or None if it is not a string column."""
     if column.type.kind is not Kind.STRING:
         return None
-    return column.type.collation.value if table.database in _WITH_UTF8MB4 else _SYSTEM_COLLATION
+    return _SYSTEM_COLLATION if table.database in _WITH_UTF8MB3 else column.type.collation.value
 
 
-def _all_tables(catalog: Z4Catalog) -> Iterator[TableDefinition]:
+def _all_tables(catalog: ServerCatalog) -> Iterator[TableDefinition]:
     for database in catalog.databases():
         yield from catalog.tables(database)
 
 
-def _schemata(catalog: Z4Catalog) -> Iterator[Row]:
+def _schemata(catalog: ServerCatalog) -> Iterator[Row]:
     for database in catalog.databases():
         system = database == "information_schema"
         character_set = "utf8mb3" if system else "utf8mb4"
@@ -88,7 +92,7 @@ _ROW_FORMATS = {"InnoDB": "Dynamic", "PERFORMANCE_SCHEMA": "Dynamic", None: None
 _NO_VOLUME = (0, 0, 0, 0, 0, 0)
 
 
-def _tables(catalog: Z4Catalog) -> Iterator[Row]:
+def _tables(catalog: ServerCatalog) -> Iterator[Row]:
     for table in _all_tables(catalog):
         named = ("def", table.database, table.name)
         if table.view and table.database != "information_schema":
@@ -102,7 +106,7 @@ def _tables(catalog: Z4Catalog) -> Iterator[Row]:
         )
 
 
-def _partitions(catalog: Z4Catalog) -> Iterator[Row]:
+def _partitions(catalog: ServerCatalog) -> Iterator[Row]:
     """Yield the rows of INFORMATION_SCHEMA.PARTITIONS. As in MySQL, an unpartitioned table has one row."""
     for table in _all_tables(catalog):
         if not table.view:
@@ -147,41 +151,50 @@ def _column_row(table: TableDefinition, column: ColumnDefinition, position: int)
     )
 
 
-def _statistics(catalog: Z4Catalog) -> Iterator[Row]:
-    for table in catalog.tables(DATABASE):
+def _statistics(catalog: ServerCatalog) -> Iterator[Row]:
+    for table in catalog.tables(catalog.database):
         for name, unique, columns in table.keys:
             for position, column in enumerate(columns, 1):
                 yield (
-                    *("def", DATABASE, table.name, int(not unique), DATABASE, name, position, column),
+                    *(
+                        "def",
+                        table.database,
+                        table.name,
+                        int(not unique),
+                        table.database,
+                        name,
+                        position,
+                        column,
+                    ),
                     *("A", 0, None, None, "", "BTREE", "", "", "YES", None),
                 )
 
 
-def _key_column_usage(catalog: Z4Catalog) -> Iterator[Row]:
-    for table in catalog.tables(DATABASE):
+def _key_column_usage(catalog: ServerCatalog) -> Iterator[Row]:
+    for table in catalog.tables(catalog.database):
         for name, unique, columns in table.keys:
             if unique:
                 for position, column in enumerate(columns, 1):
-                    yield "def", DATABASE, name, "def", DATABASE, table.name, column, position
+                    yield "def", table.database, name, "def", table.database, table.name, column, position
 
 
-def _table_constraints(catalog: Z4Catalog) -> Iterator[Row]:
-    for table in catalog.tables(DATABASE):
+def _table_constraints(catalog: ServerCatalog) -> Iterator[Row]:
+    for table in catalog.tables(catalog.database):
         for name, unique, _ in table.keys:
             if unique:
-                yield "def", DATABASE, name, DATABASE, table.name, "PRIMARY KEY", "YES"
+                yield "def", table.database, name, table.database, table.name, "PRIMARY KEY", "YES"
 
 
-def _plugins(_: Z4Catalog) -> Iterator[Row]:
+def _plugins(_: ServerCatalog) -> Iterator[Row]:
     for name in ("mysql_native_password", "caching_sha2_password"):
         yield name, "1.0", "ACTIVE", "AUTHENTICATION", "2.1", None, None, "z4", "", "GPL", "FORCE"
 
 
-def _views(catalog: Z4Catalog) -> Iterator[Row]:
-    for view in catalog.tables(DATABASE):
-        if isinstance(view, View) and view.view:
-            named = ("def", DATABASE, view.name, view.select, "NONE", "NO", VIEW_DEFINER.replace("`", ""))
-            yield *named, "INVOKER", "utf8mb4", Collation.AI_CI.value
+def _views(catalog: ServerCatalog) -> Iterator[Row]:
+    for view in catalog.tables(catalog.database):
+        if isinstance(view, ViewDefinition) and view.view:
+            named = ("def", view.database, view.name, view.select, "NONE", "NO")
+            yield *named, VIEW_DEFINER.replace("`", ""), "INVOKER", "utf8mb4", Collation.AI_CI.value
 
 
 def _processlist(view: ServerState) -> Iterator[Row]:
@@ -222,7 +235,7 @@ def _user(view: ServerState) -> Iterator[Row]:
     yield "%", view.user, "Y", *denied, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
 
 
-_FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
+_FIXED: dict[tuple[str, str], Callable[[ServerCatalog], Iterable[Row]]] = {
     ("information_schema", "character_sets"): lambda _: CHARACTER_SETS,
     ("information_schema", "collations"): lambda _: COLLATIONS,
     ("information_schema", "collation_character_set_applicability"): lambda _: (
@@ -233,8 +246,8 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
         for table in _all_tables(catalog)
         for position, column in enumerate((*table.columns, *table.computed), 1)
     ),
-    ("information_schema", "engines"): lambda _: [
-        ("InnoDB", "DEFAULT", "z4 task store (read-only)", "NO", "NO", "NO")
+    ("information_schema", "engines"): lambda catalog: [
+        ("InnoDB", "DEFAULT", catalog.engine_comment, "NO", "NO", "NO")
     ],
     ("information_schema", "keywords"): lambda _: (
         (word, int(word in RESERVED_KEYWORDS)) for word in ALL_KEYWORDS
@@ -258,13 +271,15 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
     ),
     ("information_schema", "table_constraints"): _table_constraints,
     ("information_schema", "table_constraints_extensions"): lambda catalog: (
-        ("def", DATABASE, name, table.name) for table in catalog.tables(DATABASE) for name, *_ in table.keys
+        ("def", table.database, name, table.name)
+        for table in catalog.tables(catalog.database)
+        for name, *_ in table.keys
     ),
     ("information_schema", "views"): _views,
     ("mysql", "help_category"): lambda _: [(0, "Contents", 0, "")],
     ("mysql", "help_topic"): lambda catalog: (
         (number, topic.name, 0, topic.description, topic.example, "")
-        for number, topic in enumerate(list_help_topics(catalog))
+        for number, topic in enumerate(catalog.find_help_topics("contents"))
     ),
     ("mysql", "time_zone_name"): lambda _: (
         (name, number) for number, name in enumerate(sorted(available_timezones()), 1)
@@ -273,12 +288,12 @@ _FIXED: dict[tuple[str, str], Callable[[Z4Catalog], Iterable[Row]]] = {
 _SERVER_STATE_TABLES: dict[tuple[str, str], Callable[[ServerState], Iterable[Row]]] = {
     ("information_schema", "processlist"): _processlist,
     ("information_schema", "schema_privileges"): lambda view: [
-        (grantee(view.user), "def", DATABASE, "SELECT", "NO")
+        (grantee(view.user), "def", view.database, "SELECT", "NO")
     ],
     ("information_schema", "user_attributes"): lambda view: [(view.user, "%", None)],
     ("information_schema", "user_privileges"): lambda view: [(grantee(view.user), "def", "USAGE", "NO")],
     ("mysql", "user"): _user,
-    ("mysql", "db"): lambda view: [("%", DATABASE, view.user, "Y", *("N",) * 18)],
+    ("mysql", "db"): lambda view: [("%", view.database, view.user, "Y", *("N",) * 18)],
     ("performance_schema", "processlist"): _processlist,
     ("performance_schema", "threads"): _threads,
     ("performance_schema", "user_variables_by_thread"): lambda view: (
@@ -305,6 +320,7 @@ class ServerState:
     """The server state that is visible to one session.
 
     Attributes:
+        database: The name of the application's database.
         everything: Whether the session may also see the connections of other users.
         uptime_s: The time since the SQL server started, in seconds.
         statements: The number of statements that the server has executed.
@@ -312,11 +328,12 @@ class ServerState:
 
     session: Session
     connections: ProcessList
+    database: str
     everything: bool
     uptime_s: int
     statements: int
     is_restricted: bool
-    """True if the user cannot read every namespace, and therefore sees no server-wide counters."""
+    """True if the user cannot read every row, and therefore sees no server-wide counters."""
 
     @property
     def user(self) -> str:

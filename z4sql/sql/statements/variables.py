@@ -8,8 +8,8 @@ from __future__ import annotations
 from datetime import tzinfo
 from decimal import Decimal
 
-from z4sql.sql.catalog.charsets import character_set, collation
-from z4sql.sql.catalog.system_variables import RANGES, WORDS, Value, Variable
+from z4sql.sql.dictionary.charsets import character_set, collation
+from z4sql.sql.dictionary.system_variables import RANGES, WORDS, Value, Variable
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.values.temporal import find_time_zone

@@ -33,4 +33,4 @@ def _read_signatures() -> Iterator[Signature]:
 
 
 SIGNATURES: Final = {signature.name: signature for signature in _read_signatures()}
-"""Signatures by upper-case name."""
+"""Signatures by upper-case name. The application may add those of its own functions."""

@@ -18,6 +18,8 @@ from z4sql.sql.errors import InvalidTemporal
 EPOCH: Final = datetime(1970, 1, 1)
 MICROSECOND: Final = timedelta(microseconds=1)
 DAY_US: Final = 86_400_000_000
+FIRST_US: Final = (datetime(1, 1, 1) - EPOCH) // MICROSECOND
+LAST_US: Final = (datetime(9999, 12, 31, 23, 59, 59, 999_999) - EPOCH) // MICROSECOND
 UNIT_MONTHS: Final = {"MONTH": 1, "QUARTER": 3, "YEAR": 12}
 UNIT_US: Final = {
     "MICROSECOND": 1,

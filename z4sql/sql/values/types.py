@@ -93,9 +93,9 @@ class SqlType:
     MySQL manual: Collation Coercibility.
     """
     flat: bool = False
-    """Whether the value is a JSON document whose members are all strings, as task metadata is."""
+    """Whether the value is a JSON document whose members are all strings."""
     string: bool = False
-    """Whether the value is known to be a JSON string or NULL, as a value extracted from task metadata is."""
+    """Whether the value is known to be a JSON string or NULL, as a member of a `flat` document is."""
     declared: str = ""
     """For a result column that comes unchanged from a table, the `ColumnDefinition.data_type`."""
 
@@ -134,11 +134,12 @@ class Key(NamedTuple):
 class TableDefinition:
     """The name, columns and properties of a table.
 
-    The names of databases, tables and columns are case-insensitive.
+    The names of databases, tables and columns are case-insensitive. The properties that describe how rows are
+    found or restricted are interpreted only by the `QueryRunner`.
 
     Attributes:
-        bounded: Whether a query must restrict ``namespace`` and ``deliver_at`` to read the table.
-        aliases: Alternative column names, mapped to the real ones (``queue`` to ``namespace``).
+        bounded: Whether a query must restrict the table's key range to read it.
+        aliases: Alternative column names, mapped to the real ones.
     """
 
     database: str
@@ -148,7 +149,9 @@ class TableDefinition:
     one_row_per_key: bool = True
     """Whether the table has exactly one row per store key, so that counting keys gives the row count."""
     live: bool = False
-    """Whether the rows are requested from the peer at query time."""
+    """Whether the rows are requested from another process at query time."""
+    has_flat_json: bool = False
+    """Whether the stored JSON columns are `SqlType.flat`."""
     view: bool = False
     names_columns: bool = False
     """Whether result headers use the column names as defined here, regardless of the query's spelling.
@@ -171,14 +174,14 @@ class TableDefinition:
     """The indexes that are reported to clients."""
     enumerations: dict[str, tuple[str, ...]] = field(default_factory=dict, hash=False)
     """The values of the enumerated columns. A comparison with any other value raises a warning."""
-    namespace_column: str | None = None
-    """The column by which the rows of a `z4` table are filtered for a user with restricted access.
+    grant_column: str | None = None
+    """The column by which the rows are filtered for a user with restricted access.
 
     If there is none, such a user is denied access, unless the table is public.
     """
     is_public: bool = False
     has_row_limit: bool = False
-    """Whether the reader limits the rows, after applying the grants and the query's namespace filter."""
+    """Whether the reader limits the rows, after applying the grants and the filter on `grant_column`."""
 
     def is_invisible(self, column: ColumnDefinition) -> bool:
         """Return whether ``SELECT *`` omits a column that the catalog lists."""
@@ -192,6 +195,23 @@ class TableDefinition:
             if column.name.lower() == wanted:
                 return column
         return next((column for column in (*self.computed, *self.unlisted) if column.name == wanted), None)
+
+
+@dataclass(slots=True, frozen=True, kw_only=True)
+class ViewDefinition(TableDefinition):
+    """A view of one table. The binder merges it into the query, which then reads ``base``."""
+
+    base: TableDefinition
+    default_order: tuple[tuple[str, str | None], ...] = ()
+    """The sort keys of a SELECT that lists the rows without an ORDER BY clause.
+
+    Each is a column's name and None to sort by that column, or a string to put the rows that equal it last.
+    """
+
+    @property
+    def select(self) -> str:
+        """The view's defining query, in the format in which MySQL displays view definitions."""
+        raise NotImplementedError
 
 
 @dataclass(slots=True, frozen=True)

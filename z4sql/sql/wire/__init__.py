@@ -1,9 +1,8 @@
-"""Serves the MySQL protocol, and the JSON socket through which the peer forwards HTTP queries.
+"""Serves the MySQL protocol.
 
-`server.WireServer` accepts connections, `connection.Connection` authenticates a client, and
-`commands.Commands` runs its commands through the `Front` of `statements`. `resultset` encodes results as
-packets. `json_queries.JsonQueries` serves the JSON socket.
+`server.WireServer` accepts connections, `connection.Connection` authenticates a client against the
+application's `login.Accounts`, and `commands.Commands` runs its commands through the `Front` of `statements`.
+`resultset` encodes results as packets.
 
-This package may import `statements`, `executor.result`, `catalog`, `values`, `errors`, `context`,
-`z4sql.access` and `h2rpc.sockets`.
+This package may import `statements`, `dictionary`, `result`, `values` and `errors`.
 """

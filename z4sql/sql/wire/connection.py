@@ -13,8 +13,6 @@ from typing import Final
 
 import structlog
 
-from z4sql.access.shares import is_within_share
-from z4sql.access.users import User
 from z4sql.sql.errors import Interrupted, SqlError, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.frontend import Front
@@ -224,19 +222,19 @@ class Connection:
             raise mysql_error(ErrorCode.SECURE_TRANSPORT_REQUIRED)
         if opened.cipher is not None:
             self._server_attributes[SSL_CIPHER], self._server_attributes[SSL_VERSION] = opened.cipher
-        user = await self._authenticate(stream, login)
-        await self._start_session(stream, login, user)
+        await self._authenticate(stream, login)
+        await self._start_session(stream, login)
         return stream
 
     async def _authenticate(
         self, stream: PacketStream, login: LoginRequest, *, request_again: bool = False
-    ) -> User | None:
+    ) -> None:
         # The timeout lets `_on_disconnect` interrupt an attempt that is waiting for the throttle.
         try:
             async with asyncio.timeout(
                 0 if self._stop_reason is _StopReason.GONE else None
             ) as self._authenticating:
-                return await authenticate(
+                await authenticate(
                     stream,
                     self._accounts,
                     login,
@@ -247,19 +245,16 @@ class Connection:
         finally:
             self._authenticating = None
 
-    async def _start_session(self, stream: PacketStream, login: LoginRequest, user: User | None) -> None:
+    async def _start_session(self, stream: PacketStream, login: LoginRequest) -> None:
         """Open the session of an authenticated client, and confirm the login.
 
         Raises:
             SqlError: If the user has too many connections (1226) or the database is unknown (1049).
         """
         name = login.user
-        held = self._registry.count_for_user(name)
-        if user is not None and 0 < user.max_connections <= held:
-            raise mysql_error(ErrorCode.USER_LIMIT_REACHED, name, user.max_connections)
-        free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
-        if not is_within_share(user, held, free):
-            raise mysql_error(ErrorCode.USER_LIMIT_REACHED, name, held)
+        if self._accounts is not None:
+            free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
+            self._accounts.require_slot(name, self._registry.count_for_user(name), free)
         attributes = {
             key: value for key, value in login.attributes.items() if not key.startswith(OWN_ATTRIBUTES)
         }
@@ -309,7 +304,7 @@ class Connection:
             self._running = None
         error = self._get_command_error(task)
         if error is not None and error.is_permission_denial and self._accounts is not None:
-            self._accounts.log.record_denial(commands.session.user, self.host, self._command)
+            self._accounts.record_denial(commands.session.user, self.host, self._command)
         if error is not None and payload[:1] not in _NO_REPLY:
             commands.replies.error(error)
         if self._stop_reason in (_StopReason.CONNECTION, _StopReason.SHUTDOWN):
@@ -359,9 +354,9 @@ class Connection:
             return
         request = read_change_user(body, self._commands.capabilities, self._commands.codec)
         async with asyncio.timeout(self._settings.login_timeout_s):
-            user = await self._authenticate(stream, request, request_again=True)
+            await self._authenticate(stream, request, request_again=True)
         await self._end_session()
-        await self._start_session(stream, request, user)
+        await self._start_session(stream, request)
 
     async def _end_session(self) -> None:
         commands, self._commands = self._commands, None

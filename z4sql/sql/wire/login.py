@@ -14,14 +14,10 @@ import socket
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from secrets import token_bytes
-from typing import Final
+from typing import Final, NamedTuple, Protocol
 
-from z4sql.access.access_log import AccessLog
-from z4sql.access.throttle import LoginThrottle, Throttled
-from z4sql.access.users import PasswordHashes, User, UserRole
-from z4sql.sql.catalog.system_variables import VARIABLES
-from z4sql.sql.errors import SqlError, mysql_error
+from z4sql.sql.dictionary.system_variables import VARIABLES
+from z4sql.sql.errors import mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.wire.packets import (
     Capabilities,
@@ -47,67 +43,36 @@ _SERVER_VERSION: Final = str(VARIABLES["version"].default)
 _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
 
-class AccessDenied(SqlError):
-    """The login error (1045). Its message is the same for an unknown user and a wrong password."""
+class PasswordProof(NamedTuple):
+    """A client's `response` to the challenge `nonce`, as computed by the authentication plugin `plugin`."""
 
-    code = ErrorCode.ACCESS_DENIED_ERROR
-    text = "Access denied for user '{}'@'{}' (using password: {})"
+    response: bytes
+    plugin: str
+    nonce: bytes
 
-
-Users = Callable[[str], User | None]
-"""A function that returns the user with the given name, or None if there is no such user."""
-
-_DUMMY_USER: Final = User("", frozenset(), passwords=(PasswordHashes(token_bytes(32), token_bytes(20)),))
-"""A dummy user, so that a login with an unknown name takes the same steps as one with a wrong password."""
-
-
-class LoginThrottled(SqlError):
-    """The error for a login that was rejected, without a password check, after too many failures.
-
-    It uses MySQL's error code for a temporarily locked account.
-    """
-
-    code = ErrorCode.USER_ACCESS_DENIED_FOR_USER_ACCOUNT_BLOCKED_BY_PASSWORD_LOCK
-    text = "Access denied for user '{}'@'{}': too many failed logins from this address. Retry later"
+    def matches(self, sha2: bytes, native: bytes) -> bool:
+        """Return True if the client knows the password with these double SHA-256 and double SHA-1 hashes."""
+        if self.plugin == SHA2_PLUGIN:
+            hashed = _xor(self.response, _sha256(sha2 + self.nonce), 32)
+            return hmac.compare_digest(_sha256(hashed), sha2)
+        hashed = _xor(self.response, _sha1(self.nonce + native), 20)
+        return hmac.compare_digest(_sha1(hashed), native)
 
 
-class Accounts:
-    """The password checker of the SQL port, which also throttles failures and writes the audit log."""
+class Accounts(Protocol):
+    """The application's policy for logins, and its audit log."""
 
-    def __init__(self, users: Users, first_delay_s: float) -> None:
-        """Create a password checker for `users`.
+    async def verify(self, name: str, host: str, proof: PasswordProof) -> None:
+        """Raise `SqlError` unless the user may log in and `proof` matches one of the user's passwords."""
 
-        `first_delay_s` is the delay, in seconds, that is imposed after a first failed login.
-        """
-        self._users = users
-        self._throttle = LoginThrottle(first_delay_s)
-        self.log = AccessLog("sql")
+    def require_slot(self, name: str, held: int, free: int) -> None:
+        """Raise `SqlError` unless a user with `held` connections may take one of the `free` slots."""
 
-    async def verify(self, name: str, host: str, response: bytes, plugin: str, nonce: bytes) -> User:
-        """Return the user if `response` is the correct response of `plugin` to the challenge `nonce`.
+    def record_denial(self, name: str, host: str, command: str) -> None:
+        """Record that a command failed for lack of a permission."""
 
-        Raises:
-            AccessDenied: If the user is unknown or lacks the ``read`` role, or the password is wrong.
-            LoginThrottled: If other attempts for this name and host keep failing.
-        """
-        try:
-            await self._throttle.wait(name, host)
-        except (Throttled, asyncio.CancelledError) as error:
-            self.log.record_failure(name, host, "THROTTLED", is_known=self._users(name) is not None)
-            if not isinstance(error, Throttled):
-                raise
-            raise LoginThrottled(name, host) from None
-        user = self._users(name)
-        is_known = user is not None
-        if user is None or not user.passwords or not user.has(UserRole.READ):
-            user = _DUMMY_USER
-        matches = [_is_valid_response(response, password, plugin, nonce) for password in user.passwords]
-        if user is _DUMMY_USER or not any(matches):
-            self._throttle.record_failure(name, host, is_known=is_known)
-            self.log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
-            raise AccessDenied(name, host, "YES" if response else "NO")
-        self.log.record_login(name, host)
-        return user
+    def flush(self) -> None:
+        """Write the buffered audit events, because the server has stopped."""
 
 
 async def authenticate(
@@ -118,23 +83,17 @@ async def authenticate(
     host: str,
     nonce: bytes,
     request_again: bool = False,
-) -> User | None:
+) -> None:
     """Complete the challenge-response exchange that the greeting started.
 
     Args:
-        accounts: The accounts to check against. The user must have a password and read permission. If this is
-            None, any user name and password are accepted.
+        accounts: The accounts to check against. If this is None, any user name and password are accepted.
         nonce: The challenge that was sent in the greeting.
         request_again: Whether to send a new challenge even if the client uses the greeting's plugin. This is
             set for COM_CHANGE_USER.
 
-    Returns:
-        The authenticated user, or None if authentication is disabled.
-
     Raises:
-        AccessDenied: If the user is unknown or the password is wrong. Both cases take the same steps and
-            produce the same message.
-        LoginThrottled: If the password was not checked because of earlier failures.
+        SqlError: If `accounts` rejects the login.
     """
     response = login.response
     plugin = NATIVE_PLUGIN
@@ -147,19 +106,10 @@ async def authenticate(
             response = await stream.read(MAX_LOGIN_PACKET_BYTES)
     if response == b"\0":
         response = b""  # Some clients send a single NUL to mean "no password".
-    user = None if accounts is None else await accounts.verify(login.user, host, response, plugin, nonce)
+    if accounts is not None:
+        await accounts.verify(login.user, host, PasswordProof(response, plugin, nonce))
     if plugin == SHA2_PLUGIN and response:
         stream.put(_FAST_AUTH_SUCCESS)
-    return user
-
-
-def _is_valid_response(response: bytes, password: PasswordHashes, plugin: str, nonce: bytes) -> bool:
-    """Return True if `response` is the correct response to the challenge `nonce` for this password."""
-    if plugin == SHA2_PLUGIN:
-        hashed = _xor(response, _sha256(password.sha2 + nonce), 32)
-        return hmac.compare_digest(_sha256(hashed), password.sha2)
-    hashed = _xor(response, _sha1(nonce + password.native), 20)
-    return hmac.compare_digest(_sha1(hashed), password.native)
 
 
 def _sha256(data: bytes) -> bytes:

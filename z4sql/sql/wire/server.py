@@ -16,7 +16,7 @@ from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.statements.frontend import Front
 from z4sql.sql.wire.connection import Connection
 from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.login import Accounts, Users
+from z4sql.sql.wire.login import Accounts
 from z4sql.sql.wire.packets import error_packet, frame
 from z4sql.sql.wire.stream import WireSettings
 
@@ -32,7 +32,7 @@ class WireServer:
 
     Args:
         front: The front end that executes statements.
-        users: The function that looks up a user by name, or None to disable authentication.
+        accounts: The policy for logins, or None to disable authentication.
         connections: The registry to use. Pass one if the front end needs it too, for SHOW PROCESSLIST and
             KILL.
     """
@@ -40,13 +40,13 @@ class WireServer:
     def __init__(
         self,
         front: Front,
-        users: Users | None,
+        accounts: Accounts | None,
         settings: WireSettings | None = None,
         connections: ConnectionRegistry | None = None,
     ) -> None:
         self._front = front
         self._settings = settings or WireSettings()
-        self._accounts = None if users is None else Accounts(users, self._settings.failed_login_pause_s)
+        self._accounts = accounts
         self.connections = connections if connections is not None else ConnectionRegistry()
         self._listeners: list[socket.socket] = []
         self._accepting: list[asyncio.Task[None]] = []
@@ -83,7 +83,7 @@ class WireServer:
             task.cancel()
         await self._wait(None)
         if self._accounts is not None:
-            self._accounts.log.flush()
+            self._accounts.flush()
         log.info("sql_stopped")
 
     async def _wait(self, timeout_s: float | None) -> None:

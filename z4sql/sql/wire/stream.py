@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from z4sql.access.throttle import FIRST_DELAY_S
 from z4sql.sql.errors import SqlError, mysql_error
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.wire.packets import MAX_PAYLOAD, Frames, frame
@@ -27,8 +26,6 @@ class WireSettings:
     """Whether TLS is required for connections that do not come from a loopback address."""
     max_connections: int = 512
     login_timeout_s: float = 10.0
-    failed_login_pause_s: float = FIRST_DELAY_S
-    """The delay, in seconds, before a user may retry from the same address after a first failed login."""
     read_timeout_s: float = 30.0
     """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
     write_timeout_s: float = 600.0

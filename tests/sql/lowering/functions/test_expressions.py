@@ -14,6 +14,7 @@ import pytest
 
 from tests.sql.reference.comparison import Z4Runner, rows_of_corpus, same
 from z4sql.sql.binder.bind import bind
+from z4sql.sql.executor.task_lowering import TaskLowering
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 
@@ -84,4 +85,4 @@ def test_nested_functions_lower_to_short_sql(ours: Z4Runner, nested: str) -> Non
     for _ in range(20):
         sql = nested.format(sql)
     query = bind(parse(f"SELECT {sql} FROM tasks"), ours.catalog, "z4")
-    assert len(lower(query, ours.context).sql) < 5_000
+    assert len(lower(query, TaskLowering(ours.context)).sql) < 5_000

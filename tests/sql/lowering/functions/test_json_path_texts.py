@@ -9,6 +9,7 @@ from z4sql.sql.binder.bind import bind
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import SqlError
+from z4sql.sql.executor.task_lowering import TaskLowering
 from z4sql.sql.lowering.statement import lower
 from z4sql.sql.parser.grammar import parse
 
@@ -39,7 +40,7 @@ CALLS = (
 
 
 def lowered(sql: str) -> None:
-    lower(bind(parse(sql), Z4Catalog(), "z4"), StatementContext(NOW_US))
+    lower(bind(parse(sql), Z4Catalog(), "z4"), TaskLowering(StatementContext(NOW_US)))
 
 
 @pytest.mark.parametrize("call", CALLS)

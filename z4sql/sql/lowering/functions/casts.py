@@ -24,7 +24,7 @@ from z4sql.sql.binder.expression_types import (
     time,
     with_collation,
 )
-from z4sql.sql.catalog.charsets import character_set, collation
+from z4sql.sql.dictionary.charsets import character_set, collation
 from z4sql.sql.errors import SqlSyntaxError, mysql_error, unsupported
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers

@@ -13,6 +13,7 @@ from sqlglot import exp
 from z4sql.sql.binder.expression_types import DATE, NUMBERS, TEXT, Types
 from z4sql.sql.binder.expression_types import datetime as datetime_type
 from z4sql.sql.binder.expression_types import time as time_type
+from z4sql.sql.binder.fold import GET_FORMAT_STRINGS, ConstantFolder, Text
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering
 from z4sql.sql.lowering.functions.date_parsing import parse_partial_date
@@ -21,7 +22,6 @@ from z4sql.sql.lowering.functions.registry import Arguments, function
 from z4sql.sql.lowering.tree import Constant, Node, Operand, call, clause, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, constant_text, number, to_time
 from z4sql.sql.memory import cache_patterns
-from z4sql.sql.planner.fold import GET_FORMAT_STRINGS, ConstantFolder, Text
 from z4sql.sql.values.temporal import DAY_US, EPOCH, MICROSECOND
 from z4sql.sql.values.types import Kind, SqlType
 from z4sql.sql.values.warnings import truncate_for_message, warn

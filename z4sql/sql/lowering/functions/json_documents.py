@@ -16,16 +16,13 @@ from decimal import Decimal
 from itertools import accumulate, chain
 from typing import Final, NamedTuple, Never, TypeVar
 
-import pyarrow as pa
 from sqlglot import exp
 
-from z4sql.arguments import format_argument_values, format_arguments, format_keywords
 from z4sql.sql.binder.expression_types import BOOL, JSON, NUMBERS, TIMESTAMP_KINDS
 from z4sql.sql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.lowering.explanations import EXPLAIN_FUNCTION, explain_keys
 from z4sql.sql.lowering.expressions import Lowering
-from z4sql.sql.lowering.functions.python_code import in_python, over_columns
+from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.tree import Column, Constant, Node, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, number
 from z4sql.sql.memory import cache_patterns, reserve
@@ -173,20 +170,6 @@ def json_or_null(text: str, function: str) -> str | None:
     except json.JSONDecodeError as error:
         warn_once(ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _bad_argument(error, 1, function))
         return None
-
-
-@in_python("my_payload_json")
-def payload_json(payload: bytes) -> str | None:
-    """Return stored bytes as a canonical document, or None if MySQL would not accept it as JSON."""
-    try:
-        return canonical(read_json(payload.decode()))
-    except (ValueError, UdfError):
-        return None
-
-
-in_python("my_keywords")(format_keywords)
-in_python("my_arguments")(format_arguments)
-in_python("my_argument_values")(format_argument_values)
 
 
 @in_python("my_json_valid")
@@ -487,6 +470,8 @@ def json_merge_preserve(document: str, other: str) -> str:
 _VARCHAR, _LONG_BLOB = 15, 251
 """Type codes from MySQL's ``enum_field_types``, which appear in the JSON form of binary strings."""
 _RANKS = {Kind.DATE: "07", Kind.TIME: "08", Kind.DATETIME: "09", Kind.TIMESTAMP: "09"}
+JSON_ALTERNATIVES: Final[dict[str, str]] = {}
+"""For the application's binary columns, the JSON columns that an error message recommends instead."""
 
 
 def document(value: Typed, argument: int, function: str) -> Typed:
@@ -510,12 +495,10 @@ def document(value: Typed, argument: int, function: str) -> Typed:
             return Typed(sql("null::json"), JSON)
         case Kind.BINARY:
             error = mysql_error(ErrorCode.INVALID_JSON_CHARSET)
-            if any(isinstance(node, Column) and node.name == "payload" for node in value.node.walk()):
-                raise SqlError(
-                    f"{error.message} Use the column payload_json instead of payload.",
-                    code=error.code,
-                    state=error.state,
-                )
+            for node in value.node.walk():
+                if isinstance(node, Column) and node.name in JSON_ALTERNATIVES:
+                    advice = f"Use the column {JSON_ALTERNATIVES[node.name]} instead of {node.name}."
+                    raise SqlError(f"{error.message} {advice}", code=error.code)
             raise error
     raise mysql_error(ErrorCode.INVALID_TYPE_FOR_JSON, argument, function)
 
@@ -807,7 +790,7 @@ def _edit_members(
 
 # JSON paths in a query. MySQL manual: JSON Path Syntax.
 #
-# For z4's own documents, a path that consists only of member names is passed to DuckDB as a JSON pointer,
+# For flat documents, a path that consists only of member names is passed to DuckDB as a JSON pointer,
 # which allows dots, spaces and quotes in names. All other paths are passed unchanged to the Python functions.
 
 
@@ -878,8 +861,3 @@ def pointer(names: Sequence[Leg]) -> Node:
 def path_text(node: exp.Expression) -> str | None:
     """Return the string of a JSON path argument if it is a literal, or None otherwise."""
     return str(node.this) if isinstance(node, exp.Literal) else None
-
-
-@over_columns(EXPLAIN_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
-def _explain_column(keys: pa.ChunkedArray) -> pa.Array:
-    return pa.array(explain_keys.get()(keys.to_pylist()), pa.string())

@@ -77,7 +77,7 @@ def _cast_to_text(value: Typed) -> Node:
 def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlType:
     """Return the type of JSON_EXTRACT, given the document's type and the keys in the path.
 
-    If the document is known to have only string values, as task metadata does, the type records that a
+    If the document is known to have only string values, the type records that a
     top-level value is a string or NULL.
     """
     if document_.flat and names == ():
@@ -88,7 +88,7 @@ def _type_of_extract(document_: SqlType, names: tuple[Leg, ...] | None) -> SqlTy
 def extract(value: Typed, found: Paths) -> Typed:
     """Build the expression for JSON_EXTRACT of the paths ``found`` from the document ``value``.
 
-    Simple paths into task metadata use DuckDB's JSON functions. All other cases call Python.
+    Simple paths into such a document use DuckDB's JSON functions. All other cases call Python.
     """
     names, type_ = found.names, _type_of_extract(value.type, found.names)
     if value.type.flat and names == ():
@@ -347,20 +347,19 @@ def _member_of(lowering: Lowering, node: exp.Expression) -> Node:
     """Translate ``value MEMBER OF (array)``. MySQL manual: MEMBER OF()."""
     value = member(lowering, node.this)
     cells = _cast_to_text(_document(lowering, node.expression, 2, "member of"))
-    if value.kind in {*NUMBERS, Kind.STRING} and _is_argument_values(node.expression):
+    if value.kind in {*NUMBERS, Kind.STRING} and _is_string_array(lowering, node.expression):
         # The column is a flat array that holds numbers as strings, so DuckDB can search it directly.
         return sql("json_contains({}::json, to_json({}::varchar))", cells, as_text(value))
     known = sql("case when {} is not null then {} end", value, json_text(value))
     return call("my_json_member_of", known, cells)
 
 
-def _is_argument_values(node: exp.Expression) -> bool:
-    """Return whether ``node`` is ``argument_values`` or ``keywords``, also through derived tables."""
+def _is_string_array(lowering: Lowering, node: exp.Expression) -> bool:
+    """Return whether ``node`` is a column that holds an array of strings, also through derived tables."""
     column = get_column(strip_parentheses(node))
     while column is not None and column.table.result_blocks:
         column = get_column(column.table.result_blocks[0].items[column.table.columns.index(column.name)])
-    names = ("argument_values", "keywords")
-    return column is not None and column.name in names and column in column.table.computed
+    return column is not None and lowering.is_string_array(column)
 
 
 @function("JSON_ARRAYAGG", JSON)

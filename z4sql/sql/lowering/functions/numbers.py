@@ -13,6 +13,7 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import DOUBLE, INT, NUMBERS, TEXT, Types, decimal, numeric
+from z4sql.sql.binder.fold import ConstantFolder, Null, Number, to_number
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering
@@ -21,7 +22,6 @@ from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.functions.registry import Arguments, declare, formula, function, over_values
 from z4sql.sql.lowering.tree import Node, call, clause, constant, join_operands, sql
 from z4sql.sql.lowering.typed import Typed, as_text, engine_type, integer, number, to_bits, unrounded
-from z4sql.sql.planner.fold import ConstantFolder, Null, Number, to_number
 from z4sql.sql.values.types import TEXT_WIDTH, Kind, SqlType, double_text
 from z4sql.sql.values.warnings import query_sequence, truncate_for_message, warn, warn_once
 
@@ -47,7 +47,11 @@ def _rounding_operand(value: Typed) -> Typed:
 
 def _places(context: StatementContext, arguments: Arguments) -> int | Null | None:
     """Return the number of decimal places for ROUND or TRUNCATE, or None if it is not a constant."""
-    known = ConstantFolder(context).fold(arguments[1]) if len(arguments) > 1 else Number(Decimal(0))
+    known = (
+        ConstantFolder(context).fold_without_engine(arguments[1])
+        if len(arguments) > 1
+        else Number(Decimal(0))
+    )
     if isinstance(known, Null):
         return known
     found = to_number(known)

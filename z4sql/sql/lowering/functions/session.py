@@ -11,8 +11,8 @@ from typing import Final
 from sqlglot import exp
 
 from z4sql.sql.binder.expression_types import INT, TEXT, UINT, Types, type_of_value
-from z4sql.sql.catalog.system_variables import VARIABLES, system_variable
 from z4sql.sql.context import StatementContext
+from z4sql.sql.dictionary.system_variables import VARIABLES, system_variable
 from z4sql.sql.errors import UdfError, unsupported
 from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.lowering.expressions import Lowering, lowers
@@ -53,7 +53,7 @@ def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
     return constant(_variable(lowering.context, node))
 
 
-def _register_session_function(names: str, value: Callable[[StatementContext], object]) -> None:
+def register_session_function(names: str, value: Callable[[StatementContext], object]) -> None:
     """Register functions that take no arguments and return ``value(context)`` as a constant."""
 
     def result_type(types: Types, _: Arguments) -> SqlType:
@@ -68,17 +68,15 @@ def _version(context: StatementContext) -> object:
     return VARIABLES["version"].default if context.variable is None else context.variable("version")
 
 
-_register_session_function("DATABASE SCHEMA", lambda context: context.database)
+register_session_function("DATABASE SCHEMA", lambda context: context.database)
 # The account that authenticated the user. Accounts match any host.
-_register_session_function("CURRENT_USER", lambda context: f"{context.user}@%")
-_register_session_function("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
-_register_session_function("CURRENT_ROLE", lambda _: "NONE")
-_register_session_function("CONNECTION_ID", lambda context: context.connection_id)
-_register_session_function("Z4_APPLIED_INDEX", lambda context: context.position.applied_index)
-_register_session_function("Z4_LAG_MS", lambda context: context.position.lag_ms)
-_register_session_function("FOUND_ROWS", lambda context: context.found_rows)
-_register_session_function("ROW_COUNT", lambda context: context.row_count)
-_register_session_function("VERSION", _version)
+register_session_function("CURRENT_USER", lambda context: f"{context.user}@%")
+register_session_function("USER SESSION_USER SYSTEM_USER", lambda context: f"{context.user}@{context.host}")
+register_session_function("CURRENT_ROLE", lambda _: "NONE")
+register_session_function("CONNECTION_ID", lambda context: context.connection_id)
+register_session_function("FOUND_ROWS", lambda context: context.found_rows)
+register_session_function("ROW_COUNT", lambda context: context.row_count)
+register_session_function("VERSION", _version)
 
 
 formula("LAST_INSERT_ID", UINT, "0::ubigint")

@@ -1,7 +1,6 @@
 """Constant folding: evaluates expressions that do not depend on any row of their statement.
 
-Literals, NOW() and interval arithmetic appear in most queries, so they are evaluated in Python. The engine
-evaluates everything else, which keeps the scan bounds consistent with how it evaluates rows.
+Literals, NOW() and interval arithmetic appear in most queries, so they are evaluated in Python.
 """
 
 from __future__ import annotations
@@ -13,19 +12,19 @@ from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal, InvalidOperation
 from functools import partial
-from typing import Final, Protocol, assert_never
+from typing import Final, assert_never
 
 from sqlglot import exp
 
 from z4sql.sql.context import StatementContext
 from z4sql.sql.errors import InvalidTemporal
 from z4sql.sql.parser.grammar import constant_bytes
-from z4sql.sql.parser.nodes import is_closed
-from z4sql.sql.planner.periods import FIRST_US, LAST_US, Period, PeriodTest, find_periods
 from z4sql.sql.values.date_parsing import datetime_of_number, parse_compound_interval
 from z4sql.sql.values.temporal import (
     DAY_US,
     EPOCH,
+    FIRST_US,
+    LAST_US,
     MICROSECOND,
     UNIT_MONTHS,
     UNIT_US,
@@ -36,7 +35,6 @@ from z4sql.sql.values.temporal import (
     transitions,
     try_temporal,
 )
-from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 _RULES_END_US: Final = (datetime(2037, 1, 1) - EPOCH) // MICROSECOND
 
@@ -242,131 +240,17 @@ def span(quantity: Constant, unit: str) -> Span | None:
     return Span(0, int(value * UNIT_US[unit]), unit in ("DAY", "WEEK"))
 
 
-_EXACT_COLLATION: Final = "utf8mb4_0900_bin"
-"""The collation of the columns that bound a scan. Other collations treat more strings as equal."""
-
-
-class Evaluator(Protocol):
-    """The interface through which the planner has the engine evaluate expressions that read no rows."""
-
-    def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """Run a query that reads no table and return the values of its first column.
-
-        Return None if the query reads a table or is nondeterministic.
-        """
-        ...
-
-    def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
-        """Return a function that evaluates ``condition`` for each time period in a list.
-
-        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
-        """
-        ...
-
-    def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
-        """Return the names of the namespaces that the user may read and that satisfy ``condition``.
-
-        ``condition`` is an expression over the columns of the `namespaces` table. Return None if it is
-        nondeterministic or cannot be evaluated.
-        """
-        ...
-
-
-class EngineNeeded(Exception):
-    """Raised when planning a query requires the engine, which is slow, but no engine was provided."""
-
-
-class NoEngine:
-    """An `Evaluator` that always raises `EngineNeeded`, for callers that must not block.
-
-    Most queries can be planned without the engine.
-    """
-
-    def values(self, query: exp.Expression, context: StatementContext) -> list[Constant | None] | None:
-        """Raise `EngineNeeded`, because evaluating a query requires the engine."""
-        raise EngineNeeded
-
-    def compile_period_test(self, condition: exp.Expression, context: StatementContext) -> PeriodTest | None:
-        """Raise `EngineNeeded`, because evaluating a condition requires the engine."""
-        raise EngineNeeded
-
-    def find_namespaces(self, condition: exp.Expression, context: StatementContext) -> list[str] | None:
-        """Raise `EngineNeeded`, because matching namespaces against a condition requires the engine."""
-        raise EngineNeeded
-
-
-NO_ENGINE: Final = NoEngine()
-_IMPOSSIBLE_NAMESPACE: Final = "?" * (MAX_NAMESPACE_BYTES + 1)
-
-
 class ConstantFolder:
-    """Evaluates the constant expressions of one statement.
+    """Evaluates the constant expressions of one statement that this module implements in Python."""
 
-    Without ``engine``, it evaluates only the expressions that this module implements in Python.
-    """
-
-    def __init__(self, context: StatementContext, engine: Evaluator | None = None) -> None:
+    def __init__(self, context: StatementContext) -> None:
         self._context = context
-        self._engine = engine
-        self._folded: dict[exp.Expression, Constant | None] = {}
-        self._periods: dict[exp.Expression, list[Period] | None] = {}
-        self._namespaces: dict[exp.Expression, frozenset[str] | None] = {}
         self.zone = context.time_zone
-
-    def fold(self, node: exp.Expression) -> Constant | None:
-        """Return the value of ``node``, using the engine if needed, or None if it is not a constant.
-
-        Raises:
-            SqlError: If the engine fails to evaluate the expression.
-        """
-        found = self.fold_without_engine(node)
-        if found is not None or self._engine is None or not _may_be_constant(node):
-            return found
-        if node not in self._folded:
-            values = self.evaluate_list(exp.Select(expressions=[node.copy()]))
-            self._folded[node] = values[0] if values else None
-        return self._folded[node]
 
     def fold_without_engine(self, node: exp.Expression) -> Constant | None:
         """Return the value of ``node`` if it is a constant that needs no engine, otherwise None."""
         handler = _HANDLERS.get(type(node))
         return handler(self, node) if handler is not None else None
-
-    def evaluate_list(self, query: exp.Expression) -> list[Constant | None] | None:
-        """Return the first column of a query's result, or None if the query is not constant."""
-        if self._engine is None or not _may_be_constant(query):
-            return None
-        values = self._engine.values(query, self._context)
-        return None if values is None else list(map(computed, values))
-
-    def periods(self, condition: exp.Expression) -> list[Period] | None:
-        """Return time periods that cover every time at which ``condition`` can be TRUE.
-
-        ``condition`` is an expression over a period's endpoints. Return None if it cannot be evaluated.
-        Results are cached.
-        """
-        if self._engine is not None and condition not in self._periods:
-            can_hold = self._engine.compile_period_test(condition, self._context)
-            self._periods[condition] = None if can_hold is None else find_periods(can_hold)
-        return self._periods.get(condition)
-
-    def find_namespaces(self, condition: exp.Expression) -> frozenset[str] | None:
-        """Return the names of the namespaces that the user may read and that satisfy ``condition``.
-
-        ``condition`` is an expression over the columns of the `namespaces` table. Return None if it cannot be
-        evaluated. Results are cached.
-
-        The set always includes `_IMPOSSIBLE_NAMESPACE`, a name that no namespace can have, so it is never
-        empty.
-        """
-        if self._engine is not None and condition not in self._namespaces:
-            names = self._engine.find_namespaces(condition, self._context)
-            # The placeholder ensures that the planner accepts or rejects a query regardless of which
-            # namespaces exist. It is too long to be a real name, and it is never scanned.
-            self._namespaces[condition] = (
-                None if names is None else frozenset({*names, _IMPOSSIBLE_NAMESPACE})
-            )
-        return self._namespaces.get(condition)
 
     def naive(self, constant: Constant) -> DateTime | None:
         """Convert ``constant`` to the local time that is used when comparing it with a TIMESTAMP column.
@@ -443,17 +327,6 @@ def _parse_computed(text: str) -> DateTime | None:
     """Parse a computed string as a time, as the engine does, or return None if it is not fully valid."""
     found = try_temporal(text)
     return None if found is None else _from_datetime(found.moment, is_date=found.is_date)
-
-
-def _may_be_constant(node: exp.Expression) -> bool:
-    """Return whether ``node`` may be a constant that is worth evaluating in the engine.
-
-    Expressions with a COLLATE other than `_EXACT_COLLATION` are excluded, because they may treat different
-    strings as equal.
-    """
-    if any(item.expression.name.lower() != _EXACT_COLLATION for item in node.find_all(exp.Collate)):
-        return False
-    return is_closed(node) or (isinstance(node, exp.Query) and node.find(exp.PropertyEQ) is None)
 
 
 def _literal(_: ConstantFolder, node: exp.Expression) -> Constant | None:

@@ -92,15 +92,15 @@ def _column(line: str) -> ColumnDefinition:
     return ColumnDefinition(name, type_, written, nullable=not required, comment=comment or "")
 
 
-def read_tables(file: str, **declared: Mapping[str, str]) -> Iterator[TableDefinition]:
-    """Yield the tables defined in ``file``, which is a file name in this package's directory.
+def read_tables(file: Path, **declared: Mapping[str, str]) -> Iterator[TableDefinition]:
+    """Yield the tables defined in ``file``.
 
     Args:
-        file: The name of the file.
+        file: The path of the file.
         **declared: For a table name, the definitions of further columns by name. Such a column takes the
             place of a line that holds only its name, or else follows the columns in the file.
     """
-    for paragraph in Path(__file__).with_name(file).read_text().strip().split("\n\n"):
+    for paragraph in file.read_text().strip().split("\n\n"):
         title, *lines = paragraph.split("\n")
         named, _, comment = title.partition(" COMMENT ")
         database, name = named.split(".")

@@ -1,7 +1,7 @@
-"""Translates the column ``explanation``, which is too expensive to compute for rows that a query discards.
+"""Defers columns that are too expensive to compute for the rows that a query discards.
 
-A query passes the *key* of a task, which is its ID followed by its namespace, through derived tables, sorts
-and limits. The key is replaced with the text only in an expression or in the statement's result.
+The application fetches a *deferred* value by a string *key*. A query passes the key through derived tables,
+sorts and limits. The key is replaced with the value only in an expression or in the statement's result.
 """
 
 from __future__ import annotations
@@ -10,31 +10,41 @@ from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Final
 
+import pyarrow as pa
+
+from z4sql.sql.lowering.functions.python_code import over_columns
 from z4sql.sql.lowering.tree import Call, Column, Node, call, clause, comma_list
 
-EXPLAIN_FUNCTION: Final = "my_explanation"
+_FUNCTION: Final = "my_deferred"
 
-explain_keys: ContextVar[Callable[[Sequence[str | None]], list[str | None]]] = ContextVar("explain_keys")
-"""The function that fetches explanations for the query that runs in this thread."""
+deferred_source: ContextVar[Callable[[Sequence[str | None]], list[str | None]]] = ContextVar(
+    "deferred_source"
+)
+"""The function that fetches deferred values for the query that runs in this thread."""
 
 
-def explain_key(key: Node) -> Node:
-    """Return the expression for the explanation of the task with this key."""
-    return call(EXPLAIN_FUNCTION, key)
+@over_columns(_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
+def _fetch_column(keys: pa.ChunkedArray) -> pa.Array:
+    return pa.array(deferred_source.get()(keys.to_pylist()), pa.string())
+
+
+def fetch_deferred(key: Node) -> Node:
+    """Return the expression for the deferred value with this key."""
+    return call(_FUNCTION, key)
 
 
 def find_key(node: object) -> Node | None:
-    """Return the key of the task if ``node`` is its unchanged explanation, or None otherwise."""
+    """Return the key if ``node`` is an unchanged deferred value, or None otherwise."""
     match node:
-        case Call(name, (Node() as key,)) if name == EXPLAIN_FUNCTION:
+        case Call(name, (Node() as key,)) if name == _FUNCTION:
             return key
         case Call("first", (operand,)) if inner := find_key(operand):
             return call("first", inner)
     return None
 
 
-def has_explanation(node: Node) -> bool:
-    """Return whether evaluating ``node`` explains a task."""
+def has_deferred(node: Node) -> bool:
+    """Return whether evaluating ``node`` fetches a deferred value."""
     return node.weight.calls_python and any(map(find_key, node.walk()))
 
 

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Final
 
-from z4sql.sql.lowering.explanations import explain_key
+from z4sql.arguments import format_argument_values, format_arguments, format_keywords
+from z4sql.sql.errors import UdfError
+from z4sql.sql.lowering.deferred import fetch_deferred
+from z4sql.sql.lowering.functions.json_documents import JSON_ALTERNATIVES, canonical, read_json
+from z4sql.sql.lowering.functions.python_code import in_python
 from z4sql.sql.lowering.tree import Constant, Node, call, comma_list, sql
 from z4sql.sql.lowering.typed import Typed, as_text
+from z4sql.tasks.commands.schedules import decode_timing, format_next_times
 
 EXPENSIVE_COLUMNS: Final = frozenset(
     {"arguments", "argument_values", "input", "keywords", "payload_json", "result_json", "value_json"}
     | {"next_times"}
 )
 """The columns that parse the payload or another stored document, or evaluate a schedule."""
+_NEXT_TIME_COUNT: Final = 5
 
 
 def compute_column(name: str, read: Callable[[str], Node]) -> Node:
@@ -33,7 +41,7 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             pattern = "case when {0} in ('done', 'dead') and {1} is not null then greatest({1}, 0) / 1e3 end"
             return sql(pattern, read("state"), elapsed_us)
         case "explanation":
-            return explain_key(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
+            return fetch_deferred(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
         case "keywords":
             # The engine converts the case, so that the result always agrees with LOWER().
             return sql("lower(my_keywords({}, {}::varchar))::json", read("payload"), read("metadata"))
@@ -64,3 +72,29 @@ def compare_value(constants: Sequence[Typed], *, is_pattern: bool) -> Node:
     if is_pattern:
         return sql("(value_ like my_pattern({0}, {1}) escape {1})", *texts, Constant("\\"))
     return sql("(value_ in ({}))", comma_list(texts))
+
+
+@in_python("my_next_times")
+def _list_next_times(timing: str) -> str:
+    return _compute_next_times(timing)
+
+
+@lru_cache(maxsize=4_096)
+def _compute_next_times(timing: str) -> str:
+    """Return the column's value. Evaluating a cron expression is slow, and many schedules share one."""
+    return json.dumps(format_next_times(decode_timing(timing), _NEXT_TIME_COUNT))
+
+
+@in_python("my_payload_json")
+def payload_json(payload: bytes) -> str | None:
+    """Return stored bytes as a canonical document, or None if MySQL would not accept it as JSON."""
+    try:
+        return canonical(read_json(payload.decode()))
+    except (ValueError, UdfError):
+        return None
+
+
+in_python("my_keywords")(format_keywords)
+in_python("my_arguments")(format_arguments)
+in_python("my_argument_values")(format_argument_values)
+JSON_ALTERNATIVES["payload"] = "payload_json"

@@ -1,0 +1,71 @@
+"""Extends the front end's lowering with z4's views, computed columns, searches and functions."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from sqlglot import exp
+
+from z4sql.sql.binder.bind import BoundColumn, TableReference
+from z4sql.sql.catalog.views import SEARCH, VALUE, View
+from z4sql.sql.catalog.z4_tables import SCHEDULES
+from z4sql.sql.executor.computed_columns import EXPENSIVE_COLUMNS, compare_value, compute_column, list_values
+from z4sql.sql.lowering.deferred import has_deferred
+from z4sql.sql.lowering.expressions import Lowering
+from z4sql.sql.lowering.functions.session import register_session_function
+from z4sql.sql.lowering.tree import Constant, Node, call, comma_list, join_operands, sql
+from z4sql.sql.planner.value_matches import ValueMatch, find_matches, parse_match
+from z4sql.sql.values.signatures import SIGNATURES, Signature
+
+for _name in ("Z4_APPLIED_INDEX", "Z4_LAG_MS"):
+    SIGNATURES[_name] = Signature(_name, "row", 0, 0, is_counted=True)
+register_session_function("Z4_APPLIED_INDEX", lambda context: context.position.applied_index)
+register_session_function("Z4_LAG_MS", lambda context: context.position.lag_ms)
+
+
+class TaskLowering(Lowering):
+    """The translation of a statement that may read z4's tables."""
+
+    def lower_special(self, node: exp.Expression) -> Node | None:
+        """Translate ``node`` if it is a match on the table ``search``, and return None otherwise."""
+        match = parse_match(node)
+        # After grouping, `value` is the key of the group.
+        if match is None or (self.scopes[-1].aggregated and not self.in_aggregate):
+            return None
+        values = list_values(partial(self.read_stored, match.table))
+        return sql("list_bool_or(list_transform({}, lambda value_: {}))", values, self._compare_value(match))
+
+    def lower_column(self, column: BoundColumn) -> Node:
+        if column.table.view is SEARCH and column.name == VALUE:
+            return self._find_matching_value(column.table)
+        if column in column.table.computed:
+            node = compute_column(column.name, partial(self.read_stored, column.table))
+            self.reads_deferred |= has_deferred(node)
+            return node
+        node = super().lower_column(column)
+        is_timing = column.table.definition is SCHEDULES and column.name == "next_times"
+        return call("my_next_times", node) if is_timing else node
+
+    def lower_view_condition(self, table: TableReference) -> Node | None:
+        if not isinstance(table.view, View) or not table.view.states:
+            return None
+        states = comma_list(map(Constant, table.view.names))
+        condition = sql("{}::varchar in ({})", self.read_stored(table, "state"), states)
+        if table.view.failed:
+            return sql("{} and {} > 0", condition, self.read_stored(table, "attempts"))
+        return condition
+
+    def is_expensive(self, column: BoundColumn) -> bool:
+        return column.table.definition is not None and column.name in EXPENSIVE_COLUMNS
+
+    def is_string_array(self, column: BoundColumn) -> bool:
+        return column.name in ("argument_values", "keywords") and column in column.table.computed
+
+    def _find_matching_value(self, table: TableReference) -> Node:
+        """Return the first of a task's values that satisfies a match on ``table``."""
+        condition = join_operands(" or ", ["false", *map(self._compare_value, find_matches(table))])
+        values = list_values(partial(self.read_stored, table))
+        return sql("list_extract(list_filter({}, lambda value_: {}), 1)", values, condition)
+
+    def _compare_value(self, match: ValueMatch) -> Node:
+        return compare_value(list(map(self.expression, match.constants)), is_pattern=match.is_pattern)

@@ -63,7 +63,9 @@ SELECT kind, message FROM alerts;
 SEARCHING: Final = HelpTopic(
     SEARCH.name,
     """\
-Find a task by one of its values, in any letter case, and explain why it failed or waits.
+Find a task by a whole argument or metadata value, ID, unique key or request ID, in any
+letter case, and explain why it failed or waits. Errors and the names of tasks, groups
+and batches are not searched. For those, filter all_tasks, as in the last example.
 The table covers every namespace that you may read, and has one row for each task.
 Without ORDER BY, completed tasks come last, and the others are ordered by due time.
 """
@@ -74,6 +76,8 @@ Without ORDER BY, completed tasks come last, and the others are ordered by due t
 SELECT * FROM search WHERE value IN (42, 'order-42') AND state = 'dead';
 
 SELECT id, value, input FROM search WHERE value LIKE 'ada%' LIMIT 20;
+
+SELECT namespace, id, state FROM all_tasks WHERE last_error LIKE '%timeout%' OR group_name = 'ada';
 """,
 )
 

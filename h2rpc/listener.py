@@ -407,7 +407,7 @@ class _NewCall:
     """A unary gRPC call that goes to its callback if the request is small, and to the application if not.
 
     A large or compressed request needs the application's scheduling, flow control and memory limits.
-    A small call waits for its client's queued handlers, which it would otherwise starve under overload.
+    Under overload, small calls wait in the queue of the handlers, which they would otherwise starve.
     """
 
     __slots__ = ("_begin", "_connection", "_data", "_headers", "_stream_id", "share")
@@ -432,7 +432,7 @@ class _NewCall:
         is_small = int.from_bytes(data[:5], "big") <= _MAX_SMALL_CALL_BYTES and not connection.is_congested
         if is_small and not ended and len(data) <= _MAX_HELD_BYTES:
             self._data = data
-        elif is_small and ended and data and connection.scheduler.has_waiting_requests(self.share):
+        elif is_small and ended and data and not connection.scheduler.admit_small_call(self.share):
             self._data = data
             connection.scheduler.wait(self)
         else:

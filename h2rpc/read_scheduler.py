@@ -81,7 +81,14 @@ class Share:
             clients' requests.
     """
 
-    __slots__ = ("_since_s", "is_authenticated", "is_new_connection", "step_s", "used_s")
+    __slots__ = (
+        "_since_s",
+        "is_authenticated",
+        "is_new_connection",
+        "small_call_iteration",
+        "step_s",
+        "used_s",
+    )
 
     def __init__(self, *, is_authenticated: bool = False, is_new_connection: bool = False) -> None:
         self.is_authenticated = is_authenticated
@@ -89,6 +96,8 @@ class Share:
         self.used_s = 0.0
         self.step_s = _FIRST_STEP_S
         """The average time that this client's handlers recently ran without suspending, in seconds."""
+        self.small_call_iteration = -1
+        """The last iteration in which this client sent a small call while requests were queued."""
         self._since_s = perf_counter()
 
     def forgive(self) -> None:
@@ -234,9 +243,19 @@ class ReadScheduler:
             return False
         return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
 
-    def has_waiting_requests(self, share: Share) -> bool:
-        """Return True if requests or handlers of the authenticated client `share` are queued."""
-        return share in self._requests.backlogs
+    def admit_small_call(self, share: Share) -> bool:
+        """Return True if a call that bypasses the application may start now, and False if it must `wait`.
+
+        While requests are queued, a client may start one such call per iteration, unless its own requests are
+        among them. Further calls count as requests, because their commits and responses cannot be measured.
+        """
+        if not (backlogs := self._requests.backlogs):
+            return True
+        if share.small_call_iteration == self._iteration:
+            share.used_s += REQUEST_S
+            return False
+        share.small_call_iteration = self._iteration
+        return share not in backlogs
 
     def wait(self, reader: Reader) -> None:
         """Queue `reader` to run in a later loop iteration.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from statistics import median
@@ -107,7 +107,7 @@ class Leader:
 
 @asynccontextmanager
 async def serve(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[list[Channel]]:
-    """Start a listener for `leader`, and yield the channels of two connected clients."""
+    """Start a listener for `leader`, and yield the channels of four connected clients."""
     monkeypatch.setattr(read_scheduler, "perf_counter", leader.now_s)
     monkeypatch.setattr(read_scheduler, "thread_time", lambda: leader.cpu_s)
     application = GrpcApp()
@@ -118,7 +118,7 @@ async def serve(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     application.add_registered_method_handlers("Leader", handlers)
     listener = Listener(application, "127.0.0.1", 0, small_calls={CREATE.encode(): leader.create})
     await listener.start()
-    channels = [Channel(f"127.0.0.1:{listener.port}", None, ConnectionLimits(), 1024) for _ in range(2)]
+    channels = [Channel(f"127.0.0.1:{listener.port}", None, ConnectionLimits(), 1024) for _ in range(4)]
     try:
         for channel in channels:
             call = await channel.call(CONSUME)
@@ -131,14 +131,20 @@ async def serve(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         await listener.stop(0)
 
 
-async def measure_medians_s(leader: Leader, client: Channel, tenant: Channel) -> dict[str, float]:
-    """Overload the leader through `client`, and return the median latency of each kind of call."""
+async def measure_medians_s(
+    leader: Leader, channels: Sequence[Channel], creates: int = CALLS, changes: int = CALLS
+) -> dict[str, float]:
+    """Overload the leader, and return the median latency of each kind of call.
+
+    The `channels` carry the creates, the changes, the consumer and the few calls of another tenant.
+    """
+    creating, changing, consuming, tenant = channels
     leader.latencies_s.clear()
     async with asyncio.TaskGroup() as group:
-        consumer = group.create_task(leader.run_consumer(client))
+        consumer = group.create_task(leader.run_consumer(consuming))
         loads = asyncio.gather(
-            leader.call_steadily(client, CREATE, "create", CALLS),
-            leader.call_steadily(client, CHANGE, "change", CALLS),
+            leader.call_steadily(creating, CREATE, "create", creates),
+            leader.call_steadily(changing, CHANGE, "change", changes),
             leader.call_steadily(tenant, CREATE, "tenant's create", CALLS // 20),
             leader.call_steadily(tenant, CHANGE, "tenant's change", CALLS // 20),
         )
@@ -156,13 +162,32 @@ def test_calls_of_one_client_slow_down_together_without_delaying_another_tenant(
 
     async def measure() -> dict[str, float]:
         leader = Leader(slowdown)
-        async with serve(leader, monkeypatch) as (client, tenant):
-            return await measure_medians_s(leader, client, tenant)
+        async with serve(leader, monkeypatch) as (client, tenant, *_):
+            return await measure_medians_s(leader, [client, client, client, tenant])
 
     medians_s = uvloop.run(measure())
     for kind in ("change", "ack", "delivery"):
         assert medians_s[kind] < 6 * medians_s["create"]
     assert medians_s["create"] < medians_s["change"]
+    for kind in ("create", "change"):
+        assert medians_s[f"tenant's {kind}"] < medians_s[kind]
+
+
+@pytest.mark.parametrize(("creates", "changes", "max_ratio"), [(CALLS, CALLS, 8), (3 * CALLS, CALLS // 2, 1)])
+def test_calls_on_separate_connections_slow_down_together_without_delaying_another_tenant(
+    monkeypatch: pytest.MonkeyPatch, creates: int, changes: int, max_ratio: float
+) -> None:
+    """The connection that needs the most CPU time waits longest, whichever kind of call it sends."""
+
+    async def measure() -> dict[str, float]:
+        leader = Leader(slowdown=4)
+        async with serve(leader, monkeypatch) as channels:
+            return await measure_medians_s(leader, channels, creates, changes)
+
+    medians_s = uvloop.run(measure())
+    for kind in ("change", "ack", "delivery"):
+        assert medians_s[kind] < max_ratio * medians_s["create"]
+    assert medians_s["create"] < 8 * medians_s["change"]
     for kind in ("create", "change"):
         assert medians_s[f"tenant's {kind}"] < medians_s[kind]
 
@@ -173,7 +198,7 @@ def test_waiting_small_calls_start_in_order_unless_they_were_canceled(
     leader = Leader(slowdown=4)
 
     async def send_calls() -> None:
-        async with serve(leader, monkeypatch) as (client, _):
+        async with serve(leader, monkeypatch) as (client, *_):
             calls = []
             for path, request in [(CHANGE, b"")] * 50 + [(CREATE, b"%d" % number) for number in range(4)]:
                 calls.append(await client.call(path))

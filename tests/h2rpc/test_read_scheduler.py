@@ -224,6 +224,20 @@ async def test_slow_request_starts_do_not_block_short_reads(clock: Clock) -> Non
     assert shared.read(creating)
 
 
+async def test_one_small_call_per_iteration_bypasses_the_requests_of_other_clients(clock: Clock) -> None:
+    """Even a client with a low priority does not wait for a flood if it sends one call at a time."""
+    shared, share = ReadScheduler(), Share(is_authenticated=True)
+    share.used_s = 1.0
+    assert [shared.admit_small_call(share) for _ in range(2)] == [True, True]
+    flood = Caller(clock, 100, is_authenticated=True)
+    flood.runs_application = True
+    shared.read(flood)
+    for _ in range(3):
+        assert [shared.admit_small_call(share) for _ in range(2)] == [True, False]
+        assert not shared.admit_small_call(flood.share)
+        await asyncio.sleep(0)
+
+
 async def longest_iteration_s(clock: Clock, responding: Iterable[Awaitable[None]]) -> float:
     """Run all the awaitables, and return the duration of the longest loop iteration in seconds."""
     tasks = [asyncio.ensure_future(each) for each in responding]

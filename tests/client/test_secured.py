@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.client.secured_peer import TOKENS, Secured, secured  # noqa: F401 - a fixture
-from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
+from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.app import App
@@ -159,6 +159,21 @@ def test_worker_does_not_wait_for_a_cluster_that_rejects_its_credentials(
     worker.handler("idle")(print)
     with pytest.raises(Unavailable if fault == "ca" else AccessDenied):
         (app.run_worker if is_typed else worker.run)()
+
+
+async def test_waiting_worker_logs_the_cause_when_the_peer_requires_tls(
+    secured: Secured,  # noqa: F811
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    worker = Worker(secured.address, tls=False, rpc_timeout=EXPIRING_TIMEOUT_S)
+    worker.handler("idle")(print)
+    running = asyncio.create_task(asyncio.to_thread(worker.run))
+    try:
+        await until(lambda: "the peer requires TLS" in caplog.text or running.done())
+    finally:
+        worker.stop()
+        await running
+    assert "the peer requires TLS or rejects the client certificate" in caplog.text
 
 
 def test_token_requires_tls_for_a_remote_endpoint() -> None:

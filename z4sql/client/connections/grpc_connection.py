@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import ssl
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -131,18 +130,14 @@ class GrpcConnection(ClusterConnection):
         """Search for the leader again and return its address, even if the address in use still works."""
         return await self._find_leader(_REFRESH_TIMEOUT_S)
 
-    async def is_tls_rejected(self) -> bool:
-        """Return True if every endpoint is reachable, but the TLS settings prevent a connection.
+    async def probe_socket_errors(self) -> list[Exception | None]:
+        """Return the error of a connection to each endpoint, or None for an endpoint that responds.
 
-        gRPC reports the cause only as text, so this probes over HTTP. The other subclasses of `SSLError` mean
-        that the connection was closed, as a load balancer does while it has no peer.
+        gRPC reports the cause of a failure only as text, so this probes over HTTP.
         """
-        for address in self.discovery.endpoints:
-            outcome = await self._fallback.probe(address, _REFRESH_TIMEOUT_S)
-            cause = outcome.cause if isinstance(outcome, AttemptFailed) else None
-            if type(cause) not in (ssl.SSLError, ssl.SSLCertVerificationError):
-                return False
-        return True
+        probes = (self._fallback.probe(address, _REFRESH_TIMEOUT_S) for address in self.discovery.endpoints)
+        outcomes = await asyncio.gather(*probes)
+        return [outcome.cause if isinstance(outcome, AttemptFailed) else None for outcome in outcomes]
 
     async def ping(self, stream: grpc.aio.StreamStreamCall) -> bool:
         """Return True if the peer of `stream` responds on the same connection."""

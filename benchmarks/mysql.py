@@ -530,8 +530,7 @@ def measure_idle(directory: Path, count: int) -> None:
                 # New tasks give the peer something to flush when it creates the checkpoint.
                 new_tasks = build_tasks(range(count, count + STORED_BATCH), STORED_INTERVAL)
                 uvloop.run(create_tasks(peer.service_address, new_tasks))
-                # The offset skips a task that `benchmarks.search` may have added to a reused directory.
-                since = START.replace(tzinfo=None) + (count * number // IDLE_ROUNDS + 1) * STORED_INTERVAL
+                since = START.replace(tzinfo=None) + (count * number // IDLE_ROUNDS) * STORED_INTERVAL
                 query = (
                     f"SELECT {COLUMNS} FROM tasks WHERE namespace = 'bench' AND deliver_at >= '{since}'"
                     f" AND deliver_at < '{since + 10 * STORED_INTERVAL}'"

@@ -139,6 +139,7 @@ def test_mysqldump_writes_a_range_of_tasks_byte_for_byte(peer: MatrixPeer) -> No
         "--where=namespace = 'welcome_emails' AND deliver_at >= '2022-04-16'",
     )  # fmt: skip
     assert "CREATE TABLE `tasks`" in dump and dump.count("0x" + EVERY_BYTE.hex().upper()) == len(USERS)
+    assert "`group_name`" in dump.partition("INSERT INTO")[2], "the dump omits the invisible columns"
 
 
 @pytest.mark.parametrize(

@@ -30,12 +30,6 @@
 {{- if lookup "v1" "ConfigMap" $namespace (print $name "-lock") }}
 {{- fail (printf "cannot change the release while z4-admin is running. If it was killed, run `kubectl -n %s delete configmap %s-lock`" $namespace $name) }}
 {{- end }}
-{{- /* The peers wait for an unfinished restore themselves, but cannot detect one that z4-admin 0.5.0 began. */ -}}
-{{- with lookup "v1" "ConfigMap" $namespace (print $name "-unfinished") }}
-{{- if not .data }}
-{{- fail (printf "cannot start a mix of old and new data: repeat the unfinished restore or recovery. If the peers' volumes no longer exist, run `kubectl -n %s delete configmap %s-unfinished`" $namespace $name) }}
-{{- end }}
-{{- end }}
 
 {{- $replicas := int .Values.replicas }}
 {{- if lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $replicas) }}

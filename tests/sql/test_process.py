@@ -170,6 +170,13 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
         assert '"sql_replica_reused"' in capfd.readouterr().err
 
 
+async def test_process_has_a_lower_priority_than_its_peer(tmp_path: Path) -> None:
+    """Otherwise heavy queries and floods could delay the peer's heartbeats, and cause an election."""
+    async with sql_process(tmp_path) as (_, supervisor):
+        assert supervisor.process_id is not None
+        assert os.getpriority(os.PRIO_PROCESS, supervisor.process_id) >= min(os.nice(0) + 5, 19)
+
+
 async def test_process_exits_when_its_peer_closes_stdin(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (_, supervisor):
         process = supervisor._process

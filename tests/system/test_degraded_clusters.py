@@ -85,7 +85,6 @@ def test_new_workers_drain_exhausted_quotas_with_the_smallest_memory_budget(
                 wait_for_declarations(client, "quotas")
 
 
-@pytest.mark.scenario
 def test_new_workers_run_during_an_upgrade_while_a_peer_is_down(tmp_path: Path, directory: Path) -> None:
     with FaultyCluster(tmp_path) as cluster:
         old, _new, lost = cluster.members

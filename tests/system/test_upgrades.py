@@ -48,7 +48,6 @@ def kill_and_restart(cluster: FaultyCluster, peer: FaultyPeer) -> None:
     cluster.revive()
 
 
-@pytest.mark.scenario
 def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: Path) -> None:
     """Request IDs are also recognized through every path at every stage, and after the leader is killed."""
     last = source_of(LAST, tmp_path)
@@ -59,7 +58,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: 
         cluster.form()
         retries = Retries([first.service_address, second.service_address])
         retries.run()
-        with Client([first.service_address, second.service_address]) as client:
+        with Client([first.service_address, second.service_address], rpc_timeout=HANG_TIMEOUT_S) as client:
             for peer in (second, first):
                 client.create("n", payload=b"before")
                 restart_with(cluster, peer.name, ROOT)
@@ -74,7 +73,7 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: 
             with client.consume("n", prefetch=4) as deliveries:
                 for _, delivery in zip(range(4), deliveries, strict=False):
                     delivery.ack()
-            assert check(first.service_address, 20) == EQUAL
+            assert check(first.service_address, HANG_TIMEOUT_S) == EQUAL
         old_z4t = [sys.executable, "-m", "z4sql.cli.z4t", "-t", second.service_address, "task", "create", "n"]
         environment = os.environ | {"PYTHONPATH": str(last), "PYTHONSAFEPATH": "1"}
         subprocess.run(old_z4t, env=environment, timeout=HANG_TIMEOUT_S, check=True)

@@ -107,7 +107,7 @@ class Retries:
             during()
             for call in calls:
                 call.result()
-        with Client(self._addresses) as client:
+        with Client(self._addresses, rpc_timeout=HANG_TIMEOUT_S) as client:
             # A linearizable read makes the peer that lists the tasks catch up.
             client.get(NAMESPACE, self._task_ids[f"task {name}"], linearizable=True)
             assert sorted(task.id for task in client.list(NAMESPACE)) == sorted(self._task_ids.values())

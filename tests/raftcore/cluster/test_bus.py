@@ -13,7 +13,7 @@ from raftcore.cluster.bus import Bus
 from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
 from tests.raftcore.host.led_host import call_leader, is_leader, names
-from tests.raftcore.host.parent_shard import CHILD, Parent, cluster, create, hand_over, total
+from tests.raftcore.host.parent_shard import CHILD, FAILOVER, Parent, cluster, create, hand_over, total
 from tests.waiting import HANG_TIMEOUT_S, until
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -37,7 +37,7 @@ async def test_every_host_can_propose_to_and_query_every_shard(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Parent, "query", Total.query, raising=False)
-    async with cluster(tmp_path, 3) as hosts:
+    async with cluster(tmp_path, 3, last_core=FAILOVER) as hosts:
         buses = [Bus(host, {"totals": CHILD}) for host in hosts]
         await create(hosts)
         await call_leader(

@@ -29,6 +29,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host, HostConfig
 from raftcore.host.members import _CatchUpTracker
+from raftcore.host.snapshots import OutgoingSnapshots
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.rocks_machine import RocksMachine
 
@@ -157,8 +158,17 @@ class Driver:
         self.add_timeout_s = timeout_s
         self.add_timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
 
-    async def limit_snapshots(self, bytes_per_s):
-        object.__setattr__(self.host.config, "snapshot_bytes_per_s", bytes_per_s)
+    async def configure(self, name, value):
+        object.__setattr__(self.host.config, name, value)
+
+    async def hold_chunks(self):
+        """Send each chunk of a snapshot only when `allow_chunks` has allowed it."""
+        self.chunks = asyncio.Semaphore(0)
+        OutgoingSnapshots._throttle = lambda *_: self.chunks.acquire()
+
+    async def allow_chunks(self, count):
+        for _ in range(count):
+            self.chunks.release()
 
     async def added(self):
         """Wait for the operation started by `begin_add`, and return the new member's node ID."""

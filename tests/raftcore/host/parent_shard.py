@@ -127,8 +127,19 @@ async def total(host: Host, shard: ShardId) -> bytes | None:
 
 
 @asynccontextmanager
-async def cluster(directory: Path, count: int, core: CoreConfig = STABLE) -> AsyncIterator[list[Host]]:
-    hosts = [host_at(directory, f"peer{number}", free_address(), core=core) for number in range(1, count + 1)]
+async def cluster(
+    directory: Path, count: int, core: CoreConfig = STABLE, *, last_core: CoreConfig | None = None
+) -> AsyncIterator[list[Host]]:
+    """Yield `count` hosts, of which the first is the leader.
+
+    Args:
+        last_core: The configuration of the last host (default: `core`). A removed voter learns of its removal
+            only after its election timeout. A short one cannot depose the leader, because of pre-votes.
+    """
+    cores = [core] * (count - 1) + [last_core or core]
+    hosts = [
+        host_at(directory, f"peer{number}", free_address(), core=one) for number, one in enumerate(cores, 1)
+    ]
     try:
         for host in hosts:
             await host.start(bootstrap=host is hosts[0])

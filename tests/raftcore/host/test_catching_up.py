@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 from raftcore.core.types import Index, NodeId
 from raftcore.host.members import _CatchUpTracker
-from tests.waiting import EXPIRING_TIMEOUT_S
+from tests.waiting import UNREACHED_TIMEOUT_S
 
 NODE = NodeId(7)
 
@@ -89,12 +89,13 @@ async def test_extensions_stop_when_new_member_is_slower_than_the_writes() -> No
 
 
 def test_timeout_is_extended_by_its_full_duration() -> None:
-    async def moved() -> float:
+    async def extend() -> None:
         newcomer = NewMember()
         newcomer.sent_bytes = 1
         loop = asyncio.get_running_loop()
-        async with asyncio.timeout(EXPIRING_TIMEOUT_S) as timeout:
+        async with asyncio.timeout(UNREACHED_TIMEOUT_S) as timeout:
+            before_s = loop.time()
             newcomer._catching_up.extend_timeout(timeout, 50)
-            return (timeout.when() or 0) - loop.time()
+            assert before_s + 50 <= (timeout.when() or 0) <= loop.time() + 50
 
-    assert 49 < asyncio.run(moved()) <= 50
+    asyncio.run(extend())

@@ -28,6 +28,7 @@ ENVIRONMENT = {
     "HOST_CONFIG": json.dumps(SETTINGS),
 }
 PADDING = "x" * 600_000
+ALL_CHUNKS = 100_000
 
 
 async def alone(peer: Peer) -> Peer:
@@ -144,6 +145,7 @@ async def test_periodic_reclamation_does_not_rewrite_large_retained_entries(peer
 
 async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list[Peer]) -> None:
     leader = await alone(peers[0])
+    await leader.call("configure", "snapshot_idle_s", UNREACHED_TIMEOUT_S)
     await write(leader, 0, 1_000)
     await compacted(leader)
     await asyncio.gather(*(peer.start(**ENVIRONMENT) for peer in peers[1:]))
@@ -152,6 +154,7 @@ async def test_two_new_members_share_a_snapshot_that_is_then_deleted(peers: list
     await assert_same_digest(peers)
     outgoing = leader.directory / "log-snapshots" / "outgoing"
     assert len(list(outgoing.iterdir())) == 1
+    await leader.call("configure", "snapshot_idle_s", 0.1)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while list(outgoing.iterdir()):
             await asyncio.sleep(0.1)
@@ -242,19 +245,23 @@ async def test_large_snapshot_transfer_does_not_block_writes(peers: list[Peer], 
     for number in range(megabytes):
         await leader.call("propose", [["fill", f"much{number}", 16, 1 << 16]])
     await compacted(leader)
+    await leader.call("hold_chunks")
     await follower.start(**ENVIRONMENT)
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while not (transfers := (await leader.call("report"))["snapshots"]):
+            await asyncio.sleep(0.02)
+    assert transfers[0][-1] > megabytes << 20
+    await write(leader, 0, 1)
+    await leader.call("allow_chunks", ALL_CHUNKS)
     stop = asyncio.Event()
     written = asyncio.create_task(writing(leader, stop))
-    total_bytes = 0
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while (await follower.call("report"))["first_index"] < 10:
             for *_, done_bytes, known_bytes in (await leader.call("report"))["snapshots"]:
                 assert done_bytes <= known_bytes
-                total_bytes = known_bytes
             await asyncio.sleep(0.02)
     stop.set()
     assert await written > 0
-    assert total_bytes > megabytes << 20
     await assert_same_digest(peers)
 
 
@@ -292,32 +299,25 @@ async def test_killed_follower_resumes_snapshot_transfer_and_detects_corruption(
     await assert_same_digest(peers)
 
 
-async def with_a_slow_snapshot(leader: Peer, newcomer: Peer, *, bytes_per_s: int = 4 << 20) -> None:
-    """Start both peers so that sending a snapshot from ``leader`` to ``newcomer`` will be slow.
-
-    The leader gets 12 MiB of state, compacts its log, and sends snapshots at no more than ``bytes_per_s``.
-    """
-    slow = {**ENVIRONMENT, "HOST_CONFIG": json.dumps({**SETTINGS, "snapshot_bytes_per_s": bytes_per_s})}
-    await leader.start(bootstrap=True, **slow)
-    await leader.until(lambda status: status["role"] == "LEADER")
-    for number in range(12):
-        await leader.call("propose", [["fill", f"much{number}", 16, 1 << 16]])
-    await compacted(leader)
-    await newcomer.start(**ENVIRONMENT)
-
-
 @pytest.mark.failover
 async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(peers: list[Peer]) -> None:
     leader, newcomer = peers[:2]
-    await with_a_slow_snapshot(leader, newcomer, bytes_per_s=256 << 10)
+    await alone(leader)
+    await leader.call("configure", "snapshot_idle_s", UNREACHED_TIMEOUT_S)
+    for number in range(4):
+        await leader.call("propose", [["fill", f"much{number}", 16, 1 << 16]])
+    await compacted(leader)
+    await newcomer.start(**ENVIRONMENT)
+    await leader.call("hold_chunks")
     await leader.call("watch_add_timeout")
     await leader.call("begin_add", "peer2", newcomer.address, UNREACHED_TIMEOUT_S)
+    await leader.call("allow_chunks", 1)
     await sent(leader, 1)
     # From now on, only the transfer of the snapshot can postpone the deadline.
-    deadlines_s = set()
+    deadline_s = await leader.call("add_deadline")
+    await leader.call("allow_chunks", 1)
     async with asyncio.timeout(HANG_TIMEOUT_S):
-        while len(deadlines_s - {None}) < 2:
-            deadlines_s.add(await leader.call("add_deadline"))
+        while await leader.call("add_deadline") == deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0.02)
     assert (await leader.call("status"))["members"] == ["peer1", "peer2"]
     newcomer.process.send_signal(signal.SIGSTOP)
@@ -326,7 +326,7 @@ async def test_add_member_times_out_only_when_the_new_member_makes_no_progress(p
     with pytest.raises(CallFailed, match="peer2 .* made no progress"):
         await leader.call("added")
     await write(leader, 0, 10)
-    await leader.call("limit_snapshots", 128 << 20)
+    await leader.call("allow_chunks", ALL_CHUNKS)
     newcomer.process.send_signal(signal.SIGCONT)
     await leader.call("add", "peer2", newcomer.address, HANG_TIMEOUT_S)
     assert (await leader.call("status"))["voters"] == ["peer1", "peer2"]

@@ -60,7 +60,7 @@ async def test_host_with_state_but_no_log_does_not_form_a_cluster(tmp_path: Path
 
 
 async def test_old_state_of_a_removed_host_is_deleted_when_it_is_added_again(tmp_path: Path) -> None:
-    async with cluster(tmp_path, 2) as hosts:
+    async with cluster(tmp_path, 2, last_core=FAILOVER) as hosts:
         former = hosts[1].status().node
         await hosts[0].remove_member("peer2", 20)
         await until(lambda: hosts[1].is_removed)

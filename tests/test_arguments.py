@@ -14,6 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.celery_payloads import celery_payload
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.arguments import format_argument_values, format_arguments
 from z4sql.contrib.celery import envelopes
 
@@ -133,24 +134,46 @@ def test_masked_value_is_neither_shown_nor_found(
     assert "secret" not in f"{format_arguments(payload)} {read_values(payload)}"
 
 
-@pytest.mark.parametrize("kind", ["constants", "numbers", "substrings", "quotes"])
-def test_hostile_repr_costs_about_as_much_as_an_ordinary_one(kind: str) -> None:
-    """The test compares CPU times for the same amount of data, so it does not depend on the machine."""
+def build_hostile_payload(kind: str, count: int) -> bytes:
+    """Return a message whose repr invites a search of the whole text for each of `count` values."""
+    values: list[object] | None
+    if kind == "ordinary":
+        values, shown = [True] * count, "True, " * count
+    elif kind == "constants":
+        values, shown = [True] * count, "True" * count
+    elif kind == "numbers":
+        values, shown = [None, 1] * (count // 2), "None1" * (count // 2)
+    elif kind == "substrings":
+        shown = "".join(map(str, range(count // 3)))
+        values = [shown[at : at + 6] for at in range(count)]
+    else:
+        values, shown = None, "'\\" * count
+    envelope = json.loads(celery_payload()) | {"body": [values, {}, {}]}
+    envelope["headers"]["argsrepr"] = shown  # The transport would compress a message with a repr this large.
+    return json.dumps(envelope).encode()
 
-    def measure_s_per_byte(values: object, shown: str) -> float:
-        envelope = json.loads(celery_payload(argsrepr=shown)) | {"body": [values, {}, {}]}
-        payload = json.dumps(envelope).encode()
+
+HOSTILE_KINDS = pytest.mark.parametrize("kind", ["constants", "numbers", "substrings", "quotes"])
+
+
+@pytest.mark.system
+@pytest.mark.timeout(HANG_TIMEOUT_S)
+@HOSTILE_KINDS
+def test_hostile_repr_does_not_hang_the_reader(kind: str) -> None:
+    """The payload is so large that quadratic work would exceed the timeout on any machine."""
+    assert format_arguments(build_hostile_payload(kind, 200_000))
+
+
+@pytest.mark.scenario
+@HOSTILE_KINDS
+def test_hostile_repr_costs_about_as_much_as_an_ordinary_one(kind: str) -> None:
+    def measure_s_per_byte(payload: bytes) -> float:
         runs_s = timeit.repeat(lambda: format_arguments(payload), timer=time.thread_time, repeat=3, number=1)
         return min(runs_s) / len(payload)
 
-    digits = "".join(map(str, range(1_300)))
-    values, shown = {
-        "constants": ([True] * 20_000, "True" * 20_000),
-        "numbers": ([None, 1] * 10_000, "None1" * 10_000),
-        "substrings": ([digits[at : at + 4] for at in range(4_000)], digits),
-        "quotes": (None, "'\\" * 2_048),
-    }[kind]
-    assert measure_s_per_byte(values, shown) < 15 * measure_s_per_byte([True] * 20_000, "True, " * 20_000)
+    ordinary_s = measure_s_per_byte(build_hostile_payload("ordinary", 20_000))
+    count = 20_000 if kind in ("constants", "numbers") else 4_000  # Only the start of a repr is searched.
+    assert measure_s_per_byte(build_hostile_payload(kind, count)) < 15 * ordinary_s
 
 
 @pytest.mark.parametrize("compression", ["zlib", "bzip2", "lzma"])

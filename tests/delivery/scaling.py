@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import contextmanager
-from pathlib import Path
-from types import FrameType
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any
 
-import z4sql
 from tests.delivery.world import Listener, World
 from z4sql.delivery.consumers.consumer import Delivery, SessionClaim
 from z4sql.delivery.leases.leases import SUSPECT_LOSSES
 from z4sql.tasks.formats.model import NewTask
 
 HOUR_MS = 3_600_000
-PRODUCT = str(Path(z4sql.__file__).parent)
 Scenario = Callable[[World, int], AsyncIterator[None]]
 """Builds a state of the given size, yields, and then performs the activity that is measured."""
 
@@ -61,22 +55,6 @@ async def create_suspects(world: World, count: int) -> None:
         client = Client(world, ["n"], count)
         await client.receive(count)
         client.consumer.leave(broken=True)
-
-
-@contextmanager
-def count_lines() -> Iterator[list[int]]:
-    """Yield a list whose only item is the number of lines of product code that the block has executed."""
-    count, previous = [0], sys.gettrace()
-
-    def trace(frame: FrameType, event: str, _: object) -> Any:
-        count[0] += event == "line"
-        return trace if frame.f_code.co_filename.startswith(PRODUCT) else None
-
-    sys.settrace(trace)
-    try:
-        yield count
-    finally:
-        sys.settrace(previous)
 
 
 async def close(world: World) -> None:

@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
-from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines, create_suspects
+from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, create_suspects
 from tests.delivery.world import World, run
+from tests.line_counts import count_lines
 from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.delivery.leases.leases import SettleRequest

@@ -20,8 +20,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftcore import Store
-from tests.delivery.scaling import HOUR_MS, Client, Scenario, close, count_lines
+from tests.delivery.scaling import HOUR_MS, Client, Scenario, close
 from tests.delivery.world import Listener, World, run
+from tests.line_counts import count_lines
 from tests.services.contexts import build_context
 from z4sql.delivery import dispatcher, jobs
 from z4sql.delivery.consumers import takeover

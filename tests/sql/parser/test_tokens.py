@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from contextlib import suppress
 
 import pytest
 from sqlglot.tokenizer_core import TokenType as T
 
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.sql.errors import SqlError
-from z4sql.sql.parser.tokens import NO_MODES, read_statement
+from z4sql.sql.parser.tokens import MAX_TEXT_BYTES, NO_MODES, read_statement
 
 
 def words(text: str, *modes: str) -> str:
@@ -72,26 +71,18 @@ def test_sql_mode_controls_quotes_pipes_and_backslashes() -> None:
 
 
 HOSTILE = [
-    *("'" + "a" * 300_000, "`" * 299_999, "'" * 299_999, '"' * 299_999, "\\'" * 150_000, "'\\" * 150_000),
-    *("/*" * 150_000, "/*!99999" + "/*" * 150_000, "/*!99999 /* a */" + " /*" * 100_000, "/*+" * 100_000),
-    *("/*!" * 100_000, "-" * 300_000, "-- " * 100_000, "#" * 300_000, "1" * 300_000, "1." * 150_000),
-    *("1e" * 150_000, "a" * 300_000, "{a " * 100_000, "x'" * 100_001, "0x" * 100_000, "N'" * 100_001),
+    *(("'", "a"), ("/*!99999", "/*"), ("/*!99999 /* a */", " /*"), ("`", "``"), ("'", "''"), ('"', '""')),
+    *(("", unit) for unit in ("\\'", "'\\", "/*", " /*", "/*+", "/*!", "-", "-- ", "#", "1", "1.", "1e")),
+    *(("", unit) for unit in ("a", "{a ", "x'", "0x", "N'")),
 ]
+"""Inputs that are designed to cause backtracking, each as a prefix and a unit that is repeated."""
 
 
-@pytest.mark.parametrize("read", [read_statement])
-def test_pathological_input_is_tokenized_in_linear_time(read: Callable[[str], object]) -> None:
-    """The tokenizer takes linear time on input that is designed to cause backtracking.
-
-    An earlier regular expression took two minutes on some of these inputs.
-    """
-
-    def measure_s(divisor: int) -> float:
-        started_s = time.thread_time()
-        for text in HOSTILE:
-            with suppress(SqlError):
-                read(text[: len(text) // divisor])
-        return time.thread_time() - started_s
-
-    # The ratio of the CPU times is 30 for linear work, and 900 for quadratic work.
-    assert measure_s(1) < 200 * measure_s(30)
+@pytest.mark.system
+@pytest.mark.timeout(HANG_TIMEOUT_S)
+@pytest.mark.parametrize(("prefix", "unit"), HOSTILE)
+def test_pathological_input_of_the_maximum_size_does_not_hang_the_tokenizer(prefix: str, unit: str) -> None:
+    """An earlier regular expression took quadratic time, which amounts to 20 minutes at this size."""
+    odd_count = (MAX_TEXT_BYTES - 100) // len(unit) | 1
+    with suppress(SqlError):
+        read_statement(prefix + unit * odd_count)

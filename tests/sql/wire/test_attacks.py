@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import struct
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from tests.line_counts import count_lines
 from tests.sql.front_driver import FrontDriver
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service, run_query
@@ -132,20 +135,32 @@ def test_time_parameter_with_out_of_range_microseconds_is_rejected(kind: ColumnT
         read_parameters(reader, (ParameterType(kind, False),), b"\0", {}, "utf-8")
 
 
-async def _placeholders_s(count: int) -> float:
+async def prepare_placeholders(count: int) -> None:
     driver = FrontDriver()
-    started = time.process_time()
     prepared = await driver.front.prepare(driver.session, "SELECT 1 WHERE 1 IN (" + "?," * (count - 1) + "?)")
     assert prepared.parameter_count == count
-    return time.process_time() - started
+
+
+async def query_ids(service: QueryService, operator: str, count: int) -> None:
+    ids = ",".join(f"'{number:026}'" for number in range(count))
+    bounds = "namespace = 'n' AND deliver_at > '2020-01-01'"
+    sql = f"SELECT COUNT(*) FROM tasks WHERE {bounds} AND id {operator} ({ids})"
+    assert await run_query(service, sql, StatementContext(NOW_US)) == [(0,)]
+
+
+async def measure_growth(
+    run: Callable[[int], Awaitable[None]], count: int, read_meter: Callable[[], float]
+) -> float:
+    """Return the factor by which the cost of `run` grows for an input that is eight times as long."""
+    await run(10)
+    start = read_meter()
+    await run(count)
+    middle = read_meter()
+    await run(8 * count)
+    return (read_meter() - middle) / (middle - start)
 
 
 async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> None:
-    """Counting a statement's placeholders takes linear time, and ignores those in comments.
-
-    An input that is eight times as long may take eight times as long plus a margin for load, but not 64 times
-    as long.
-    """
     driver = FrontDriver()
     for sql in (
         "select ? -- it's\n, ?",
@@ -154,26 +169,22 @@ async def test_placeholders_are_counted_in_linear_time_and_not_in_comments() -> 
         'select ?, "?", ?',
     ):
         assert (await driver.front.prepare(driver.session, sql)).parameter_count == 2
-    await _placeholders_s(100)
-    few = min([await _placeholders_s(3_000) for _ in range(3)])
-    many = min([await _placeholders_s(24_000) for _ in range(3)])
-    assert many < 30 * few
+    with count_lines(in_new_threads=True) as lines:
+        assert await measure_growth(prepare_placeholders, 200, lambda: lines[0]) < 9
 
 
-async def test_a_long_list_of_ids_is_planned_in_linear_time(service: QueryService) -> None:
-    async def seconds(count: int, negated: str) -> float:
-        ids = ",".join(f"'{number:026}'" for number in range(count))
-        sql = (
-            "SELECT COUNT(*) FROM tasks WHERE namespace = 'n' AND deliver_at > '2020-01-01'"
-            f" AND id {negated} IN ({ids})"
-        )
-        started = time.process_time()
-        assert await run_query(service, sql, StatementContext(NOW_US)) == [(0,)]
-        return time.process_time() - started
+@pytest.mark.parametrize("operator", ["IN", "NOT IN"])
+async def test_a_long_list_of_ids_is_planned_in_linear_time(service: QueryService, operator: str) -> None:
+    with count_lines(in_new_threads=True) as lines:
+        assert await measure_growth(partial(query_ids, service, operator), 200, lambda: lines[0]) < 9
 
-    for negated in ("", "NOT"):
-        few, many = await seconds(1_000, negated), await seconds(8_000, negated)
-        assert many < 30 * few
+
+@pytest.mark.scenario
+async def test_long_lists_take_linear_cpu_time(service: QueryService) -> None:
+    """Unlike a count of lines, CPU time includes the work of libraries."""
+    assert await measure_growth(prepare_placeholders, 3_000, time.process_time) < 30
+    for operator in ("IN", "NOT IN"):
+        assert await measure_growth(partial(query_ids, service, operator), 1_000, time.process_time) < 30
 
 
 BOMBS = {

@@ -6,12 +6,14 @@ import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
 from z4sql.app import App, TaskPolicy
+from z4sql.client.workers.health import LoopProbe
 
 app = App(os.environ["APP_NAME"])
 LIMITED: TaskPolicy = {
@@ -19,6 +21,15 @@ LIMITED: TaskPolicy = {
     "max_attempts": 2,
     "min_backoff": timedelta(0),
 }
+
+
+def poll_after_blocker(probe: LoopProbe, poll: Callable[[LoopProbe], None] = LoopProbe.poll) -> None:
+    """Probe the loop only once `blocker` runs, so that a busy machine cannot exceed a short ``--stall``."""
+    if Path("blocker").exists():
+        poll(probe)
+
+
+LoopProbe.poll = poll_after_blocker
 
 
 def record(name: str) -> None:

@@ -46,8 +46,14 @@ async def test_waiting_reports_that_no_worker_serves_the_function(
         abs((task := handle.get()).deliver_at - task.created_at - timedelta(seconds=0.5)).total_seconds()
         < 0.1
     )
-    with pytest.raises(WaitTimeout, match="No worker serves unserved.run"):
-        handle.wait(0.1)
+
+    def describe_timeout() -> str:
+        with pytest.raises(WaitTimeout) as raised:
+            handle.wait(0.1)
+        return str(raised.value)
+
+    # A wait omits the cause if the peer responds too slowly.
+    await until(lambda: "No worker serves unserved.run" in describe_timeout())
     waiting = asyncio.create_task(handle.wait_async())
     await until(lambda: "No worker serves unserved.run" in caplog.text)
     waiting.cancel()

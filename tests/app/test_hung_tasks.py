@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta
@@ -139,8 +140,10 @@ def test_concurrency_returns_to_normal_when_an_abandoned_function_ends(program: 
 
 def test_worker_fails_when_too_many_functions_are_abandoned(program: Program) -> None:
     program.start_command("--concurrency=1", "--max-abandoned=0", "--stall=1")
-    bystander = program.begin("bystander")
-    program.cluster.client.cancel(*program.begin("slow"))
+    bystander, slow = program.begin("bystander"), program.begin("slow")
+    time.sleep(1.5)  # A worker that counted busy functions as abandoned would now fail.
+    assert program.probe() == 200
+    program.cluster.client.cancel(*slow)
     wait_for(lambda: program.probe() == 503)
     program.process.terminate()
     assert program.process.wait(HANG_TIMEOUT_S) == 1
@@ -173,9 +176,10 @@ def test_sigterm_stops_a_worker_whose_own_loop_is_blocked(program: Program) -> N
 
 
 def test_busy_worker_is_alive_without_a_cluster_and_stops_after_its_grace_period(tmp_path: Path) -> None:
-    with TestCluster(sql=False) as cluster:
+    """The function is abandoned once its lease is lost. The short RPC timeout only limits retried calls."""
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as cluster:
         program = Program(cluster, tmp_path)
-        flags = ("--concurrency=1", "--max-abandoned=0", "--stall=3", "--grace=0", "--rpc-timeout=5")
+        flags = ("--concurrency=1", "--max-abandoned=1", "--stall=3", "--grace=0", "--rpc-timeout=5")
         program.start_command(*flags, "--only", "slow")
         program.begin("slow")
     try:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -51,9 +51,19 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
     client.namespaces.set(namespace, max_attempts=1)
     interrupted, proceed = threading.Event(), threading.Event()
     runs: list[HandlerRun] = []
+    timers: dict[float, Callable[[], None]] = {}
 
     def record_run(*args: Any, **kwargs: Any) -> HandlerRun:
-        runs.append(HandlerRun(*args, **kwargs))
+        loop = asyncio.get_running_loop()
+        call_later = loop.call_later
+
+        def record_timer(delay_s: float, callback: Callable[[], None]) -> asyncio.TimerHandle:
+            timers[delay_s] = callback
+            return call_later(delay_s, callback)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(loop, "call_later", record_timer)
+            runs.append(HandlerRun(*args, **kwargs))
         return runs[-1]
 
     monkeypatch.setattr("z4sql.client.workers.runner.HandlerRun", record_run)
@@ -88,8 +98,9 @@ def test_next_task_of_a_group_starts_after_the_handler_has_stopped(
         elif cause == "namespace_timeout":
             client.namespaces.set(namespace, attempt_timeout=0.1)
         else:
-            # The test replaces the worker's timer, which could otherwise expire before the handler starts.
-            runs[0].ended.get_loop().call_soon_threadsafe(runs[0]._on_timeout)
+            # The test fires the worker's timer, because a short one could expire before the handler starts.
+            assert list(timers) == [UNREACHED_TIMEOUT_S]
+            runs[0].ended.get_loop().call_soon_threadsafe(timers[UNREACHED_TIMEOUT_S])
         assert interrupted.wait(HANG_TIMEOUT_S)
         client.namespaces.set(namespace, attempt_timeout=None)
         time.sleep(0.5)  # A faulty leader would now deliver the second task.

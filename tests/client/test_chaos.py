@@ -73,7 +73,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
     async with (
         cluster.async_client() as direct,
         BreakingProxy(cluster.address) as proxy,
-        AsyncClient(proxy.address, rpc_timeout=EXPIRING_TIMEOUT_S) as proxied,
+        AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as proxied,
     ):
         pin(proxied, proxy)
         await direct.namespaces.set(
@@ -113,6 +113,8 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
             asyncio.timeout(HANG_TIMEOUT_S),
             proxied.consume(namespace, prefetch=PREFETCH, ack_deadline=timedelta(seconds=2)) as tasks,
         ):
+            # Only settlements, whose failures the test tolerates, have a short timeout.
+            tasks._outbox._timeout_s = EXPIRING_TIMEOUT_S
             while not await finished():
                 waiting = asyncio.ensure_future(anext(tasks))
                 await asyncio.wait([waiting], timeout=0.5)

@@ -31,12 +31,12 @@ from z4sql.client import (
 from z4sql.client.consumer.stream import ConsumeStream
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout]
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[TestCluster]:
-    with TestCluster(sql=False) as started:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S, sql=False) as started:
         yield started
 
 
@@ -144,6 +144,7 @@ async def test_closing_a_consumer_releases_unsettled_tasks(client: AsyncClient) 
         assert (await anext(deliveries)).task.id == held.task.id
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(client: AsyncClient) -> None:
     with pytest.raises(InvalidArgument, check=lambda error: error.field == "start.namespaces"):
         async with client.consume([]):
@@ -308,6 +309,8 @@ async def test_leases_survive_a_brief_disconnect_but_not_a_long_one(
         pin(proxied, proxy)
         async with proxied.consume("waiting", prefetch=10) as deliveries:
             await wait_for_state("leased")
+            # The leader waits 30 s after the first disconnect, but only 3 s after the second.
+            deliveries._stream.start.long_reconnect = False
             proxy.disconnect_all()
             first = await anext(deliveries)
             assert first.task.attempts == 1

@@ -17,7 +17,7 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Outcome, Task, Worker
 from z4sql.client.transports import grpc as grpc_transport
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_reconnect_timeout]
 
 
 @pytest.fixture(scope="module")

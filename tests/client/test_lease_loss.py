@@ -14,13 +14,15 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.client.breaking_proxy import BreakingProxy
-from tests.waiting import HANG_TIMEOUT_S, until
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until
 from z4sql.client import AsyncClient, Outcome, PreconditionFailed, Snooze, Task, Worker, current_attempt
 from z4sql.client.lease_loss import _POLL_S
+from z4sql.client.resources.keys import KeyLease
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -58,22 +60,28 @@ async def running(worker: Worker) -> AsyncIterator[None]:
         await work
 
 
+async def change_ttl(lease: KeyLease, ttl: timedelta) -> None:
+    """Wait until `lease` has been renewed with `ttl`. A renewal that is in flight has the previous TTL."""
+    await asyncio.sleep(0)  # The task that renews the lease derives its interval from the first TTL.
+    lease._ttl = ttl
+    for _ in range(2):
+        await until(lambda sent_s=lease._sent_s: lease._sent_s > sent_s, "a renewal")  # type: ignore[misc]
+
+
 async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
     rival: AsyncClient, proxy: BreakingProxy
 ) -> None:
+    """The TTL is short only while the lease may expire."""
     async with (
         AsyncClient(proxy.address, rpc_timeout=HANG_TIMEOUT_S) as holder,
-        holder.keys.lease(ttl=SHORT) as lease,
+        holder.keys.lease(ttl=SHORT / 2) as lease,
         asyncio.timeout(HANG_TIMEOUT_S),
     ):
-        while True:
-            # As in an application, the lease may expire before the lock is set, until its next renewal.
-            lease.lost.clear()
-            with suppress(PreconditionFailed):
-                await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
-                break
-            await asyncio.sleep(0.01)
+        await change_ttl(lease, LONG)
+        lease.lost.clear()
+        await holder.keys.set("lock", "holder", lease=lease.name, expected_version=0)
         waiting = asyncio.create_task(lease.lost.wait())
+        await change_ttl(lease, SHORT)
         proxy.drops_all = True
         while True:
             with suppress(PreconditionFailed):
@@ -85,12 +93,32 @@ async def test_key_lease_is_lost_before_a_rival_acquires_the_lock(
         assert waiting.done()
         proxy.drops_all = False
         proxy.disconnect_all()
-        await until(lambda: lease.lost.remaining_s() > 0)
-        deadline_s = lease.lost.deadline_s
-        await until(lambda: lease.lost.deadline_s > deadline_s, "another renewal")
+        await change_ttl(lease, LONG)
+        assert lease.lost.remaining_s() > 0
         assert lease.lost.is_set(), "a renewal must not hide the loss"
         lease.lost.clear()
-        await until(lambda: not lease.lost.is_set() or lease.lost.clear())
+        assert not lease.lost.is_set()
+
+
+async def test_key_lease_is_renewed_three_times_per_ttl(
+    rival: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop, waits_s = asyncio.get_running_loop(), list[float]()
+    call_later = loop.call_later
+
+    def skip_long_wait(delay_s: float, *args: Any, **kwargs: Any) -> asyncio.TimerHandle:
+        if delay_s > UNREACHED_TIMEOUT_S / 4:
+            waits_s.append(delay_s)
+            delay_s = 0
+        return call_later(delay_s, *args, **kwargs)
+
+    monkeypatch.setattr(loop, "call_later", skip_long_wait)
+    async with rival.keys.lease(ttl=UNREACHED_TIMEOUT_S) as lease:
+        first_deadline_s = lease.lost.deadline_s
+        await until(lambda: len(waits_s) >= 3, "two renewals")
+        assert lease.lost.deadline_s > first_deadline_s
+        assert not lease.lost.is_set()
+    assert max(waits_s) <= UNREACHED_TIMEOUT_S / 3
 
 
 @pytest.mark.parametrize(

@@ -315,32 +315,29 @@ def test_unresolvable_endpoints_and_invalid_client_options_raise_clear_errors() 
         pickle.dumps(client)
 
 
-def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
+@pytest.mark.usefixtures("stall_free_clock")
+async def test_closing_a_client_fails_pending_calls_with_client_errors() -> None:
     """Closing a client makes its pending calls raise client errors, not `CancelledError`.
 
     A `CancelledError` that the caller did not request would silently end the caller's whole asyncio task.
     """
-
-    async def run_scenario() -> list[object]:
-        unresponsive = socket.create_server(("127.0.0.1", 0))
-        address = f"127.0.0.1:{unresponsive.getsockname()[1]}"
-        client, probing = AsyncClient(address), AsyncClient(address)
-        pin(client, address)
-        calls = [
-            client.get("n", "t"),
-            client.cancel("n", "t"),
-            client.namespaces.pause("n"),
-            probing.cancel("n", "t"),
-        ]
-        requested = [asyncio.ensure_future(call) for call in calls]
-        await asyncio.wait(requested, timeout=0.9)
-        await client.close()
-        await probing.close()
-        responses = await asyncio.gather(*requested, return_exceptions=True)
-        unresponsive.close()
-        return [type(response) for response in responses]
-
-    assert asyncio.run(run_scenario()) == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
+    unresponsive = socket.create_server(("127.0.0.1", 0))
+    address = f"127.0.0.1:{unresponsive.getsockname()[1]}"
+    client, probing = AsyncClient(address), AsyncClient(address)
+    pin(client, address)
+    calls = [
+        client.get("n", "t"),
+        client.cancel("n", "t"),
+        client.namespaces.pause("n"),
+        probing.cancel("n", "t"),
+    ]
+    requested = [asyncio.ensure_future(call) for call in calls]
+    await asyncio.wait(requested, timeout=0.9)
+    await client.close()
+    await probing.close()
+    responses = await asyncio.gather(*requested, return_exceptions=True)
+    unresponsive.close()
+    assert [type(response) for response in responses] == [Closed, OutcomeUnknown, OutcomeUnknown, Closed]
 
 
 def test_tasks_are_split_into_commands_by_count_and_size() -> None:

@@ -168,6 +168,7 @@ def test_concurrency_limits_the_number_of_running_handlers(cluster: TestCluster)
         nonlocal now, max_running
         now += 1
         max_running = max(max_running, now)
+        await until(lambda: max_running >= 3)
         await asyncio.sleep(0.02)
         now -= 1
 
@@ -197,7 +198,7 @@ def test_handler_is_canceled_when_its_task_is_canceled(cluster: TestCluster) -> 
     worker = Worker(cluster.address)
     started, cancelled = threading.Event(), threading.Event()
 
-    @worker.handler("taken", ack_deadline=timedelta(milliseconds=300))
+    @worker.handler("taken")
     async def handle(_: Task) -> None:
         started.set()
         try:

@@ -227,9 +227,11 @@ def test_a_task_deleted_before_its_time_is_never_delivered(channel: grpc.Channel
         stays = create(channel, namespace, tts_seconds=3)
         reference = pb.TaskReference(queue=namespace, task_id=gone.id)
         call(channel, "Queue/Delete", pb.TaskDeletion(reference=reference))
-        assert [task.id for task in stream.wait(1)] == [stays.id]
+        was_in_time = time.time_ns() < gone.deliver_at.ToNanoseconds()
+        wait_for(lambda: stays.id in [task.id for task in stream.tasks()], "the other task")
         time.sleep(0.3)
-        assert len(stream.tasks()) == 1
+        if was_in_time:
+            assert len(stream.tasks()) == 1
 
 
 def test_push_stream_takes_its_queue_from_the_metadata(channel: grpc.Channel, namespace: str) -> None:

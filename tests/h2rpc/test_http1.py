@@ -225,6 +225,7 @@ async def test_pipelined_requests_wait_while_responses_are_unread() -> None:
     assert len(server.seen) < 50
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_idle_connection_is_closed_but_a_waiting_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http1, "_IDLE_S", 0.1)
     async with serving(ListenerConfig(limits=ConnectionLimits(ping_s=0.3))) as server:

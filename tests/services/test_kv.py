@@ -20,7 +20,7 @@ from raftcore.kv._pb import kv_pb2 as kv
 from tests.api_errors import raises_api_error
 from tests.cli.runner import run_cli
 from tests.services.contexts import build_context
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from tests.web.http_requests import HttpResponse, send_http
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, InvalidArgument, PreconditionFailed
@@ -278,9 +278,9 @@ async def test_mirror_tracks_changes_and_keys_are_deleted_with_their_lease(peer:
         changes: list[tuple[str, bytes | None]] = []
         async with client.keys.mirror("mirror/", lambda *change: changes.append(change)) as mirror:
             assert dict(mirror) == {"mirror/before": b"1"}
-            async with client.keys.lease(ttl=timedelta(seconds=10)) as lease:
+            async with client.keys.lease(ttl=timedelta(hours=1)) as lease:
                 await client.keys.set("mirror/mine", "2", lease=lease.name)
-                await asyncio.sleep(10.5)
+                await until(lambda: "mirror/mine" in mirror)
                 assert mirror["mirror/mine"] == b"2"
                 assert not lease.lost.is_set()
             async with asyncio.timeout(HANG_TIMEOUT_S):

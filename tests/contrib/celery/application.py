@@ -18,6 +18,7 @@ from celery import VERSION, Celery, group, shared_task
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
+from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -212,14 +213,30 @@ def fail_with_other_backend() -> None:
     raise ValueError
 
 
+class GatedRequest(Request):
+    """A request that blocks the worker's timers, including its time limit, until the task has started."""
+
+    def on_accepted(self, *args: object, **kwargs: object) -> None:
+        super().on_accepted(*args, **kwargs)
+        while not Path(self.args[0]).exists():
+            time.sleep(0.01)
+
+
+@shared_task(name="await_soft_limit", Request=GatedRequest)
+def await_soft_limit(path: str) -> str:
+    try:
+        Path(path).touch()
+        time.sleep(600)
+    except SoftTimeLimitExceeded:
+        return "interrupted"
+    return "finished"
+
+
 @shared_task(name="sleep")
 def sleep(duration_s: float, path: str = "") -> Any:
     if path:
         record(path, "started")
-    try:
-        time.sleep(duration_s)
-    except SoftTimeLimitExceeded:
-        return "interrupted"
+    time.sleep(duration_s)
     return duration_s
 
 

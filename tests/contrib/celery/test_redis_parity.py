@@ -71,8 +71,9 @@ def waiting_retry(app: Celery, path: Path) -> Any:
 
 @expect(["interrupted", "FAILURE TimeLimitExceeded"])
 def time_limits(app: Celery, path: Path) -> Any:
-    limits = ({"soft_time_limit": 1}, {"time_limit": 1})
-    return [get(result) for result in [tasks.sleep.apply_async((600,), **limit) for limit in limits]]
+    soft = tasks.await_soft_limit.apply_async((str(path),), soft_time_limit=1)
+    hard = tasks.sleep.apply_async((600,), time_limit=1)
+    return [get(soft), get(hard)]
 
 
 @expect(2)

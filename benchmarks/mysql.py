@@ -4,7 +4,7 @@
 
 Each query is measured in four situations:
 
-- first: The query runs for the first time, after the tasks were loaded and z4 has cached their columns.
+- first: The query runs for the first time, after the tasks were loaded.
 - shifted: The query runs repeatedly, each time with a slightly different upper bound on ``deliver_at``. This
   imitates a dashboard that shows a relative time range, such as the last hour.
 - repeated: The query runs repeatedly with identical text.
@@ -32,7 +32,6 @@ import itertools
 import json
 import os
 import re
-import shutil
 import signal
 import statistics
 import tempfile
@@ -113,7 +112,7 @@ REPEAT_BUDGET_MS: Final = 1_500.0
 CPU_RESOLUTION_MS: Final = 10.0
 """The resolution of the kernel's CPU accounting. A run that uses less is reported as this value."""
 QUIET_S: Final = 12
-"""How long the SQL process must be idle, in seconds, before its column cache counts as filled and saved."""
+"""How long the SQL process must be idle, in seconds, before it counts as having applied all writes."""
 QUIET_CPU_MS: Final = 50
 """The maximum CPU time, in milliseconds per second, at which the SQL process counts as idle."""
 START_TIMEOUT_S: Final = 60.0
@@ -358,7 +357,7 @@ def measure_z4(directory: Path, count: int) -> dict[str, Timing]:
         )
         server = z4_server(cluster)
         wait_for_last_task(server, START + (count - 1) * task_interval(count))
-        wait_until_cached(server)
+        wait_until_quiet(server)
         return measure(server, count, "z4")
 
 
@@ -399,10 +398,10 @@ def wait_for_last_task(server: Server, last: datetime) -> None:
         assert found >= last.replace(tzinfo=None) - timedelta(milliseconds=1), f"expected {last}, got {found}"
 
 
-def wait_until_cached(server: Server) -> None:
-    """Wait until the SQL process has filled its column cache, and print the CPU time that it has used.
+def wait_until_quiet(server: Server) -> None:
+    """Wait until the SQL process has applied all writes, and print the CPU time that it has used.
 
-    The cache is assumed to be complete once the process has been nearly idle for `QUIET_S` seconds.
+    That is assumed once the process has been nearly idle for `QUIET_S` seconds.
     """
     quiet_s, cpu_ms = 0, server.cpu_ms()
     while quiet_s < QUIET_S:
@@ -548,8 +547,6 @@ def fill_peer(cluster: LocalCluster, count: int) -> None:
     (peer,) = cluster.peers
     cluster.form()
     cluster.stop()
-    # The SQL replica follows the log, so it would never receive these tasks.
-    shutil.rmtree(peer.directory / "db" / "sql")
     (state,) = (peer.directory / "db").glob(f"state-{TASKS}-*")
     start_us, interval_us = int(START.timestamp()) * 1_000_000, STORED_INTERVAL // timedelta(microseconds=1)
     batch = [

@@ -39,7 +39,7 @@ import grpc
 import psycopg
 
 from benchmarks.apps.servers import start_postgresql
-from benchmarks.mysql import wait_until_cached, wait_until_idle, z4_server
+from benchmarks.mysql import wait_until_idle, wait_until_quiet, z4_server
 from benchmarks.support.releases import CURRENT, add_release_argument
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
@@ -285,7 +285,7 @@ def measure(
         cluster.form()
         compare(cluster, postgresql, title, "cold")
     postgresql.execute(INDEXES)
-    wait_until_cached(z4_server(cluster))
+    wait_until_quiet(z4_server(cluster))
     for title in QUERIES:
         compare(cluster, postgresql, title, "warm", runs=3)
     with write_tasks(peer.service_address, postgresql_url):

@@ -151,13 +151,10 @@ async def test_repetitive_text_does_not_freeze_the_process(
         assert await run_sql(supervisor.port, "SELECT 2") == [(2,)]
 
 
-async def test_killed_process_is_restarted_without_affecting_the_peer(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+async def test_killed_process_is_restarted_without_affecting_the_peer(tmp_path: Path) -> None:
     async with sql_process(tmp_path) as (peer, supervisor):
         fill(peer)
         assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
-        # The first copy may have started from an empty state, and then a kill leaves nothing to reuse.
         for restarts in (1, 2):
             former = supervisor.process_id
             assert former is not None
@@ -167,7 +164,7 @@ async def test_killed_process_is_restarted_without_affecting_the_peer(
             assert len(await run_sql(supervisor.port, "SET z4_consistency = 'linearizable'", QUESTION)) == 1
             await until(lambda restarts=restarts: supervisor.restarts == restarts and supervisor.running)
             assert supervisor.process_id != former
-        assert '"sql_replica_reused"' in capfd.readouterr().err
+        assert len(list((tmp_path / "sql").iterdir())) == 1, "the replicas of killed processes are deleted"
 
 
 async def test_process_has_a_lower_priority_than_its_peer(tmp_path: Path) -> None:

@@ -58,17 +58,16 @@ from z4sql.tasks.transitions.table import get_id_key, get_index_prefix
 MAX_DIFFERENCES: Final = 1_000
 
 
-def audit(store: Store, *, with_due_index: bool = True) -> list[str]:
+def audit(store: Store) -> list[str]:
     """Return a message for each inconsistency between the task records and the data derived from them.
 
     The list is empty for a consistent store and has at most `MAX_DIFFERENCES` items. The whole store is read
-    in bounded memory, and it must not be written concurrently. ``with_due_index`` must match the setting of
-    the machine that owns the store.
+    in bounded memory, and it must not be written concurrently.
     """
-    return list(islice(_differences(store, with_due_index), MAX_DIFFERENCES))
+    return list(islice(_differences(store), MAX_DIFFERENCES))
 
 
-def _differences(store: Store, indexed: bool) -> Iterator[str]:
+def _differences(store: Store) -> Iterator[str]:
     counts: Counter[tuple[bytes, int]] = Counter()
     in_lanes: Counter[tuple[bytes, int]] = Counter()
     members: Counter[tuple[bytes, bool]] = Counter()
@@ -86,7 +85,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
             in_lanes[task_key[:-SUFFIX_BYTES] + record.lane, record.state] += 1
         if Extra.BATCH in record.extras:
             members[b"".join(locate_batch(task_key[:-SUFFIX_BYTES], record)), record.state in FINISHED] += 1
-        for difference in _audit_task(store, task_key, data, record, indexed=indexed):
+        for difference in _audit_task(store, task_key, data, record):
             yield f"{_describe_task(task_key)}: {difference}"
     for key, value in _all(store, REVOKED):
         revoked = RevokedLease.FromString(value)
@@ -94,11 +93,11 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
         if lane := revoked.order[1:]:
             in_lanes[revoked.task_key[:-SUFFIX_BYTES] + lane, State.LEASED] += 1
     yield from _audit_grants(store, leased)
-    yield from _audit_indexes(store, indexed)
+    yield from _audit_indexes(store)
     yield from _audit_payloads_and_moves(store)
     yield from _audit_unique_keys(store)
     yield from _audit_schedules(store)
-    yield from _audit_lanes(store, in_lanes, indexed=indexed)
+    yield from _audit_lanes(store, in_lanes)
     yield from _audit_batches(store, members)
     yield from _audit_scopes(store)
     yield from audit_search_index(store)
@@ -106,9 +105,7 @@ def _differences(store: Store, indexed: bool) -> Iterator[str]:
     yield from _check_quotas(store, counts)
 
 
-def _audit_task(
-    store: Store, task_key: bytes, data: bytes, record: Record, *, indexed: bool
-) -> Iterator[str]:
+def _audit_task(store: Store, task_key: bytes, data: bytes, record: Record) -> Iterator[str]:
     yield from _audit_record(data, record)
     origin = get_id_key(task_key, record)
     if origin != task_key and store.get(MOVED + origin) != task_key[-SUFFIX_BYTES:-TIME_BYTES]:
@@ -118,9 +115,7 @@ def _audit_task(
         if payload is None or len(payload) != record.payload_length:
             yield f"the payload of {record.payload_length} bytes is missing"
     if record.state == State.SCHEDULED and record.order:
-        yield from _audit_waiting(store, task_key, record, indexed=indexed)
-        return
-    if not indexed:
+        yield from _audit_waiting(store, task_key, record)
         return
     if record.state in FINISHED:
         if store.get(index_key(FINISH, task_key, record.finished_at_us)) is None:
@@ -161,11 +156,10 @@ def _audit_grants(store: Store, leased: dict[int, bytes]) -> Iterator[str]:
             yield f"{key!r}: the ended grant never expires"
 
 
-def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bool) -> Iterator[str]:
+def _audit_waiting(store: Store, task_key: bytes, record: Record) -> Iterator[str]:
     """Yield a message for each queue or index entry that a scheduled task should have but lacks.
 
-    The task has a priority or belongs to a lane, which holds the tasks of one group or limit key. The index
-    of due times is checked only if ``indexed`` is true.
+    The task has a priority or belongs to a lane, which holds the tasks of one group or limit key.
     """
     ns_prefix, suffix, at_us = task_key[:-SUFFIX_BYTES], task_key[-SUFFIX_BYTES:], record.next_attempt_at_us
     index, by_clock = get_index_prefix(record.state, record.flags), bool(record.flags & FLAG_BY_CLOCK)
@@ -176,17 +170,14 @@ def _audit_waiting(store: Store, task_key: bytes, record: Record, *, indexed: bo
             is None
         ):
             yield "the task is scheduled but not queued in its lane"
-    elif (
-        indexed
-        and store.get(index_key(index, level_prefix(ns_prefix, 2 * record.priority) + suffix, at_us)) is None
-    ):
+    elif store.get(index_key(index, level_prefix(ns_prefix, 2 * record.priority) + suffix, at_us)) is None:
         yield "the task is scheduled but not in the due-time index under its priority"
     expires = index_key(AT_TIME, level_prefix(ns_prefix, EXPIRING) + suffix, record.expire_at_us)
-    if indexed and record.expire_at_us != NONE and store.get(expires) is None:
+    if record.expire_at_us != NONE and store.get(expires) is None:
         yield "the task has expire_at but no expiry index entry"
 
 
-def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bool) -> Iterator[str]:
+def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]]) -> Iterator[str]:
     """Yield a message for each lane whose stored state does not match its tasks.
 
     A lane holds the unfinished tasks of one group or limit key. ``tasks`` gives the actual number of these
@@ -215,7 +206,7 @@ def _audit_lanes(store: Store, tasks: Counter[tuple[bytes, int]], *, indexed: bo
             where = index_key(
                 head.index_kind, level_prefix(ns_prefix, head.level) + head.suffix, head.index_time_us
             )
-            if indexed and head.index_kind and store.get(where) is None:
+            if head.index_kind and store.get(where) is None:
                 yield f"{named}: its head is not in the due-time index"
     for (key, _), count in tasks.items():
         yield f"{key!r}: {count} tasks are in a lane that does not exist"
@@ -291,13 +282,10 @@ def _audit_record(data: bytes, record: Record) -> Iterator[str]:
         yield "its state and its times contradict each other"
 
 
-def _audit_indexes(store: Store, indexed: bool) -> Iterator[str]:
+def _audit_indexes(store: Store) -> Iterator[str]:
     for kind, name in ((DUE, "due"), (AT_TIME, "due"), (FINISH, "finish")):
         for key, _ in _all(store, kind):
             task_key, time_us = split_index_key(key)
-            if not indexed:
-                yield f"{_describe_task(task_key)}: unexpected entry in the disabled {name} index"
-                continue
             level = 0 if task_key[0] else task_key[-SUFFIX_BYTES - 1]
             task_key = namespace_of_level(task_key[:-SUFFIX_BYTES]) + task_key[-SUFFIX_BYTES:]
             data = store.get(TASK + task_key)

@@ -24,14 +24,12 @@ from z4sql.sql.planner.requests import (
     is_member,
     member_column,
 )
-from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
+from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.sql.scan.columns.record_columns import member_key
 from z4sql.sql.scan.sources.cached_scan import CachedSource
 from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.machine import TaskMachine
-
-SMALL = SegmentSettings(1 << 20, max_rows=16, small_rows=3, min_cached_rows=1, max_selected_rows=4)
 
 KEYS = ("k", "x", "é", "none")
 VALUES = ("", "v", "vv", "1", "2")
@@ -56,7 +54,7 @@ class Pending:
 
 
 def observed(directory: Path, cache: SegmentCache) -> TaskMachine:
-    machine = TaskMachine(directory, with_due_index=False, observer=cache)
+    machine = TaskMachine(directory, observer=cache)
     machine.open()
     return machine
 
@@ -148,11 +146,3 @@ def set_clock(machine: TaskMachine, cache: SegmentCache, steps: ClockSteps) -> N
     batch.put(CLOCK_KEY, steps.encode())
     machine.store.write(batch)
     cache.clock_set()
-
-
-def start_process(directory: Path, settings: SegmentSettings = SMALL) -> tuple[TaskMachine, SegmentCache]:
-    """Open the store in ``directory`` and restore its saved columns, as a starting process does."""
-    cache = SegmentCache(settings)
-    machine = observed(directory, cache)
-    cache.restore(machine.store)
-    return machine, cache

@@ -33,7 +33,7 @@ def cache() -> SegmentCache:
 
 @pytest.fixture
 def machine(tmp_path: Path, cache: SegmentCache) -> Iterator[TaskMachine]:
-    created = TaskMachine(tmp_path, with_due_index=False, observer=cache)
+    created = TaskMachine(tmp_path, observer=cache)
     created.open()
     tasks = [
         NewTask("shop", {"region": f"r{n % 3}", "tenant": f"t{n % 50}", "order": f"{n:08d}"}, b"", 10**15 + n)

@@ -14,8 +14,6 @@ from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.sql.values.types import TableDefinition, ViewDefinition
 from z4sql.tasks.formats.record import STATE_NAMES, State
 
-NEAREST_ROWS: Final = 2_000
-"""The number of tasks that a view by state returns in order of their distance from now, before the others."""
 _FIRST_COLUMNS: Final = (
     *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
 )
@@ -29,13 +27,11 @@ class View(ViewDefinition):
     Attributes:
         window_hours: The maximum time since a finished task's ``finished_at``, or 0 for no maximum.
         states: The task states that a view by state includes.
-        time: The timestamp column by which a view by state chooses its first `NEAREST_ROWS` tasks.
         failed: Whether to include only tasks that have had at least one attempt.
     """
 
     window_hours: int = 0
     states: tuple[State, ...] = ()
-    time: str = ""
     failed: bool = False
 
     @property
@@ -44,8 +40,8 @@ class View(ViewDefinition):
         return tuple(STATE_NAMES[state] for state in self.states)
 
     @property
-    def is_indexed(self) -> bool:
-        """Whether the state index normally holds all of the view's tasks."""
+    def is_sparse(self) -> bool:
+        """Whether the view normally has so few tasks that an index is the best way to read them all."""
         return self.failed or {State.SCHEDULED, State.DONE}.isdisjoint(self.states)
 
     @property
@@ -78,13 +74,13 @@ def _define(name: str, comment: str, base: TableDefinition = TASKS) -> View:
 
 _FINISHED: Final = (State.DONE, State.DEAD, State.CANCELED, State.EXPIRED)
 STATE_VIEWS: Final = {
-    name: replace(_define(name, comment), states=states, time=time, failed=name == "failing")
-    for name, states, time, comment in (
-        ("due_next", (State.SCHEDULED,), "next_attempt_at", "Tasks that are waiting for their next attempt"),
-        ("running", (State.LEASED,), "last_attempt_at", "Tasks that are leased to consumers"),
-        ("failing", (State.SCHEDULED,), "last_attempt_at", "Failed tasks that will be retried"),
-        ("dead", (State.DEAD,), "finished_at", "Tasks that failed permanently"),
-        ("finished_last", _FINISHED, "finished_at", "Finished tasks, regardless of their outcome"),
+    name: replace(_define(name, comment), states=states, failed=name == "failing")
+    for name, states, comment in (
+        ("due_next", (State.SCHEDULED,), "Tasks that are waiting for their next attempt"),
+        ("running", (State.LEASED,), "Tasks that are leased to consumers"),
+        ("failing", (State.SCHEDULED,), "Failed tasks that will be retried"),
+        ("dead", (State.DEAD,), "Tasks that failed permanently"),
+        ("finished_last", _FINISHED, "Finished tasks, regardless of their outcome"),
     )
 }
 ALL_TASKS: Final = _define("all_tasks", "All stored tasks")

@@ -54,14 +54,6 @@ class ClockSteps:
         """The current wall-clock time minus the monotonic cluster time, in microseconds."""
 
     @property
-    def reach_us(self) -> int:
-        """The difference between the largest and the smallest clock offset so far, in microseconds.
-
-        An offset is wall-clock time minus monotonic cluster time. The initial offset of 0 is included.
-        """
-        return max(0, *self._offsets) - min(0, *self._offsets) if self._offsets else 0
-
-    @property
     def set_back_us(self) -> int:
         """The largest wall-clock offset so far minus the current one, in microseconds.
 

@@ -15,12 +15,12 @@ A stored task can have a lease without a grant, because releases before 0.4.0 wr
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import repeat
 from typing import Final
 
-from raftcore import Batch, Store
+from raftcore import Batch, Item, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import ENDED_GRANT, GRANT, SEQUENCE_BITS, SUFFIX_BYTES
 from z4sql.tasks.tables.requests import RequestTable, decode_result
@@ -64,9 +64,14 @@ class Grant:
 
 
 def grants_in(store: Store) -> Iterator[Grant]:
-    """Yield the stored grants that have open leases, oldest first."""
+    """Return the stored grants that have open leases, oldest first."""
+    return decode_grants(store.scan(GRANT, bytes([GRANT[0] + 1])))
+
+
+def decode_grants(rows: Iterable[Item]) -> Iterator[Grant]:
+    """Yield the grants in ``rows``, which are all rows of the kind `GRANT` in key order."""
     grant = None
-    for key, value in store.scan(GRANT, bytes([GRANT[0] + 1])):
+    for key, value in rows:
         if grant is not None and key == GRANT + grant.key + _MASK:
             grant.open_mask = int.from_bytes(value, "little")
             continue

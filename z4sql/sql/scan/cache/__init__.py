@@ -1,1 +1,1 @@
-"""The column cache and the state index, which follow the changes of the SQL replica."""
+"""The column cache, which follows the changes of the SQL replica."""

@@ -1,0 +1,104 @@
+"""Reads the tasks that the search index finds, or scans if the index does not help."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from raftcore import Item, Keys, Scan, StoreSnapshot
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TimeRange
+from z4sql.sql.scan.cache.column_cache import ReplicaView
+from z4sql.sql.scan.columns.record_columns import ExtractorSource, JoinedRecords, Rows, join_key_suffixes
+from z4sql.sql.scan.columns.substring_search import SubstringSearch
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.sources.cached_scan import CachedSource
+from z4sql.sql.scan.sources.search_index import IndexSearch
+from z4sql.sql.scan.sources.store_scan import MAX_OPEN_RANGES
+from z4sql.sql.scan.sources.virtual_columns import MAX_NAMES, VirtualColumnSource
+from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
+
+_Batches = Generator[pa.RecordBatch, None, None]
+
+
+class SearchSource(VirtualColumnSource):
+    """A `TableSource` for requests that have search clauses. It may return tasks that do not match them.
+
+    Args:
+        fallback: The source that serves the request instead if the searched value is too common for the
+            index. By default, the store is scanned.
+    """
+
+    def __init__(
+        self,
+        view: ReplicaView,
+        limits: QueryLimits,
+        extractors: ExtractorSource,
+        fallback: CachedSource | None,
+    ) -> None:
+        super().__init__(view.store, limits, view.segments, extractors)
+        self._fallback = fallback
+
+    def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        with self.translate_errors(), self._block_writes():
+            search, clock = IndexSearch(self._store, request, self._limits), read_clock(self._store)
+            if len(search.scanned_ranges) > MAX_OPEN_RANGES:
+                return self._open_fallback(request)
+            opened = {one: self._open(one, request) for one in search.scanned_ranges}
+            # Only the lookup shows whether a scan is needed, but the tables of a join must show one state.
+            scan = None if request.is_only_table else self._open_fallback(request)
+        return self.with_translated_errors(self._search(request, search, clock, opened, scan))
+
+    def _open_fallback(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
+        return super().scan(request) if self._fallback is None else self._fallback.scan(request)
+
+    def _search(
+        self,
+        request: ScanRequest,
+        search: IndexSearch,
+        clock: ClockSteps,
+        opened: dict[TimeRange, tuple[Scan | Keys, StoreSnapshot]],
+        scan: Iterator[pa.RecordBatch] | None,
+    ) -> _Batches:
+        """Yield the candidates of ``search`` and the tasks in ``opened``, or else the batches of a scan."""
+        if search.has_tiny_ranges():
+            yield from scan or super().scan(request)
+            return
+        keys = search.find_keys(0 if self._fallback is None else self._fallback.count_cached_rows(request))
+        if keys is None:
+            yield from scan or self._open_fallback(request)
+            return
+        self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
+        ranges = request.ranges[::-1] if request.descending else request.ranges
+        if not opened and sum(map(len, keys.values())) <= MAX_NAMES:
+            # A batch has a fixed cost, so a few tasks share one even if their namespaces differ.
+            for items in self.parts(
+                request, search.fetch(key for one in ranges for key in keys.get(one, ()))
+            ):
+                yield from self._batches(request, None, items, clock, search.snapshot)
+            return
+        for one in ranges:
+            if one in opened:
+                self._limits.used_paths.add(AccessPath.STORE_SCAN)
+                yield from self._scan_ranges(request, (one,), iter([opened.pop(one)]), clock)
+            for items in self.parts(request, search.fetch(keys.get(one, ()))):
+                yield from self._batches(request, one.namespace, items, clock, search.snapshot)
+
+    def _batches(
+        self,
+        request: ScanRequest,
+        namespace: str | None,
+        found: Sequence[Item],
+        clock: ClockSteps,
+        snapshot: StoreSnapshot,
+    ) -> _Batches:
+        """Drop the tasks that cannot match a search in payloads, which the engine would have to parse."""
+        for clause in request.search:
+            if namespace and found and (search := SubstringSearch.of(clause)) and "payload" in search.columns:
+                keys, records = zip(*found, strict=True)
+                rows = Rows(namespace, join_key_suffixes(keys), JoinedRecords.of(records))
+                matches = search.match({name: rows.column(name) for name in search.columns})
+                matches[rows.external_payload_rows] = True
+                found = [found[row] for row in np.flatnonzero(matches).tolist()]
+        return super()._batches(request, namespace, found, clock, snapshot)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -161,8 +162,13 @@ async def test_errors_identify_invalid_arguments_and_unreachable_endpoints(clien
             await unreachable.create("x")
     async with AsyncClient("nowhere.invalid:1", rpc_timeout=EXPIRING_TIMEOUT_S) as unreachable:
         # Nothing was sent, so the error must not be `OutcomeUnknown`.
-        with pytest.raises(Unavailable, match="(resolving|resolution failed for) nowhere.invalid"):
-            await unreachable.create("x")
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            # The error names the cause only after the lookup has failed, which can take longer than a call.
+            message = ""
+            while not re.search("(resolving|resolution failed for) nowhere.invalid", message):
+                with pytest.raises(Unavailable) as raised:
+                    await unreachable.create("x")
+                message = str(raised.value)
 
 
 async def test_delivery_stays_open_when_a_nack_or_extension_is_rejected(client: AsyncClient) -> None:

@@ -6,37 +6,24 @@ sorts and limits. The key is replaced with the value only in an expression or in
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextvars import ContextVar
+from collections.abc import Mapping
 from typing import Final
 
-import pyarrow as pa
-
-from z4sql.sql.lowering.functions.python_code import over_columns
 from z4sql.sql.lowering.tree import Call, Column, Node, call, clause, comma_list
 
-_FUNCTION: Final = "my_deferred"
-
-deferred_source: ContextVar[Callable[[Sequence[str | None]], list[str | None]]] = ContextVar(
-    "deferred_source"
-)
-"""The function that fetches deferred values for the query that runs in this thread."""
-
-
-@over_columns(_FUNCTION, "VARCHAR", "VARCHAR", warns=False)
-def _fetch_column(keys: pa.ChunkedArray) -> pa.Array:
-    return pa.array(deferred_source.get()(keys.to_pylist()), pa.string())
+FETCH_FUNCTION: Final = "my_deferred"
+"""The name of the engine's function that fetches a value. `functions.deferred_values` implements it."""
 
 
 def fetch_deferred(key: Node) -> Node:
     """Return the expression for the deferred value with this key."""
-    return call(_FUNCTION, key)
+    return call(FETCH_FUNCTION, key)
 
 
 def find_key(node: object) -> Node | None:
     """Return the key if ``node`` is an unchanged deferred value, or None otherwise."""
     match node:
-        case Call(name, (Node() as key,)) if name == _FUNCTION:
+        case Call(name, (Node() as key,)) if name == FETCH_FUNCTION:
             return key
         case Call("first", (operand,)) if inner := find_key(operand):
             return call("first", inner)

@@ -49,7 +49,7 @@ import uvloop
 
 from benchmarks.support.reference import COLUMNS, Reference
 from benchmarks.support.stored_tasks import store_tasks
-from tests.sql.reference.reference_server import server_program
+from tests.mysql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask
 from z4sql.cluster.shards import TASKS

@@ -9,7 +9,7 @@ from typing import Final
 
 from fuzz.choices import Choices
 from fuzz.live import TASK_FILTER
-from z4sql.sql.values.signatures import SIGNATURES
+from z4sql.mysql.values.signatures import SIGNATURES
 
 _LEAVES: Final = (
     "1", "NULL", "'a'", "deliver_at", "id", "metadata", "namespace", "attempts", "state", "payload",

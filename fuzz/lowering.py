@@ -13,19 +13,19 @@ from contextlib import suppress
 import atheris
 import duckdb
 
-with atheris.instrument_imports(include=["z4sql.sql.binder", "z4sql.sql.planner", "z4sql.sql.lowering"]):
+with atheris.instrument_imports(include=["z4sql.mysql.binder", "z4sql.sql.planner", "z4sql.mysql.lowering"]):
     from fuzz.choices import Choices
     from fuzz.grammar import Grammar
     from fuzz.live import Budget, LiveFront, check_not_internal
     from fuzz.texts import generate_sql
     from tests.sql.planner_tables import NOW_US
-    from z4sql.sql.binder.bind import bind
+    from z4sql.mysql.binder.bind import bind
+    from z4sql.mysql.context import StatementContext
+    from z4sql.mysql.errors import SqlError
+    from z4sql.mysql.lowering.statement import lower
+    from z4sql.mysql.parser.grammar import parse
     from z4sql.sql.catalog.catalog import Z4Catalog
-    from z4sql.sql.context import StatementContext
-    from z4sql.sql.errors import SqlError
     from z4sql.sql.executor.task_lowering import TaskLowering
-    from z4sql.sql.lowering.statement import lower
-    from z4sql.sql.parser.grammar import parse
     from z4sql.sql.planner.planner import Planner
 
 _catalog = Z4Catalog()

@@ -12,17 +12,17 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["z4sql.sql.wire"]):
+with atheris.instrument_imports(include=["z4sql.mysql.wire"]):
     from fuzz.choices import Choices
-    from tests.sql.wire.peer import serving
-    from tests.sql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_response
-    from z4sql.sql.errors import SqlError
-    from z4sql.sql.parser.tokens import read_statement
-    from z4sql.sql.statements.prepared import PreparedStatement
-    from z4sql.sql.wire.commands import read_query
-    from z4sql.sql.wire.login import SERVER_CAPABILITIES, is_ssl_request, read_change_user, read_login
-    from z4sql.sql.wire.packets import Capabilities, Commands, PacketReader
-    from z4sql.sql.wire.prepared import OpenStatement, read_execution
+    from tests.mysql.wire.peer import serving
+    from tests.mysql.wire.raw import DEPRECATE_EOF, PLAIN, QUERY_ATTRIBUTES, Raw, login, native_response
+    from z4sql.mysql.errors import SqlError
+    from z4sql.mysql.parser.tokens import read_statement
+    from z4sql.mysql.statements.prepared import PreparedStatement
+    from z4sql.mysql.wire.commands import read_query
+    from z4sql.mysql.wire.login import SERVER_CAPABILITIES, is_ssl_request, read_change_user, read_login
+    from z4sql.mysql.wire.packets import Capabilities, Commands, PacketReader
+    from z4sql.mysql.wire.prepared import OpenStatement, read_execution
 
 _PLAIN = Capabilities(0x88200)
 _STATEMENTS = (

@@ -11,7 +11,7 @@ import sys
 
 import atheris
 
-with atheris.instrument_imports(include=["z4sql.sql.statements"]):
+with atheris.instrument_imports(include=["z4sql.mysql.statements"]):
     from fuzz.live import Budget, LiveFront, check_not_internal
     from fuzz.texts import generate_sql
 

@@ -12,15 +12,15 @@ import pytest
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 from tests.access.access_files import create_book
-from tests.sql.wire.peer import serving
-from tests.sql.wire.raw import error_code, login, raw, sha2_response
+from tests.mysql.wire.peer import serving
+from tests.mysql.wire.raw import error_code, login, raw, sha2_response
 from tests.waiting import HANG_TIMEOUT_S
+from z4sql.mysql.wire.stream import WireSettings
 from z4sql.rpc import methods as methods_module
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
 from z4sql.rpc.grpc_services import UserConnections, make_admission_check
 from z4sql.rpc.methods import Context, Methods
-from z4sql.sql.wire.stream import WireSettings
 
 WATCH = "/z4.KeyValue/WatchKeys"
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from tests.access.access_files import create_book
-from tests.sql.wire.peer import serving
-from tests.sql.wire.raw import error_code, login, native_response, raw, sha2_response
+from tests.mysql.wire.peer import serving
+from tests.mysql.wire.raw import error_code, login, native_response, raw, sha2_response
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access import throttle
 from z4sql.access.throttle import LoginThrottle, Throttled
+from z4sql.mysql.wire.stream import WireSettings
 from z4sql.rpc.auth import Guard
 from z4sql.rpc.errors import CallError
-from z4sql.sql.wire.stream import WireSettings
 
 
 async def test_throttle_blocks_only_the_name_and_address_that_failed() -> None:

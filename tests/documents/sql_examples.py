@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pymysql
 
-from z4sql.sql.errors import ReplicaUnavailable
+from z4sql.mysql.errors import ReplicaUnavailable
 
 
 def try_execute(cursor: pymysql.cursors.Cursor, statement: str) -> bool:

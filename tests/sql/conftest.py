@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.reference.comparison import MySqlRunner, Z4Runner
-from tests.sql.reference.reference_server import ReferenceServer, initialized_data, server_program
+from tests.mysql.reference.comparison import MySqlRunner, Z4Runner
+from tests.mysql.reference.reference_server import ReferenceServer, initialized_data, server_program
 from tests.sql.service import create_service
 from tests.tasks.stores import open_machine
-from z4sql.sql.context import ResourceLimits
+from z4sql.mysql.context import ResourceLimits
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.scan.limits import QueryLimits
 
@@ -55,7 +55,7 @@ def reference_server(
     assert pytestconfig.getoption("--tier") != "main", "a test that needs MySQL must be marked `system`"
     program = server_program()
     if program is None:
-        pytest.skip("there is no MySQL to compare with: tests/sql/reference/fetch_mysql .mysql")
+        pytest.skip("there is no MySQL to compare with: tests/mysql/reference/fetch_mysql .mysql")
     own = tmp_path_factory.getbasetemp()
     server = ReferenceServer(
         program, initialized_data(program, own.parent if "PYTEST_XDIST_WORKER" in os.environ else own)

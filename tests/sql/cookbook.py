@@ -10,13 +10,13 @@ from pathlib import Path
 
 from raftcore.core.codec import encode_group
 from raftcore.core.types import Entry, EntryKind, Index, Term
-from tests.sql.front_driver import FixedConnections
+from tests.mysql.front_driver import FixedConnections
 from tests.sql.service import create_service
+from z4sql.mysql.context import FixedPosition
+from z4sql.mysql.result import ResultSet
+from z4sql.mysql.statements.frontend import Front
+from z4sql.mysql.values.text_encoding import render_text
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.context import FixedPosition
-from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.frontend import Front
-from z4sql.sql.values.text_encoding import render_text
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import NewTask

@@ -8,17 +8,17 @@ from functools import cache
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import bind
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.engine.engine import Engine
+from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 from z4sql.sql.catalog import z4_tables
-from z4sql.sql.context import StatementContext
-from z4sql.sql.engine.engine import Engine
 from z4sql.sql.executor.constants import Evaluation
-from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.planner import Planner
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.small_tables import build_table
-from z4sql.sql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
 NAME = SqlType(Kind.STRING, 255, collation=Collation.BIN_0900)
 INSTANT = SqlType(Kind.TIMESTAMP, scale=6)

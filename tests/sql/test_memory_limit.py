@@ -12,9 +12,9 @@ from pathlib import Path
 import pymysql
 import pytest
 
+from tests.mysql.reference.comparison import MySqlRunner, Z4Runner
 from tests.sql.feeding_peer import sql_process
-from tests.sql.reference.comparison import MySqlRunner, Z4Runner
-from z4sql.sql.values.signatures import SIGNATURES, Signature
+from z4sql.mysql.values.signatures import SIGNATURES, Signature
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = [

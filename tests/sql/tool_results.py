@@ -14,16 +14,16 @@ from contextlib import asynccontextmanager, contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from tests.sql.front_driver import NOW_US, FixedConnections, rows_of
+from tests.mysql.front_driver import NOW_US, FixedConnections, rows_of
 from tests.sql.planner_tables import us
 from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
+from z4sql.mysql.errors import SqlError
+from z4sql.mysql.result import Ok, Result
+from z4sql.mysql.statements.frontend import Front
+from z4sql.mysql.statements.session import Session
+from z4sql.mysql.values.types import ResultColumn
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.errors import SqlError
-from z4sql.sql.executor.result import Ok, Result
-from z4sql.sql.statements.frontend import Front
-from z4sql.sql.statements.session import Session
-from z4sql.sql.values.types import ResultColumn
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 

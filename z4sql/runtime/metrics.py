@@ -353,7 +353,7 @@ class Metrics:
         self._credits.set(credits)
 
     def record_sql_activity(self, counts: Mapping[str, Any]) -> None:
-        """Record a report of SQL activity from `z4sql.sql.statements.metering.Meter.take`."""
+        """Record a report of SQL activity from `z4sql.mysql.statements.metering.Meter.take`."""
         self._sql_connections.set(counts["connections"])
         self._sql_idle.set(counts.get("idle", 0))
         self.record_memory("sql", counts["memory"])

@@ -11,9 +11,9 @@ from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
 from z4sql.access.throttle import FIRST_DELAY_S, LoginThrottle, Throttled
 from z4sql.access.users import PasswordHashes, User
-from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.wire.login import PasswordProof
+from z4sql.mysql.errors import SqlError, mysql_error
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.wire.login import PasswordProof
 
 
 class AccessDenied(SqlError):

@@ -27,19 +27,19 @@ from h2rpc.sockets import socket_name
 from z4sql.access.access_log import AccessLog
 from z4sql.access.shares import is_within_share
 from z4sql.access.users import UserStore
+from z4sql.mysql.context import ReplicaPosition
+from z4sql.mysql.errors import Interrupted, SqlError, Unbounded, mysql_error
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.result import Ok, Result, ResultSet, size_bytes
+from z4sql.mysql.statements.frontend import Front
+from z4sql.mysql.statements.process_list import ConnectionInfo
+from z4sql.mysql.statements.session import Session
+from z4sql.mysql.values.text_encoding import encode_short_column
+from z4sql.mysql.values.types import Kind, SqlType
+from z4sql.mysql.wire.connection import internal_error
+from z4sql.mysql.wire.connections import ConnectionRegistry
 from z4sql.sql.catalog.z4_tables import DATABASE
-from z4sql.sql.context import ReplicaPosition
-from z4sql.sql.errors import Interrupted, SqlError, Unbounded, mysql_error
-from z4sql.sql.errors.codes import ErrorCode
-from z4sql.sql.executor.result import Ok, Result, ResultSet, size_bytes
 from z4sql.sql.options import MAX_TIMEOUT_MS
-from z4sql.sql.statements.frontend import Front
-from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.session import Session
-from z4sql.sql.values.text_encoding import encode_short_column
-from z4sql.sql.values.types import Kind, SqlType
-from z4sql.sql.wire.connection import internal_error
-from z4sql.sql.wire.connections import ConnectionRegistry
 
 MAX_ROWS: Final = 10_000
 _ROWS: Final = 1_000

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final, Self
 
 from z4sql.access.tls import TlsFiles
+from z4sql.mysql.defaults import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
 from z4sql.runtime.budget import MAX_DEFAULT_BUDGET_BYTES, MAX_DEFAULT_QUERY_BYTES, CacheSizes
-from z4sql.sql.defaults import DEFAULT_MAX_SCANNED_ROWS, DEFAULT_TIMEOUT_MS
 
 OPTIONS_VARIABLE: Final = "Z4_SQL_PROCESS_OPTIONS"
 """The environment variable that holds the encoded `ProcessOptions`.

@@ -8,7 +8,7 @@ import struct
 from contextlib import suppress
 
 from h2rpc.sockets import listening_sockets
-from z4sql.sql.errors.codes import ErrorCode
+from z4sql.mysql.errors.codes import ErrorCode
 
 
 class SqlPort:

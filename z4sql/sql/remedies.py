@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from z4sql.sql.errors import REMEDIES, ReadOnly, TimedOut
+from z4sql.mysql.errors import REMEDIES, ReadOnly, TimedOut
 
 NARROWING_ADVICE: Final = (
     "Select fewer namespaces, add or shorten a range such as deliver_at >= NOW() - INTERVAL 1 DAY"

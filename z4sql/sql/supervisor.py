@@ -61,7 +61,7 @@ class SqlSupervisor:
             port: The port for MySQL clients, or 0 for any free port.
             command: The command that starts the process.
             on_counts: A callback that receives statistics on client activity since its previous call (see
-                `z4sql.sql.statements.metering.Meter.take`), and the bytes of memory in use by purpose.
+                `z4sql.mysql.statements.metering.Meter.take`), and the bytes of memory in use by purpose.
         """
         self._on_counts = on_counts
         self.options = options

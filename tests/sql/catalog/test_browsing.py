@@ -19,10 +19,10 @@ from tests.sql.service import create_service
 from tests.tasks.life_history import History
 from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
+from z4sql.mysql.statements.frontend import Front
+from z4sql.mysql.wire.connections import ConnectionRegistry
+from z4sql.mysql.wire.server import WireServer
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.statements.frontend import Front
-from z4sql.sql.wire.connections import ConnectionRegistry
-from z4sql.sql.wire.server import WireServer
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system

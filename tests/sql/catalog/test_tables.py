@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 
+from z4sql.mysql.statements.process_list import ConnectionInfo
+from z4sql.mysql.statements.system_rows import arrow_type, static_rows
+from z4sql.mysql.values.types import Collation, TableDefinition
 from z4sql.sql.catalog.catalog import Z4Catalog
-from z4sql.sql.statements.process_list import ConnectionInfo
-from z4sql.sql.statements.system_rows import arrow_type, static_rows
-from z4sql.sql.values.types import Collation, TableDefinition
 
 CATALOG = Z4Catalog()
 SYSTEM = [table for database in CATALOG.databases() if database != "z4" for table in CATALOG.tables(database)]

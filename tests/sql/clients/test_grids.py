@@ -32,10 +32,10 @@ from tests.web.console.browser import CHROMIUM, TIMEOUT_MS
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import current_attempt
+from z4sql.mysql.values.types import Kind, TableDefinition
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import BROWSING_VIEWS, SEARCH
 from z4sql.sql.catalog.z4_tables import TASK_EXPLANATIONS
-from z4sql.sql.values.types import Kind, TableDefinition
 from z4sql.testing import TestCluster
 
 pytestmark = [

@@ -20,9 +20,9 @@ import pymysql.cursors
 import pytest
 import uvloop
 
-from tests.sql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
+from tests.mysql.wire.peer import FixedFront, reader, server_tls, serving_in_thread
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.sql.wire.stream import WireSettings
+from z4sql.mysql.wire.stream import WireSettings
 
 pytestmark = pytest.mark.system
 

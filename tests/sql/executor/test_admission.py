@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.sql.errors import SqlError, TimedOut
+from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor.admission import Admission
 
 

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.sql.front_driver import rows_of
+from tests.mysql.front_driver import rows_of
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
-from z4sql.sql.context import Consistency, StatementContext
+from z4sql.mysql.context import Consistency, StatementContext
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.executor import constants
-from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.formats.model import NewTask
 
 NAMES = ["mail", "mailer", "shop"]

@@ -15,11 +15,11 @@ from tests.sql.planner_tables import NOW_US, us
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import UNREACHED_TIMEOUT_S
-from z4sql.sql.context import Consistency, ResourceLimits, StatementContext
-from z4sql.sql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
+from z4sql.mysql.context import Consistency, ResourceLimits, StatementContext
+from z4sql.mysql.errors import LimitExceeded, SqlError, TimedOut, Unbounded
+from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.result import ResultSet
 from z4sql.sql.executor.executor import QueryService, QuerySettings
-from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 

@@ -11,8 +11,8 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql.context import ResourceLimits, StatementContext
-from z4sql.sql.errors import LimitExceeded
+from z4sql.mysql.context import ResourceLimits, StatementContext
+from z4sql.mysql.errors import LimitExceeded
 from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
 

@@ -17,9 +17,9 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.sql.context import ResourceLimits, StatementContext
-from z4sql.sql.engine.engine import RunningQuery
-from z4sql.sql.errors import SqlError, TimedOut
+from z4sql.mysql.context import ResourceLimits, StatementContext
+from z4sql.mysql.engine.engine import RunningQuery
+from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
@@ -178,7 +178,7 @@ def test_engine_releases_memory_after_a_query() -> None:
     program = """
 import re
 from pathlib import Path
-from z4sql.sql.engine.engine import Engine
+from z4sql.mysql.engine.engine import Engine
 
 def taken_mb():
     return int(re.search(r"VmData:\\s+(\\d+)", Path("/proc/self/status").read_text())[1]) >> 10

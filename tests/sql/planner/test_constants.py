@@ -20,10 +20,10 @@ from tests.samples import examples
 from tests.sql.planner.time_functions import times
 from tests.sql.planner.world import NAMES, World
 from tests.sql.planner_tables import us
-from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import InvalidTemporal, SqlError, Unbounded
-from z4sql.sql.parser.tokens import read_statement
-from z4sql.sql.statements.prepared import bind, find_limit_placeholders, placeholders
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import InvalidTemporal, SqlError, Unbounded
+from z4sql.mysql.parser.tokens import read_statement
+from z4sql.mysql.statements.prepared import bind, find_limit_placeholders, placeholders
 
 pytestmark = pytest.mark.system
 

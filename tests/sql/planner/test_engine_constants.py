@@ -13,11 +13,11 @@ from sqlglot import exp
 
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import run_query
-from z4sql.sql.binder.fold import ConstantFolder, DateTime, Null, Number, Text
-from z4sql.sql.context import StatementContext
+from z4sql.mysql.binder.fold import ConstantFolder, DateTime, Null, Number, Text
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.values.temporal import EPOCH
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.parser.grammar import parse
-from z4sql.sql.values.temporal import EPOCH
 
 EXPRESSIONS = [
     "NOW()",

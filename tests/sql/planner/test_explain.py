@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.planner_tables import NOW_US, planned
-from z4sql.sql.context import StatementContext
+from z4sql.mysql.context import StatementContext
 from z4sql.sql.planner.explain import explain_plan
 
 

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.sql.planner_tables import ranges, us
-from z4sql.sql.errors import InvalidTemporal, Unbounded
-from z4sql.sql.values.temporal import try_temporal
+from z4sql.mysql.errors import InvalidTemporal, Unbounded
+from z4sql.mysql.values.temporal import try_temporal
 
 DAY = "deliver_at >= '2022-01-01' AND deliver_at < '2022-01-02'"
 

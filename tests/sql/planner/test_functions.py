@@ -19,15 +19,15 @@ from hypothesis import strategies as st
 from tests.samples import examples
 from tests.sql.planner.time_functions import numbers, texts, times
 from tests.sql.planner_tables import NOW_US, Tables, planned
-from z4sql.sql.binder.bind import bind
-from z4sql.sql.context import StatementContext
-from z4sql.sql.engine.engine import Engine
-from z4sql.sql.errors import SqlError, Unbounded
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.engine.engine import Engine
+from z4sql.mysql.errors import SqlError, Unbounded
+from z4sql.mysql.lowering.statement import lower
+from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.values.temporal import transitions
+from z4sql.mysql.values.warnings import Warnings, collect_warnings
 from z4sql.sql.executor.task_lowering import TaskLowering
-from z4sql.sql.lowering.statement import lower
-from z4sql.sql.parser.grammar import parse
-from z4sql.sql.values.temporal import transitions
-from z4sql.sql.values.warnings import Warnings, collect_warnings
 
 SESSION_ZONES = (
     UTC,

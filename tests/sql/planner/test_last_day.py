@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from z4sql.sql.binder.fold import get_utc_bounds
+from z4sql.mysql.binder.fold import get_utc_bounds
 
 EPOCH = datetime(1970, 1, 1)
 

@@ -10,9 +10,9 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql.context import StatementContext
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.parser.grammar import parse
 from z4sql.tasks.formats.model import NewTask
 
 QUOTES = "use metadata->>'$.user'"

@@ -10,9 +10,9 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import open_machine
-from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import SqlError
-from z4sql.sql.parser.grammar import parse
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import SqlError
+from z4sql.mysql.parser.grammar import parse
 from z4sql.tasks.machine import TaskMachine
 
 

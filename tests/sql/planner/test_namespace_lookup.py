@@ -15,23 +15,23 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.sql.front_driver import engine, rows_of
+from tests.mysql.front_driver import engine, rows_of
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.tasks.task_log import opened
 from z4sql.access.users import Grant, User, UserRole
+from z4sql.mysql.context import ResourceLimits, StatementContext
+from z4sql.mysql.errors import SqlError, Unbounded
+from z4sql.mysql.result import ResultSet
+from z4sql.mysql.statements.frontend import Front
+from z4sql.mysql.wire.connections import ConnectionRegistry
 from z4sql.rpc.health import Readiness
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import CHANGES, MEMBERS
-from z4sql.sql.context import ResourceLimits, StatementContext
-from z4sql.sql.errors import SqlError, Unbounded
 from z4sql.sql.executor.constants import Evaluation
 from z4sql.sql.executor.executor import QueryService
-from z4sql.sql.executor.result import ResultSet
-from z4sql.sql.statements.frontend import Front
-from z4sql.sql.wire.connections import ConnectionRegistry
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.machine import TaskMachine
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.planner_tables import Tables, only, planned
-from z4sql.sql.binder.bind import bind
-from z4sql.sql.parser.grammar import parse
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.planner.plan import KeyAggregate
 
 WHERE = "WHERE namespace = 'a' AND deliver_at < '2022-04-16'"

@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tests.sql.planner_tables import NOW_US, every_range, only, ranges, us
-from z4sql.sql.errors import InvalidTemporal, Unbounded
+from z4sql.mysql.errors import InvalidTemporal, Unbounded
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
 pytestmark = pytest.mark.system

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.planner.world import NAMES, World
-from z4sql.sql.errors import Unbounded
+from z4sql.mysql.errors import Unbounded
 
 pytestmark = pytest.mark.system
 

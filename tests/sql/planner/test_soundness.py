@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.planner_tables import planned
-from z4sql.sql.errors import Unbounded
+from z4sql.mysql.errors import Unbounded
 from z4sql.sql.planner.plan import TablePlan
 
 pytestmark = pytest.mark.system

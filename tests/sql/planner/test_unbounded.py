@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sql.planner_tables import planned
-from z4sql.sql.errors import Unbounded
+from z4sql.mysql.errors import Unbounded
 
 TIME = "deliver_at >= NOW() - INTERVAL 7 DAY"
 NAME = "namespace = 'a'"

@@ -9,7 +9,7 @@ from typing import Any
 from tests.sql.planner_tables import us
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql.context import StatementContext
+from z4sql.mysql.context import StatementContext
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.planner.plan import Plan, TablePlan

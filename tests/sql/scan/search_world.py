@@ -13,10 +13,10 @@ from tests.sql.searches import (
 from tests.sql.service import create_service, run_query
 from tests.tasks.search_index import catch_up
 from tests.tasks.task_log import TaskLog
-from z4sql.sql.context import StatementContext
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.executor.executor import QuerySettings
 from z4sql.sql.executor.query_run import QueryRun
-from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

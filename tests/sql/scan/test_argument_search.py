@@ -16,7 +16,7 @@ import pyarrow as pa
 import pytest
 
 from tests.celery_payloads import celery_payload
-from tests.sql.front_driver import engine
+from tests.mysql.front_driver import engine
 from tests.sql.searches import VALUES, quote
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog, opened

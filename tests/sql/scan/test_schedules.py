@@ -16,8 +16,8 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import create_service, run_query
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
-from z4sql.sql.context import ResourceLimits, StatementContext
-from z4sql.sql.errors import LimitExceeded
+from z4sql.mysql.context import ResourceLimits, StatementContext
+from z4sql.mysql.errors import LimitExceeded
 from z4sql.sql.executor import computed_columns as functions
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.planner.requests import ScanRequest

@@ -18,9 +18,9 @@ from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import run_query
 from tests.tasks.search_index import catch_up
 from z4sql.access.users import Grant
-from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import SqlError, Unbounded
-from z4sql.sql.parser.grammar import parse
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import SqlError, Unbounded
+from z4sql.mysql.parser.grammar import parse
 from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.reading.search import count_pending

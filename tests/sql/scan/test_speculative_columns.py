@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from tests.tasks.stores import add_tasks
-from z4sql.sql.engine.engine import Engine
+from z4sql.mysql.engine.engine import Engine
 from z4sql.sql.planner.requests import (
     MAX_TIMESTAMP_US,
     MIN_TIMESTAMP_US,

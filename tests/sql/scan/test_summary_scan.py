@@ -6,12 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 from raftcore import Batch
-from tests.sql.front_driver import rows_of
+from tests.mysql.front_driver import rows_of
 from tests.sql.service import create_service
 from tests.tasks.search_index import catch_up
 from tests.tasks.stores import CREATED_US, add_tasks, open_machine
-from z4sql.sql.context import StatementContext
-from z4sql.sql.parser.grammar import parse
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.scan.sources.summary_scan import SUMMARY_COLUMNS
 from z4sql.tasks._pb import command_pb2 as pb

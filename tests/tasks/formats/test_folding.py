@@ -7,7 +7,7 @@ from hashlib import sha256
 
 import duckdb
 
-from z4sql.sql.lowering.tree import MACROS
+from z4sql.mysql.lowering.tree import MACROS
 from z4sql.tasks.formats.folding import fold
 
 

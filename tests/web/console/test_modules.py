@@ -13,11 +13,11 @@ import pytest
 from tests.node import NODE
 from tests.sql.service import create_service, run_query
 from tests.tasks.stores import add_tasks, open_machine
-from z4sql.sql.binder.bind import bind
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import TASKS
-from z4sql.sql.context import StatementContext
-from z4sql.sql.parser.grammar import parse
 from z4sql.sql.planner.mistakes import find_mistakes
 from z4sql.sql.planner.planner import Planner
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from z4sql.mysql.dictionary.catalog import HelpTopic, ServerCatalog
 from z4sql.sql.catalog.help_topics import find_topics
 from z4sql.sql.catalog.views import ALL_TASKS, SEARCH, build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, DATABASE, TABLES, TASKS
-from z4sql.sql.dictionary.catalog import HelpTopic, ServerCatalog
 
 
 class Z4Catalog(ServerCatalog):

@@ -6,10 +6,10 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
+from z4sql.mysql.dictionary.catalog import HelpTopic
+from z4sql.mysql.values.like_patterns import LikePattern
+from z4sql.mysql.values.types import ColumnDefinition, TableDefinition
 from z4sql.sql.catalog.views import SEARCH, View
-from z4sql.sql.dictionary.catalog import HelpTopic
-from z4sql.sql.values.like_patterns import LikePattern
-from z4sql.sql.values.types import ColumnDefinition, TableDefinition
 
 
 def _describe_columns(columns: Iterable[ColumnDefinition]) -> str:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from z4sql.mysql.values.types import TableDefinition, ViewDefinition
 from z4sql.sql.catalog.z4_tables import DATABASE, SEARCH_ADDITIONS, TASK_FAILURES, TASKS
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
-from z4sql.sql.values.types import TableDefinition, ViewDefinition
 from z4sql.tasks.formats.record import STATE_NAMES, State
 
 _FIRST_COLUMNS: Final = (

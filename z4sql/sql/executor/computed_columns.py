@@ -8,12 +8,12 @@ from functools import lru_cache
 from typing import Final
 
 from z4sql.arguments import format_argument_values, format_arguments, format_keywords
-from z4sql.sql.errors import UdfError
-from z4sql.sql.lowering.deferred import fetch_deferred
-from z4sql.sql.lowering.functions.json_documents import JSON_ALTERNATIVES, canonical, read_json
-from z4sql.sql.lowering.functions.python_code import in_python
-from z4sql.sql.lowering.tree import Constant, Node, call, comma_list, sql
-from z4sql.sql.lowering.typed import Typed, as_text
+from z4sql.mysql.errors import UdfError
+from z4sql.mysql.lowering.deferred import fetch_deferred
+from z4sql.mysql.lowering.functions.json_documents import JSON_ALTERNATIVES, canonical, read_json
+from z4sql.mysql.lowering.functions.python_code import in_python
+from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, sql
+from z4sql.mysql.lowering.typed import Typed, as_text
 from z4sql.tasks.commands.schedules import decode_timing, format_next_times
 
 EXPENSIVE_COLUMNS: Final = frozenset(

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import SqlError, mysql_error
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.values.types import TableDefinition
 from z4sql.sql.catalog.z4_tables import DATABASE
-from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import SqlError, mysql_error
-from z4sql.sql.errors.codes import ErrorCode
 from z4sql.sql.planner.requests import TimeRange
-from z4sql.sql.values.types import TableDefinition
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 

@@ -13,13 +13,13 @@ from typing import Final
 import pyarrow as pa
 from sqlglot import exp
 
-from z4sql.sql.context import StatementContext
-from z4sql.sql.lowering.statement import Lowered
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.lowering.statement import Lowered
+from z4sql.mysql.values.temporal import fixed_offset_us
+from z4sql.mysql.values.types import Kind
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.sources.store_scan import TaskSource
-from z4sql.sql.values.temporal import fixed_offset_us
-from z4sql.sql.values.types import Kind
 
 _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
 _SMALL_RESULT_ROWS: Final = 128

@@ -13,10 +13,11 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.lowering.functions.aggregates import AVERAGE, COUNT_ROWS, COUNT_VALUES, SUM, SUM_OF_WHOLE
-from z4sql.sql.lowering.tree import Call, Column, Constant, Node, Template, call, sql
-from z4sql.sql.lowering.typed import to_local
-from z4sql.sql.parser.nodes import aggregates
+from z4sql.mysql.lowering.functions.aggregates import AVERAGE, COUNT_ROWS, COUNT_VALUES, SUM, SUM_OF_WHOLE
+from z4sql.mysql.lowering.tree import Call, Column, Constant, Node, Template, call, sql
+from z4sql.mysql.lowering.typed import to_local
+from z4sql.mysql.parser.nodes import aggregates
+from z4sql.mysql.values.temporal import fixed_offset_us, transitions
 from z4sql.sql.planner.requests import (
     MEMBER_PREFIX,
     MINUTE,
@@ -27,7 +28,6 @@ from z4sql.sql.planner.requests import (
     is_member,
     member_column,
 )
-from z4sql.sql.values.temporal import fixed_offset_us, transitions
 
 _NUMERIC: Final = re.compile(r"(?:%[YmdHMSf]|[-0-9 :/.T])+")
 _BY_QUARTER_HOUR: Final = re.compile(r"(?:%[YmdH]|[-0-9 :/.T])+")

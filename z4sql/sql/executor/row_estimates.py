@@ -9,8 +9,8 @@ from typing import Final
 import pyarrow as pa
 
 from raftcore import Store
+from z4sql.mysql.context import StatementContext
 from z4sql.sql.catalog.z4_tables import DATABASE
-from z4sql.sql.context import StatementContext
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading.reader import TaskReader
 

@@ -23,10 +23,10 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.fold import DateTime, Number, Text
-from z4sql.sql.parser.nodes import build_call, function_name, is_closed, join_with_and
+from z4sql.mysql.binder.fold import DateTime, Number, Text
+from z4sql.mysql.parser.nodes import build_call, function_name, is_closed, join_with_and
+from z4sql.mysql.values.temporal import find_time_zone, fixed_offset_us, transitions
 from z4sql.sql.planner.evaluator import EngineFolder
-from z4sql.sql.values.temporal import find_time_zone, fixed_offset_us, transitions
 
 PERIOD: Final = "period"
 """The name of the table of candidate time periods that the planner tests a condition against.

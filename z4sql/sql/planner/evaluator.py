@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 from sqlglot import exp
 
-from z4sql.sql.binder.fold import Constant, ConstantFolder, computed
-from z4sql.sql.context import StatementContext
-from z4sql.sql.parser.nodes import is_closed
+from z4sql.mysql.binder.fold import Constant, ConstantFolder, computed
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.nodes import is_closed
 from z4sql.sql.planner.periods import Period, PeriodTest, find_periods
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 

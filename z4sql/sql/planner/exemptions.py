@@ -6,9 +6,9 @@ from collections.abc import Iterable
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundQuery, TableReference, list_item
-from z4sql.sql.binder.origins import table_column
-from z4sql.sql.parser.nodes import aggregates, function_name
+from z4sql.mysql.binder.bind import BoundQuery, TableReference, list_item
+from z4sql.mysql.binder.origins import table_column
+from z4sql.mysql.parser.nodes import aggregates, function_name
 from z4sql.sql.planner.predicates import NAMESPACE
 
 

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Iterator
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, TableReference
-from z4sql.sql.binder.origins import origins, table_column
+from z4sql.mysql.binder.bind import BoundColumn, TableReference
+from z4sql.mysql.binder.origins import origins, table_column
+from z4sql.mysql.parser.nodes import row, strip_parentheses
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
-from z4sql.sql.parser.nodes import row, strip_parentheses
 from z4sql.sql.planner.predicates import ID, NAMESPACE
 
 

@@ -9,14 +9,14 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import get_column
-from z4sql.sql.binder.expression_types import Types
-from z4sql.sql.context import StatementContext
-from z4sql.sql.errors import SqlError
-from z4sql.sql.parser.nodes import COMPARISONS, function_name, strip_parentheses
-from z4sql.sql.values.json_paths import path_legs
-from z4sql.sql.values.types import Kind, TableDefinition
-from z4sql.sql.values.warnings import truncate_for_message
+from z4sql.mysql.binder.bind import get_column
+from z4sql.mysql.binder.expression_types import Types
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import SqlError
+from z4sql.mysql.parser.nodes import COMPARISONS, function_name, strip_parentheses
+from z4sql.mysql.values.json_paths import path_legs
+from z4sql.mysql.values.types import Kind, TableDefinition
+from z4sql.mysql.values.warnings import truncate_for_message
 
 _NUMBER_ADVICE: Final = (
     "Metadata values are strings. To compare one with a number, extract it with metadata->>'$.KEY'"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from typing import Final
 
-from z4sql.sql.values.temporal import (
+from z4sql.mysql.values.temporal import (
     DAY_US,
     EPOCH,
     LAST_US,

@@ -8,11 +8,12 @@ from typing import Final, TypeVar
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundColumn, TableReference, get_column
-from z4sql.sql.binder.fold import Constant, DateTime, Text, computed, to_expression
-from z4sql.sql.binder.origins import build_standalone_query, conditions, origins
+from z4sql.mysql.binder.bind import BoundColumn, TableReference, get_column
+from z4sql.mysql.binder.fold import Constant, DateTime, Text, computed, to_expression
+from z4sql.mysql.binder.origins import build_standalone_query, conditions, origins
+from z4sql.mysql.parser.nodes import function_name, join_with_and, strip_parentheses
+from z4sql.mysql.values.temporal import from_utc_us
 from z4sql.sql.catalog.z4_tables import NAMESPACES
-from z4sql.sql.parser.nodes import function_name, join_with_and, strip_parentheses
 from z4sql.sql.planner.enclosure import (
     SELECTING_AGGREGATES,
     Enclosure,
@@ -23,7 +24,6 @@ from z4sql.sql.planner.enclosure import (
 from z4sql.sql.planner.evaluator import EngineFolder
 from z4sql.sql.planner.periods import FULL_PERIOD
 from z4sql.sql.planner.requests import TimeRange
-from z4sql.sql.values.temporal import from_utc_us
 
 _MAX_LIST_VALUES: Final = 10_000
 

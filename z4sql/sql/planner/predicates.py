@@ -18,8 +18,8 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import get_column
-from z4sql.sql.binder.fold import (
+from z4sql.mysql.binder.bind import get_column
+from z4sql.mysql.binder.fold import (
     Bytes,
     Constant,
     DateTime,
@@ -31,7 +31,7 @@ from z4sql.sql.binder.fold import (
     to_expression,
     to_number,
 )
-from z4sql.sql.parser.nodes import (
+from z4sql.mysql.parser.nodes import (
     COMPARISONS,
     build_call,
     function_name,
@@ -40,6 +40,7 @@ from z4sql.sql.parser.nodes import (
     row,
     strip_parentheses,
 )
+from z4sql.mysql.values.temporal import DAY_US
 from z4sql.sql.planner.enclosure import (
     PERIOD_ENCLOSURE,
     Enclosure,
@@ -51,7 +52,6 @@ from z4sql.sql.planner.evaluator import EngineFolder
 from z4sql.sql.planner.periods import FULL_PERIOD
 from z4sql.sql.planner.possible_values import Values
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
-from z4sql.sql.values.temporal import DAY_US
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 Interval = tuple[int, int]

@@ -9,12 +9,12 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import BoundQuery, Join, TableReference
+from z4sql.mysql.binder.bind import BoundQuery, Join, TableReference
+from z4sql.mysql.errors import Unbounded
+from z4sql.mysql.parser.nodes import SOURCE_SPAN
+from z4sql.mysql.parser.tokens import RESERVED_KEYWORDS
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.sql.catalog.views import BROWSING_VIEWS, View
-from z4sql.sql.errors import Unbounded
-from z4sql.sql.parser.nodes import SOURCE_SPAN
-from z4sql.sql.parser.tokens import RESERVED_KEYWORDS
 from z4sql.sql.planner.predicates import DELIVER_AT
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 

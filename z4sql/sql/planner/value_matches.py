@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from sqlglot import exp
 
-from z4sql.sql.binder.bind import TableReference, get_column, list_item
-from z4sql.sql.binder.origins import conditions
+from z4sql.mysql.binder.bind import TableReference, get_column, list_item
+from z4sql.mysql.binder.origins import conditions
+from z4sql.mysql.parser.nodes import is_closed, strip_parentheses
 from z4sql.sql.catalog.views import SEARCH, VALUE
-from z4sql.sql.parser.nodes import is_closed, strip_parentheses
 
 
 class ValueMatch(NamedTuple):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import time
 
-from z4sql.sql.context import ResourceLimits
-from z4sql.sql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
+from z4sql.mysql.context import ResourceLimits
+from z4sql.mysql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
 from z4sql.sql.planner.requests import AccessPath
 from z4sql.sql.remedies import NARROWING_ADVICE
 

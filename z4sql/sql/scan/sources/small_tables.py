@@ -12,9 +12,9 @@ from typing import Final
 import pyarrow as pa
 
 from raftcore import Store
+from z4sql.mysql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.patterns import WILDCARD, compile_patterns
 from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES
-from z4sql.sql.values.types import ColumnDefinition, Kind, TableDefinition, arrow_type
 from z4sql.tasks.formats.clock_steps import read_clock
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.gates import read_gates

@@ -1,0 +1,27 @@
+"""Compares the LIKE matcher of JSON_SEARCH with SQLite's."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from itertools import product
+
+import pytest
+
+from z4sql.mysql.values import like_patterns
+
+
+def list_strings(*symbols: str) -> list[str]:
+    return ["".join(chosen) for length in range(6) for chosen in product(symbols, repeat=length)]
+
+
+@pytest.mark.parametrize("comparisons", [1, 4, 100])
+def test_all_short_patterns_match_as_in_sqlite(comparisons: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(like_patterns, "_COMPARISONS_PER_STEP", comparisons)
+    texts = [*list_strings(".", "%"), "\n", ".\n", "é.\n%"]
+    with closing(sqlite3.connect(":memory:")) as database:
+        for pattern in list_strings(".", "%", "_", "|%"):
+            compiled = like_patterns.LikePattern(pattern, "|")
+            for text in texts:
+                (expected,) = database.execute("SELECT ? LIKE ? ESCAPE '|'", (text, pattern)).fetchone()
+                assert compiled.matches(text) == expected, (pattern, text)

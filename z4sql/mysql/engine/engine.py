@@ -1,0 +1,299 @@
+"""Runs queries in a sandboxed DuckDB, which sees only lowered SQL and the relations passed to it."""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final
+
+import duckdb
+import pyarrow as pa
+import structlog
+from duckdb.func import FunctionNullHandling, PythonUDFType
+
+from z4sql.mysql.errors import (
+    Interrupted,
+    LimitExceeded,
+    SqlError,
+    Unsupported,
+    decode_udf_error,
+    mysql_error,
+)
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.lowering.functions.python_code import PythonCode, python_code
+from z4sql.mysql.lowering.tree import MACROS
+from z4sql.mysql.memory import out_of_memory, process_memory, require_running, reserve, start_budget
+
+BATCH_ROWS = 8_192
+_LONG_ROWS: Final = 128
+"""The number of result rows to fetch from DuckDB at a time if the rows may be large.
+
+If the rows turn out to be small, they are merged into batches of up to about `BATCH_ROWS` rows.
+"""
+_MERGED_BYTES: Final = 1 << 20
+_SHORT_BYTES: Final = 128
+_MAX_RETAINED_BYTES: Final = 64 << 20
+_ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
+
+_STABLE_SCHEMA: Final = "stable"
+"""The DuckDB schema that holds non-volatile variants of the functions that raise warnings.
+
+These functions are normally declared volatile, so that DuckDB evaluates every call and no warning is lost.
+DuckDB rejects volatile functions in the keys of a window, so such a query is retried with this schema first
+in the search path. The variants have the same names as the originals.
+"""
+
+_STREAMED_KINDS: Final[dict[str, type[Exception]]] = {
+    "INTERRUPT Error": duckdb.InterruptException,
+    "Out of Memory Error": duckdb.OutOfMemoryException,
+    "Out of Range Error": duckdb.OutOfRangeException,
+    "Conversion Error": duckdb.ConversionException,
+    "Invalid Input Error": duckdb.InvalidInputException,
+}
+
+_log = structlog.get_logger()
+
+
+class Engine:
+    """The in-memory DuckDB database of the process. Each running query uses a separate cursor."""
+
+    def __init__(self, memory_limit_mb: int = 512) -> None:
+        self._memory_limit_mb = memory_limit_mb
+        self._connection = duckdb.connect(
+            ":memory:",
+            config={
+                "threads": 1,
+                "memory_limit": f"{memory_limit_mb}MB",
+                "temp_directory": "",
+                "autoload_known_extensions": False,
+                "autoinstall_known_extensions": False,
+                "allow_community_extensions": False,
+                "python_enable_replacements": False,
+            },
+        )
+        self._install_functions()
+        self._connection.execute("SET preserve_insertion_order=true")
+        # Connector/J sorts by a column that is always NULL.
+        self._connection.execute("SET GLOBAL order_by_non_integer_literal=true")
+        self._connection.execute("SET enable_external_access=false")
+        self._connection.execute("SET lock_configuration=true")
+        self._lock = threading.Lock()
+
+    def run(self, sql: str, sources: Mapping[str, object], *, has_long_rows: bool = False) -> RunningQuery:
+        """Start a query.
+
+        Args:
+            sql: The lowered query.
+            sources: Arrow tables or streams, by the names that ``sql`` uses.
+            has_long_rows: Whether `BATCH_ROWS` rows of the result might exceed the memory limit.
+        """
+        read_rows = _LONG_ROWS if has_long_rows else BATCH_ROWS
+        return RunningQuery(self._cursor(), sql, sources, self._memory_limit_mb, read_rows)
+
+    def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
+        """Extract top-level members from a column of JSON documents, exactly as a query would.
+
+        Args:
+            metadata: The JSON documents.
+            legs: The member names, each escaped as one segment of a JSON pointer.
+
+        Returns:
+            One dictionary-encoded string column for each name, with NULL for documents that lack the member.
+        """
+        pointers = ["'/" + leg.replace("'", "''") + "'" for leg in legs]
+        listed = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
+        # Extract all members in one call, because each call parses the document again.
+        extracted = f"json_extract_string(document, [{', '.join(pointers)}])"
+        sql = f"select {listed} from (select {extracted} as found from documents)"  # noqa: S608 - quoted above
+        with self._cursor() as cursor:
+            cursor.register("documents", pa.table({"document": metadata}))
+            found = cursor.sql(sql).to_arrow_table()
+        return [column.combine_chunks().dictionary_encode() for column in found.columns]
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def _install_functions(self) -> None:
+        """Install the Python functions and the macros that lowered queries call."""
+        self._connection.execute(f"create schema {_STABLE_SCHEMA}")
+        for code in python_code():
+            self._create(code, code.name, volatile=code.warns)
+            if code.warns:
+                stable = f"{_STABLE_SCHEMA}_{code.name}"
+                parameters = ", ".join(f"a{at}" for at in range(len(code.arguments)))
+                self._create(code, stable, volatile=False)
+                macro = f"{_STABLE_SCHEMA}.{code.name}({parameters}) as {stable}({parameters})"
+                self._connection.execute(f"create macro {macro}")
+        self._connection.execute(MACROS)
+
+    def _create(self, code: PythonCode, name: str, *, volatile: bool) -> None:
+        self._connection.create_function(
+            name,
+            _guard(code),
+            [duckdb.sqltype(argument) for argument in code.arguments],
+            duckdb.sqltype(code.result),
+            type=PythonUDFType.ARROW if code.over_columns else PythonUDFType.NATIVE,
+            null_handling=FunctionNullHandling.SPECIAL,
+            side_effects=volatile,
+        )
+
+    def _cursor(self) -> duckdb.DuckDBPyConnection:
+        with self._lock:
+            return self._connection.cursor()
+
+
+def _guard(code: PythonCode) -> Callable[..., object]:
+    """Wrap a Python function so that it checks the deadline and the memory limit of its query."""
+
+    # The engine inspects the signature, which `wraps` preserves.
+    @wraps(code.call)
+    def guarded(*arguments: Any) -> object:
+        require_running()
+        size_bytes = 0
+        for argument in arguments:
+            if type(argument) in (str, bytes):
+                size_bytes += len(argument)
+        if size_bytes > _SHORT_BYTES:
+            reserve(size_bytes * code.memory_factor)
+        return code.call(*arguments)
+
+    return guarded
+
+
+def _release_free_memory() -> None:
+    """Return freed memory to the kernel, so that memory use does not grow with each large query.
+
+    Arrow, the C library and DuckDB have separate allocators. Memory that one allocator retains is unavailable
+    to the others.
+    """
+    pa.default_memory_pool().release_unused()
+    # Both functions exist only on Linux. 4096 is jemalloc's MALLCTL_ARENAS_ALL.
+    with suppress(AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)
+        library = ctypes.CDLL(sys.modules["_duckdb"].__file__)
+        library.duckdb_je_mallctl(b"arena.4096.purge", None, None, None, ctypes.c_size_t(0))
+
+
+def _merge_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Merge consecutive batches until they have `BATCH_ROWS` rows or `_MERGED_BYTES` bytes."""
+    parts, rows, size_bytes = [], 0, 0
+    for batch in batches:
+        parts.append(batch)
+        rows, size_bytes = rows + batch.num_rows, size_bytes + batch.get_total_buffer_size()
+        if rows >= BATCH_ROWS or size_bytes >= _MERGED_BYTES:
+            yield batch if len(parts) == 1 else pa.concat_batches(parts)
+            parts, rows, size_bytes = [], 0, 0
+    if parts:
+        yield parts[0] if len(parts) == 1 else pa.concat_batches(parts)
+
+
+def _kind(error: Exception) -> type[Exception]:
+    """Return the exception class of a DuckDB error.
+
+    After the first batch, errors arrive through Arrow as `OSError`, so the class is inferred from the
+    message.
+    """
+    if isinstance(error, OSError):
+        for words, kind in _STREAMED_KINDS.items():
+            if str(error).startswith(words):
+                return kind
+    return type(error)
+
+
+class RunningQuery:
+    """A query in DuckDB. One thread iterates over `batches`, and any thread may call `cancel`."""
+
+    def __init__(
+        self,
+        cursor: duckdb.DuckDBPyConnection,
+        sql: str,
+        sources: Mapping[str, object],
+        memory_limit_mb: int,
+        read_rows: int,
+    ) -> None:
+        self._read_rows = read_rows
+        self._cursor = cursor
+        self._sql = sql
+        self._sources = sources
+        self._memory_limit_mb = memory_limit_mb
+        self._cancelled = False
+        self._start_bytes = 0
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        """Execute the query and yield the batches of its result as they are produced.
+
+        Raises:
+            SqlError: If the query fails or is canceled. DuckDB's errors are converted to MySQL's.
+        """
+        self._start_bytes, _ = process_memory()
+        start_budget(self._memory_limit_mb, self._start_bytes)
+        try:
+            for name, source in self._sources.items():
+                self._cursor.register(name, source)
+            reader = _merge_batches(self._reader())
+            while True:
+                if self._cancelled:
+                    raise Interrupted()
+                try:
+                    batch = next(reader)
+                except StopIteration:
+                    return
+                yield batch
+        except SqlError:
+            raise
+        except Exception as error:
+            raise self._translate_error(error) from error
+
+    def _reader(self) -> pa.RecordBatchReader:
+        try:
+            return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
+        except duckdb.BinderException as error:
+            if "volatile" not in str(error):
+                raise
+        self._cursor.execute(f"set search_path = '{_STABLE_SCHEMA},main'")
+        return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
+
+    def cancel(self) -> None:
+        """Interrupt the query; ``batches`` then raises `Interrupted`."""
+        self._cancelled = True
+        self._cursor.interrupt()
+
+    def close(self) -> None:
+        self._cursor.close()
+        if self._start_bytes and process_memory()[0] - self._start_bytes > _MAX_RETAINED_BYTES:
+            _release_free_memory()
+
+    def _translate_error(self, error: Exception) -> SqlError:
+        kind = _kind(error)
+        if self._cancelled or issubclass(kind, duckdb.InterruptException):
+            return Interrupted()
+        if issubclass(kind, duckdb.OutOfMemoryException | MemoryError) or _ALLOCATION_FAILED.search(
+            str(error)
+        ):
+            return LimitExceeded(out_of_memory(self._memory_limit_mb).message)
+        if "More than one row returned by a subquery" in str(error):
+            return mysql_error(ErrorCode.SUBQUERY_NO_1_ROW)
+        if isinstance(error, duckdb.BinderException) and "volatile" in str(error):
+            return Unsupported("This version of z4 doesn't yet support 'RAND() or UUID() in OVER ()'")
+        udf_error = decode_udf_error(str(error))
+        if udf_error is not None:
+            return udf_error
+        is_bad_input = issubclass(kind, duckdb.ConversionException | duckdb.InvalidInputException)
+        if is_bad_input and "JSON" in str(error):
+            return mysql_error(ErrorCode.INVALID_JSON_TEXT_IN_PARAM)
+        if issubclass(kind, duckdb.OutOfRangeException | duckdb.ConversionException):
+            return mysql_error(ErrorCode.DATA_OUT_OF_RANGE)
+        if isinstance(error, duckdb.BinderException) and "aggregate" in str(error).lower():
+            return mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
+        if "Max expression depth" in str(error):
+            return mysql_error(ErrorCode.STACK_OVERRUN_NEED_MORE)
+        # If z4's own code has raised an SqlError inside the engine, the caller reports that error instead.
+        causes: list[type[SqlError]] = [SqlError, *SqlError.__subclasses__()]
+        if not any(f"{cause.__name__}: " in str(error) for cause in causes):
+            _log.error("engine_failed", kind=kind.__name__, error=str(error)[:2000], sql=self._sql[:2000])
+        return SqlError("The query could not be executed by this version of z4")

@@ -1,0 +1,143 @@
+"""The results of statements, and the stream of batches that carries their rows to the client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+import pyarrow as pa
+
+from z4sql.mysql.values.types import Kind, ResultColumn, arrow_type
+from z4sql.mysql.values.warnings import Warnings
+
+_SMALL_BYTES: Final = 64 << 10
+
+
+def size_bytes(batch: pa.RecordBatch) -> int:
+    """Return the approximate size of a batch's rows, in bytes.
+
+    The slower per-column calculation is used only if the batch's buffers are large.
+    """
+    most = int(batch.get_total_buffer_size())
+    return most if most <= _SMALL_BYTES else int(batch.nbytes)
+
+
+def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:
+    """Build an Arrow batch from rows of Python values, which must match the types of ``columns``."""
+    arrays = [
+        pa.array([row[at] for row in rows], arrow_type(column.type)) for at, column in enumerate(columns)
+    ]
+    return pa.RecordBatch.from_arrays(arrays, names=[f"c{at}" for at in range(len(columns))])
+
+
+class BatchStream(Protocol):
+    """An asynchronous iterator of result batches. Closing it cancels the query that produces them."""
+
+    def __aiter__(self) -> AsyncIterator[pa.RecordBatch]: ...
+
+    def __anext__(self) -> Awaitable[pa.RecordBatch]: ...
+
+    def aclose(self) -> Awaitable[None]: ...
+
+
+@dataclass(slots=True)
+class Ok:
+    """The result of a successful statement that returns no rows."""
+
+    warnings: int = 0
+
+
+@dataclass(slots=True)
+class ResultSet:
+    """A streaming query result, whose rows arrive through the asynchronous iterator ``batches``.
+
+    Iteration can raise `SqlError` even after it has returned some batches. A caller that stops early must
+    call ``aclose`` on the iterator, which cancels the query.
+    """
+
+    columns: tuple[ResultColumn, ...]
+    batches: BatchStream
+    warnings: Warnings = field(default_factory=Warnings)
+    """The statement's warnings, which are complete once ``batches`` is exhausted."""
+    scanned_rows: Callable[[], int] = lambda: 0
+    """A function that returns the number of rows scanned so far."""
+
+
+Result = Ok | ResultSet
+
+
+class ObservedBatches:
+    """An asynchronous iterator that wraps a stream of batches to observe or transform them.
+
+    Closing it also closes the wrapped iterator.
+
+    Args:
+        batches: The stream to wrap.
+        passed: Called with each batch, and returns the batch to yield.
+        ended: Called once when the stream stops. It receives None at the normal end, the exception after a
+            failure, or `GeneratorExit` if the iterator is closed early.
+    """
+
+    def __init__(
+        self,
+        batches: BatchStream,
+        passed: Callable[[pa.RecordBatch], pa.RecordBatch],
+        ended: Callable[[BaseException | None], None] = lambda _: None,
+    ) -> None:
+        self._batches = batches
+        self._on_batch = passed
+        self._on_end = ended
+        self._is_finished = False
+
+    def __aiter__(self) -> AsyncIterator[pa.RecordBatch]:
+        return self
+
+    async def __anext__(self) -> pa.RecordBatch:
+        try:
+            batch = await anext(self._batches)
+        except StopAsyncIteration:
+            self._finish(None)
+            raise
+        except BaseException as error:
+            self._finish(error)
+            raise
+        return self._on_batch(batch)
+
+    async def aclose(self) -> None:
+        self._finish(GeneratorExit())
+        await self._batches.aclose()
+
+    def _finish(self, error: BaseException | None) -> None:
+        if not self._is_finished:
+            self._is_finished = True
+            self._on_end(error)
+
+
+ENCODINGS = {"latin1": "cp1252", "ascii": "ascii"}
+"""The Python codec for each character set that needs transcoding.
+
+According to the MySQL manual, latin1 is cp1252. All other character sets are UTF-8 or leave bytes unchanged.
+"""
+_TEXTS = frozenset({Kind.STRING, Kind.JSON})
+
+
+def encode_for_client(result: Result, character_set: object) -> None:
+    """Modify ``result`` so that its string and JSON columns are encoded in the client's character set."""
+    encoding = ENCODINGS.get(str(character_set))
+    if encoding is not None and isinstance(result, ResultSet):
+        texts = {at for at, column in enumerate(result.columns) if column.type.kind in _TEXTS}
+
+        def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
+            cells = [_encode(one, encoding) if at in texts else one for at, one in enumerate(batch.columns)]
+            return pa.RecordBatch.from_arrays(cells, names=batch.schema.names)
+
+        result.batches = ObservedBatches(result.batches, passed)
+
+
+def _encode(column: pa.Array, encoding: str) -> pa.Array:
+    """Encode a string column, replacing unrepresentable characters with "?" as MySQL does."""
+    values = column.cast(pa.string()).to_pylist()
+    return pa.array(
+        [None if value is None else value.encode(encoding, "replace") for value in values], pa.binary()
+    )

@@ -1,0 +1,134 @@
+"""Parses EXPLAIN statements, and presents a plan in the requested format."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum
+
+from sqlglot import exp
+
+from z4sql.mysql.errors import (
+    Unsupported,
+    mysql_error,
+)
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.parser.tokens import QUERY_WORDS, Cursor, Statement, read_statement, reject_unsupported
+from z4sql.mysql.result import ResultSet
+from z4sql.mysql.statements.fixed_results import (
+    INT,
+    LONG_TEXT,
+    TEXT,
+    result_set,
+)
+from z4sql.mysql.values.types import Kind, ResultColumn, SqlType
+from z4sql.mysql.values.warnings import RaisedCondition
+
+
+class PlanFormat(Enum):
+    """An output format of EXPLAIN."""
+
+    TRADITIONAL = "TRADITIONAL"
+    JSON = "JSON"
+    TREE = "TREE"
+
+
+@dataclass(slots=True, frozen=True)
+class Explain:
+    """A parsed EXPLAIN statement: the query, the output format, and whether ANALYZE was specified."""
+
+    query: Statement
+    format: PlanFormat
+    analyze: bool
+
+
+_HEADERS = (
+    *("id", "select_type", "table", "partitions", "type", "possible_keys", "key", "key_len", "ref"),
+    *("rows", "filtered", "Extra"),
+)
+_TYPES = {"id": INT, "rows": INT, "filtered": SqlType(Kind.DOUBLE), "Extra": LONG_TEXT}
+
+
+def read_explain(source: Statement) -> Explain | None:
+    """Parse an EXPLAIN or DESCRIBE statement. Return None if it describes a table instead of a query.
+
+    Raises:
+        ReadOnly: If the statement to explain is a write (1290).
+        SqlSyntaxError: If the statement is malformed (1064).
+    """
+    cursor = Cursor(source, 1)
+    chosen, analyze = None, False
+    while True:
+        if cursor.accept("ANALYZE"):
+            analyze = True
+        elif cursor.accept("FORMAT"):
+            if not cursor.symbol("="):
+                raise cursor.problem()
+            chosen = _format(cursor.name())
+        elif not cursor.accept_any("EXTENDED", "PARTITIONS"):
+            break
+    if cursor.finished:
+        raise cursor.problem()
+    if source.value(cursor.at) == "(" or cursor.word in QUERY_WORDS:
+        default = PlanFormat.TREE if analyze else PlanFormat.TRADITIONAL
+        return Explain(read_statement(cursor.rest(), source.modes), chosen or default, analyze)
+    if source.word(cursor.at + 1) not in ("", "LIKE") or cursor.at > 1:
+        reject_unsupported(source, cursor.at)
+    if cursor.accept("FOR", "CONNECTION"):
+        raise Unsupported("This version of MySQL doesn't yet support 'EXPLAIN FOR CONNECTION'")
+    if cursor.at > 1:
+        raise cursor.problem()
+    return None
+
+
+def _format(name: str) -> PlanFormat:
+    try:
+        return PlanFormat(name.upper())
+    except ValueError:
+        raise mysql_error(ErrorCode.UNKNOWN_EXPLAIN_FORMAT, name) from None
+
+
+def rewritten_query_note(query: exp.Expression) -> RaisedCondition:
+    """Return the EXPLAIN note (1003) that shows the query as it was parsed.
+
+    See "Extended EXPLAIN Output Format" in the MySQL manual.
+    """
+    return RaisedCondition(ErrorCode.YES, "/* select#1 */ " + query.sql("mysql", identify=True), "Note")
+
+
+def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat, key: str) -> ResultSet:
+    """Return the result of EXPLAIN for the plan's (step, detail) pairs, in the format `requested`.
+
+    The traditional format has one row per table and per other step, with the details in the Extra column.
+    It reports that each table is read through the index `key`.
+    """
+    explain = (ResultColumn("EXPLAIN", LONG_TEXT),)
+    match requested:
+        case PlanFormat.JSON:
+            described = [{"step": step, "detail": detail} for step, detail in steps]
+            block = {"query_block": {"select_id": 1, "steps": described}}
+            return result_set(explain, [(json.dumps(block, indent=2),)])
+        case PlanFormat.TREE:
+            lines = "\n".join(f"-> {step}: {detail}" for step, detail in steps)
+            return result_set(explain, [(lines + "\n",)])
+        case PlanFormat.TRADITIONAL:
+            columns = [ResultColumn(name, _TYPES.get(name, TEXT)) for name in _HEADERS]
+            return result_set(columns, _classic(steps, key))
+
+
+def _classic(steps: Sequence[tuple[str, str]], key: str) -> list[tuple[object, ...]]:
+    """Return traditional EXPLAIN rows: one per scanned or filtered table, then one per other step."""
+    tables: dict[str, list[str]] = {}
+    others: list[str] = []
+    for step, detail in steps:
+        kind, _, table = step.partition(" ")
+        if kind in ("scan", "filter", "access") and table:
+            tables.setdefault(table, []).append(detail if kind == "scan" else f"{kind}: {detail}")
+        else:
+            others.append(f"{step}: {detail}")
+    read: list[tuple[object, ...]] = [
+        (1, "SIMPLE", table, None, "range", key, key, None, None, None, None, "; ".join(details))
+        for table, details in tables.items()
+    ]
+    return read + [(1, "SIMPLE", *[None] * 9, other) for other in others]

@@ -1,0 +1,88 @@
+"""The interface through which the front end runs queries, and the threads that compile long statements."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Set
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
+
+import pyarrow as pa
+from sqlglot import exp
+
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.errors import TimedOut
+from z4sql.mysql.result import ResultSet
+from z4sql.mysql.values.types import ResultColumn, TableDefinition
+
+MAX_SHORT_CHARACTERS: Final = 2 << 10
+"""The maximum length, in characters, of a statement that compiles in a few milliseconds.
+
+Such a statement is compiled on the event loop. Longer statements are compiled in a thread.
+"""
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+
+SystemRows = Callable[[TableDefinition], pa.Table]
+"""A callback that returns the rows of a system table, such as a table in information_schema."""
+
+
+class QueryRunner(Protocol):
+    """The application's service that plans and executes parsed queries. Each method may raise `SqlError`."""
+
+    async def run(
+        self, query: exp.Expression, text: str, context: StatementContext, rows: SystemRows, /, *, cache: bool
+    ) -> ResultSet:
+        """Start a query. ``cache`` is True if ``text`` fully determines ``query``."""
+
+    def find_cached(self, text: str, modes: Set[str]) -> object | None:
+        """Return a value for `run_cached` if a query like ``text`` is cached, or None otherwise."""
+
+    async def run_cached(self, shape: Any, context: StatementContext) -> ResultSet | None:
+        """Start a cached query, or return None if its text must be parsed after all."""
+
+    async def describe(
+        self, query: exp.Expression, text: str, context: StatementContext
+    ) -> tuple[ResultColumn, ...]:
+        """Return a query's result columns without running it."""
+
+    async def explain(
+        self, query: exp.Expression, text: str, context: StatementContext, analyze: bool
+    ) -> list[tuple[str, str]]:
+        """Return the plan of a query as (step, detail) rows. If ``analyze`` is true, also run the query."""
+
+
+async def run_in_thread(
+    timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
+) -> _T:
+    """Run ``work`` in a thread and return its result.
+
+    The thread cannot be interrupted. After a timeout, it keeps running and its result is discarded.
+
+    Raises:
+        TimedOut: If the deadline of ``timed`` passes first.
+    """
+    try:
+        return await asyncio.wait_for(asyncio.to_thread(work, *arguments, **named), timed.remaining_s)
+    except TimeoutError:
+        raise TimedOut from None
+
+
+class HasDeadline(Protocol):
+    """An object with a deadline. ``remaining_s`` is the seconds left, or None if there is no deadline."""
+
+    @property
+    def remaining_s(self) -> float | None: ...
+
+
+async def run_off_loop_if_long(
+    text: str, timed: HasDeadline, work: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs
+) -> _T:
+    """Call ``work``, using a thread if the statement ``text`` is long enough to block the event loop.
+
+    Raises:
+        TimedOut: If the deadline of ``timed`` passes while waiting for the thread.
+    """
+    if len(text) <= MAX_SHORT_CHARACTERS:
+        return work(*arguments, **named)
+    return await run_in_thread(timed, work, *arguments, **named)

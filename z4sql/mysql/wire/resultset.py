@@ -1,0 +1,687 @@
+"""Encodes responses as MySQL packets: column definitions, text and binary rows, and status packets."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from datetime import date, datetime
+from functools import cache
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from z4sql.mysql.errors import SqlError, mysql_error
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.result import Ok, Result, size_bytes
+from z4sql.mysql.statements.session import Session
+from z4sql.mysql.values.temporal import DAY_US
+from z4sql.mysql.values.text_encoding import encode_short_column, render_text
+from z4sql.mysql.values.types import Collation, Kind, ResultColumn, SqlType
+from z4sql.mysql.wire.packets import (
+    MAX_PAYLOAD,
+    Capabilities,
+    ColumnType,
+    Frames,
+    ServerStatus,
+    eof_packet,
+    error_packet,
+    frame,
+    ok_packet,
+    str_len,
+    uint_len,
+)
+from z4sql.mysql.wire.stream import PacketStream
+
+# Column definitions. They must match MySQL's, because clients choose their data types from them.
+
+_BINARY_CHARSET: Final = 63
+_UTF8MB4_0900_AI_CI: Final = 255
+
+_NOT_NULL: Final = 0x0001
+_PRIMARY_KEY: Final = 0x0002
+_UNIQUE_KEY: Final = 0x0004
+_MULTIPLE_KEY: Final = 0x0008
+_BLOB: Final = 0x0010
+_UNSIGNED: Final = 0x0020
+_BINARY: Final = 0x0080
+_NO_DEFAULT: Final = 0x1000
+_PART_KEY: Final = 0x4000
+_KEY_FLAGS: Final = {"PRI": _PRIMARY_KEY | _PART_KEY, "UNI": _UNIQUE_KEY | _PART_KEY, "MUL": _MULTIPLE_KEY}
+
+_LONG_BYTES: Final = 0xFFFFFFFF
+_MAX_VARCHAR_CHARACTERS: Final = 16_383
+_MAX_VARBINARY_BYTES: Final = 65_535
+_USUAL_CHARACTERS: Final = 1_024
+_DECIMAL_DIGITS: Final = 38
+_NOT_FIXED: Final = 31
+"""The `decimals` value that means a variable number of decimal places (MySQL's NOT_FIXED_DEC)."""
+_JSON_RESULT_BYTES: Final = 0xFFFFFFFC
+_NUMERIC_KINDS: Final = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.DECIMAL, Kind.DOUBLE})
+
+
+@dataclass(slots=True, frozen=True)
+class WireType:
+    """The type fields of a MySQL column definition. `length` is the maximum display width in bytes."""
+
+    type: ColumnType
+    charset: int
+    length: int
+    decimals: int = 0
+    flags: int = 0
+
+
+_WIRE_TYPES: Final = {
+    Kind.NULL: WireType(ColumnType.NULL, _BINARY_CHARSET, 0, 0, _BINARY),
+    Kind.BOOL: WireType(ColumnType.TINY, _BINARY_CHARSET, 1),
+    Kind.INT: WireType(ColumnType.LONGLONG, _BINARY_CHARSET, 20),
+    Kind.UINT: WireType(ColumnType.LONGLONG, _BINARY_CHARSET, 20, 0, _UNSIGNED),
+    Kind.DOUBLE: WireType(ColumnType.DOUBLE, _BINARY_CHARSET, 22, _NOT_FIXED),
+    Kind.JSON: WireType(ColumnType.JSON, _BINARY_CHARSET, _LONG_BYTES, 0, _BLOB | _BINARY),
+    Kind.DATE: WireType(ColumnType.DATE, _BINARY_CHARSET, 10, 0, _BINARY),
+    Kind.DATETIME: WireType(ColumnType.DATETIME, _BINARY_CHARSET, 19, 0, _BINARY),
+    # z4 declares its timestamps as DATETIME, because a TIMESTAMP cannot be later than 2038.
+    Kind.TIMESTAMP: WireType(ColumnType.DATETIME, _BINARY_CHARSET, 19, 0, _BINARY),
+    Kind.TIME: WireType(ColumnType.TIME, _BINARY_CHARSET, 10, 0, _BINARY),
+}
+"""The wire type of each SQL type that has no parameters, and of time types without fractional seconds.
+
+See "Column Definition" in the MySQL manual.
+"""
+_DECLARED_TYPES: Final = {
+    "tinyint": ColumnType.TINY,
+    "smallint": ColumnType.SHORT,
+    "mediumint": ColumnType.INT24,
+    "int": ColumnType.LONG,
+    "float": ColumnType.FLOAT,
+    "timestamp": ColumnType.TIMESTAMP,
+    **dict.fromkeys(("varchar", "varbinary"), ColumnType.VAR_STRING),
+    **dict.fromkeys(("char", "enum", "set"), ColumnType.STRING),
+    **dict.fromkeys(("blob", "mediumblob"), ColumnType.BLOB),
+}
+"""The wire types of the declared column types that their `Kind` does not determine."""
+_DECLARED_FLAGS: Final = {"enum": 0x0100, "set": 0x0800, "blob": _BLOB, "mediumblob": _BLOB}
+
+
+def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
+    """Return the MySQL protocol type that represents `sql_type`.
+
+    Args:
+        json_as_text: Whether to report JSON as text, for libmariadb, which does not know the JSON type (245).
+    """
+    wire, declared = _for_kind(sql_type, json_as_text=json_as_text), sql_type.declared
+    if declared not in _DECLARED_TYPES:
+        return wire
+    length = sql_type.length if sql_type.kind in (Kind.INT, Kind.UINT, Kind.BINARY) else wire.length
+    flags = wire.flags & ~_BLOB | _DECLARED_FLAGS.get(declared, 0)
+    return replace(wire, type=_DECLARED_TYPES[declared], length=length, flags=flags)
+
+
+def _for_kind(sql_type: SqlType, *, json_as_text: bool) -> WireType:
+    match sql_type.kind:
+        case Kind.DECIMAL:
+            length = (sql_type.length or _DECIMAL_DIGITS) + 2
+            return WireType(ColumnType.NEWDECIMAL, _BINARY_CHARSET, length, sql_type.scale)
+        case Kind.STRING:
+            return _string(sql_type)
+        case Kind.BINARY if 0 < sql_type.length <= _MAX_VARBINARY_BYTES:
+            return WireType(ColumnType.VAR_STRING, _BINARY_CHARSET, sql_type.length, 0, _BINARY)
+        case Kind.BINARY:
+            return WireType(ColumnType.BLOB, _BINARY_CHARSET, _LONG_BYTES, 0, _BLOB | _BINARY)
+        case Kind.JSON if json_as_text:
+            return WireType(ColumnType.BLOB, _UTF8MB4_0900_AI_CI, _LONG_BYTES, 0, _BLOB)
+        case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME if sql_type.scale:
+            whole = _WIRE_TYPES[sql_type.kind]
+            return replace(whole, length=whole.length + 1 + sql_type.scale, decimals=sql_type.scale)
+        case kind:
+            return _WIRE_TYPES[kind]
+
+
+def _string(sql_type: SqlType) -> WireType:
+    # Strings are sent in the result character set, so report its collation instead of the column's. MySQL
+    # also sets the BINARY flag for binary collations, which makes the pure-Python mysql-connector-python
+    # return such values as bytes.
+    is_binary = sql_type.collation is Collation.BINARY
+    charset, flags = (_BINARY_CHARSET, _BINARY) if is_binary else (_UTF8MB4_0900_AI_CI, 0)
+    if sql_type.length > _MAX_VARCHAR_CHARACTERS:
+        return WireType(ColumnType.BLOB, charset, min(4 * sql_type.length, _LONG_BYTES), 0, _BLOB | flags)
+    return WireType(ColumnType.VAR_STRING, charset, 4 * (sql_type.length or _USUAL_CHARACTERS), 0, flags)
+
+
+def _for_expression(kind: Kind, wire: WireType) -> WireType:
+    """Return `wire` adjusted for a computed expression, which MySQL describes differently from a column."""
+    if kind in _NUMERIC_KINDS:
+        return replace(wire, flags=wire.flags | _BINARY)
+    if wire.type is ColumnType.JSON:
+        return WireType(ColumnType.JSON, _UTF8MB4_0900_AI_CI, _JSON_RESULT_BYTES, _NOT_FIXED, _BINARY)
+    return replace(wire, decimals=_NOT_FIXED) if kind in (Kind.STRING, Kind.BINARY) else wire
+
+
+def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> bytes:
+    """Return the payload of the column definition packet (Protocol::ColumnDefinition41) for `column`."""
+    wire = wire_type(column.type, json_as_text=json_as_text)
+    if not column.original_table:
+        wire = _for_expression(column.type.kind, wire)
+    required = 0 if column.nullable else _NOT_NULL | (_NO_DEFAULT if column.original_table else 0)
+    flags = wire.flags | _KEY_FLAGS.get(column.key, 0) | required
+    names = (
+        "def",
+        column.database,
+        column.table,
+        column.original_table or column.table,
+        column.name,
+        column.original_name,
+    )
+    fixed = struct.pack("<BHIBHBH", 0x0C, wire.charset, wire.length, int(wire.type), flags, wire.decimals, 0)
+    return b"".join(str_len(name.encode(errors="replace")) for name in names) + fixed
+
+
+PARAMETER: Final = ResultColumn("?", SqlType(Kind.STRING, collation=Collation.BINARY))
+"""The column definition that is reported for a placeholder, whose type is unknown at prepare time."""
+
+
+# Row packets are built from columns of encoded values, either for a whole batch at once or row by row.
+
+Lengths = npt.NDArray[np.int64]
+RowEncoder = Callable[[pa.RecordBatch, Sequence[SqlType], int], list[Frames]]
+"""A function that encodes a batch of rows as packets, in chunks of about 64 KiB.
+
+Its arguments are the batch, the column types and the sequence number of the first packet.
+"""
+
+TEXT_NULL: Final = b"\xfb"
+BINARY_NULL: Final = b""
+
+FEW_ROWS: Final = 128
+"""The number of rows up to which encoding row by row is faster than vectorized encoding.
+
+A vectorized pass over a column costs about as much as encoding a hundred values individually.
+"""
+
+_MAX_CELL_BYTES: Final = 65_535
+_MAX_BATCH_BYTES: Final = 1 << 30  # The offsets of an Arrow binary array have 31 bits.
+_FRAMES_BYTES: Final = 64 * 1024
+_NULL_INDEX: Final = _MAX_CELL_BYTES + 1
+
+
+@cache
+def _prefixes(null: bytes) -> tuple[pa.Array, Lengths]:
+    """Return lookup tables of the length prefix for each value length, and of the size of each prefix.
+
+    The last entry is `null`, the encoding of a NULL value.
+    """
+    short = [bytes((length,)) for length in range(251)]
+    long = [b"\xfc" + length.to_bytes(2, "little") for length in range(251, _MAX_CELL_BYTES + 1)]
+    lengths = np.array([1] * len(short) + [3] * len(long) + [len(null)], np.int64)
+    return pa.array([*short, *long, null], pa.binary()), lengths
+
+
+class RowBuilder:
+    """A vectorized builder that assembles the row packets of a batch one column at a time."""
+
+    def __init__(self, rows: int) -> None:
+        self._rows = rows
+        self._arrays: list[pa.Array] = []
+        self._lengths: Lengths = np.zeros(rows, np.int64)
+
+    def add_cells(self, cells: pa.Array, null: bytes) -> bool:
+        """Append a binary column as length-prefixed values, encoding NULL as the bytes `null`.
+
+        Returns:
+            False if a value is too long for vectorized encoding, in which case nothing is appended.
+        """
+        lengths = pc.binary_length(cells)
+        if (pc.max(lengths).as_py() or 0) > _MAX_CELL_BYTES:
+            return False
+        value_lengths = pc.fill_null(lengths, 0).to_numpy(zero_copy_only=False)
+        indexes = value_lengths
+        if cells.null_count:
+            indexes = pc.fill_null(lengths, _NULL_INDEX).to_numpy(zero_copy_only=False)
+            cells = pc.fill_null(cells, b"")
+        prefixes, prefix_lengths = _prefixes(null)
+        self._arrays += (prefixes.take(pa.array(indexes)), cells)
+        self._lengths += prefix_lengths[indexes]
+        self._lengths += value_lengths
+        return True
+
+    def add_fixed(self, cells: npt.NDArray[np.uint8], lengths: Lengths) -> None:
+        """Append a column that consists of the first ``lengths[row]`` bytes of each row of `cells`."""
+        width = cells.shape[1]
+        used_bytes = cells[np.arange(width) < lengths[:, None]]
+        offsets = np.zeros(self._rows + 1, np.int32)
+        np.cumsum(lengths, out=offsets[1:])
+        self._arrays.append(_binary_array(offsets, used_bytes))
+        self._lengths += lengths
+
+    def frames(self, sequence: int) -> list[Frames] | None:
+        """Return one packet per row, numbered from `sequence` and grouped into chunks of about 64 KiB.
+
+        Return None if a row needs more than one packet or the batch is too large.
+        """
+        if not self._rows:
+            return []
+        if int(self._lengths.max()) >= MAX_PAYLOAD or int(self._lengths.sum()) > _MAX_BATCH_BYTES:
+            return None
+        sequences = (np.arange(self._rows) + sequence & 0xFF) << 24
+        headers = (self._lengths | sequences).astype("<u4")
+        header_offsets = np.arange(self._rows + 1, dtype=np.int32) * 4
+        rows = pc.binary_join_element_wise(_binary_array(header_offsets, headers), *self._arrays, b"")
+        _, offsets_buffer, data_buffer = rows.buffers()
+        offsets = np.frombuffer(offsets_buffer, np.int32, self._rows + 1, rows.offset * 4)
+        return _split_chunks(memoryview(data_buffer), offsets)
+
+
+def _binary_array(offsets: npt.NDArray[np.int32], data: npt.NDArray[np.generic]) -> pa.Array:
+    buffers = [None, pa.py_buffer(offsets), pa.py_buffer(np.ascontiguousarray(data))]
+    return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
+
+
+def _split_chunks(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
+    """Split the encoded rows in `data` into chunks of about 64 KiB at the row boundaries in `offsets`."""
+    pieces: list[Frames] = []
+    row, rows = 0, len(offsets) - 1
+    while row < rows:
+        end = int(np.searchsorted(offsets, offsets[row] + _FRAMES_BYTES, side="left"))
+        end = min(max(end, row + 1), rows)
+        pieces.append(Frames(data[int(offsets[row]) : int(offsets[end])], end - row))
+        row = end
+    return pieces
+
+
+def frame_one_by_one(rows: Iterable[bytes], sequence: int) -> list[Frames]:
+    """Frame row payloads of any length as packets numbered from `sequence`, in chunks of about 64 KiB."""
+    pieces: list[Frames] = []
+    data = bytearray()
+    packets = 0
+    for row in rows:
+        framed = frame(row, sequence)
+        sequence = sequence + framed.packets & 0xFF
+        data += framed.data
+        packets += framed.packets
+        if len(data) >= _FRAMES_BYTES:
+            pieces.append(Frames(data, packets))
+            data, packets = bytearray(), 0
+    if packets:
+        pieces.append(Frames(data, packets))
+    return pieces
+
+
+def _join_chunks(payloads: Sequence[bytes], sequence: int) -> Frames:
+    pieces = frame_one_by_one(payloads, sequence)
+    return Frames(b"".join([piece.data for piece in pieces]), sum(piece.packets for piece in pieces))
+
+
+# Rows of the text protocol (MySQL manual: Text Resultset Row).
+
+_VERY_FEW_ROWS: Final = 32
+_SHORT_BYTES: Final = 251
+_LENGTHS: Final = [bytes([length]) for length in range(_SHORT_BYTES)]
+"""The one-byte prefix for each value length below 251 (Protocol::LengthEncodedInteger)."""
+
+
+def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: int) -> list[Frames]:
+    """Encode the rows of `batch` as text protocol packets, numbered from `sequence`.
+
+    Large batches are encoded with one vectorized pass per column, unless their values are too long.
+    """
+    columns = list(zip(batch.columns, types, strict=True))
+    if batch.num_rows <= _VERY_FEW_ROWS:
+        return frame_one_by_one(_text_rows([encode_short_column(*column) for column in columns]), sequence)
+    cells = [render_text(column, sql_type) for column, sql_type in columns]
+    if batch.num_rows > FEW_ROWS:
+        parts = RowBuilder(batch.num_rows)
+        if all(parts.add_cells(column, TEXT_NULL) for column in cells):
+            frames = parts.frames(sequence)
+            if frames is not None:
+                return frames
+    return frame_one_by_one(_text_rows([column.to_pylist() for column in cells]), sequence)
+
+
+def _text_rows(columns: Sequence[Sequence[bytes | None]]) -> Iterator[bytes]:
+    """Return the payload of each text protocol row, given the values column by column."""
+    return map(b"".join, zip(*map(_text_cells, columns), strict=True))
+
+
+def _text_cells(texts: Sequence[bytes | None]) -> list[bytes]:
+    """Return each value with its length prefix, or the NULL marker for None."""
+    return [
+        TEXT_NULL
+        if text is None
+        else _LENGTHS[len(text)] + text
+        if len(text) < _SHORT_BYTES
+        else str_len(text)
+        for text in texts
+    ]
+
+
+# Rows of the binary protocol, for prepared statements (MySQL manual: Binary Protocol Resultset Row).
+#
+# A row consists of a zero byte, a NULL bitmap whose first two bits are unused, and the non-NULL values.
+
+Bytes = npt.NDArray[np.uint8]
+
+_NUMBER_TYPES: Final = {Kind.BOOL: "<b", Kind.INT: "<q", Kind.UINT: "<Q", Kind.DOUBLE: "<d"}
+_NARROW_TYPES: Final = {"tinyint": "<b", "smallint": "<h", "mediumint": "<i", "int": "<i", "float": "<f"}
+_INSTANTS: Final = (Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP)
+_SECOND_US: Final = 1_000_000
+
+
+def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: int) -> list[Frames]:
+    """Encode the rows of `batch` as binary protocol packets, numbered from `sequence`.
+
+    Large batches are encoded with one vectorized pass per column, unless their values are too long.
+    """
+    columns = [_normalize(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
+    heads = _heads(columns, batch.num_rows)
+    if batch.num_rows > FEW_ROWS:
+        parts = RowBuilder(batch.num_rows)
+        parts.add_fixed(heads, np.full(batch.num_rows, heads.shape[1], np.int64))
+        if all(_add(parts, column, sql_type) for column, sql_type in zip(columns, types, strict=True)):
+            frames = parts.frames(sequence)
+            if frames is not None:
+                return frames
+    return frame_one_by_one(_binary_rows(columns, types, heads), sequence)
+
+
+def _get_number_format(sql_type: SqlType) -> str:
+    """Return the format of a number for `struct` and NumPy, or "" if the type is not sent as a number."""
+    signed = _NARROW_TYPES.get(sql_type.declared) or _NUMBER_TYPES.get(sql_type.kind, "")
+    return signed.upper() if sql_type.kind is Kind.UINT else signed
+
+
+def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
+    """Prepare a column for the binary protocol. Types without a binary encoding are converted to text."""
+    kind = sql_type.kind
+    if kind is Kind.NULL:
+        return pa.nulls(len(column), pa.binary())
+    if kind is Kind.DOUBLE:
+        # MySQL has neither NaN nor infinity, so send them as NULL.
+        return pc.if_else(pc.is_finite(column), column, pa.scalar(None, pa.float64()))
+    if kind is Kind.BOOL:
+        return column.cast(pa.int8())
+    if kind in _NUMBER_TYPES and (pa.types.is_decimal(column.type) or sql_type.declared in _NARROW_TYPES):
+        # DuckDB returns a mix of signed and unsigned integers, as in a UNION, as 128-bit numbers.
+        try:
+            return column.cast(pa.from_numpy_dtype(np.dtype(_get_number_format(sql_type))))
+        except pa.ArrowInvalid:
+            raise mysql_error(ErrorCode.DATA_OUT_OF_RANGE) from None
+    if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
+        return column
+    return render_text(column, sql_type)
+
+
+def _heads(columns: Sequence[pa.Array], rows: int) -> Bytes:
+    nulls = np.zeros((rows, len(columns) + 2), np.uint8)
+    for position, column in enumerate(columns, 2):
+        if column.null_count:
+            nulls[:, position] = column.is_null().to_numpy(zero_copy_only=False)
+    bitmap = np.packbits(nulls, axis=1, bitorder="little")
+    return np.concatenate([np.zeros((rows, 1), np.uint8), bitmap], axis=1)
+
+
+def _add(parts: RowBuilder, column: pa.Array, sql_type: SqlType) -> bool:
+    kind = sql_type.kind
+    rows = len(column)
+    present = np.ones(rows, bool)
+    if column.null_count:
+        present = column.is_valid().to_numpy(zero_copy_only=False)
+    if kind in _NUMBER_TYPES:
+        values = _values(column).astype(_get_number_format(sql_type))
+        width = values.dtype.itemsize
+        parts.add_fixed(values.view(np.uint8).reshape(rows, width), np.where(present, width, 0))
+    elif kind in _INSTANTS:
+        parts.add_fixed(*_datetimes(column, present))
+    elif kind is Kind.TIME:
+        parts.add_fixed(*_times(column, present))
+    else:
+        return parts.add_cells(column, BINARY_NULL)
+    return True
+
+
+def _values(column: pa.Array) -> npt.NDArray[Any]:
+    if column.null_count:
+        column = pc.fill_null(column, pa.scalar(0, column.type))
+    values: npt.NDArray[Any] = column.to_numpy(zero_copy_only=False)
+    return values
+
+
+def _datetimes(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
+    """Encode dates or datetimes for the binary protocol. Return a byte matrix and each row's used length.
+
+    The layout is a length byte, year (2 bytes), month, day, hour, minute, second and microseconds (4 bytes).
+    The time or the microseconds are omitted if they are zero.
+    """
+    if pa.types.is_date(column.type):
+        days, of_day = _values(column.cast(pa.date32()).cast(pa.int32())).astype(np.int64), None
+    else:
+        us = _values(column.cast(pa.int64()))
+        days = us // DAY_US
+        of_day = us - days * DAY_US
+    packed = np.zeros(len(column), _INSTANT)
+    day = days.astype("M8[D]")
+    month = day.astype("M8[M]")
+    packed["year"] = day.astype("M8[Y]").astype(np.int64) + 1970
+    packed["month"] = month.astype(np.int64) % 12 + 1
+    packed["day"] = (day - month.astype("M8[D]")).astype(np.int64) + 1
+    lengths: Lengths = np.full(len(column), 4, np.int64)
+    if of_day is not None:
+        _put_time(packed, of_day)
+        lengths[of_day != 0] = 7
+        lengths[of_day % _SECOND_US != 0] = 11
+    packed["length"] = lengths
+    return packed.view(np.uint8).reshape(len(column), _INSTANT.itemsize), np.where(present, lengths + 1, 0)
+
+
+def _times(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
+    """Encode TIME values for the binary protocol. Return a byte matrix and each row's used length.
+
+    The layout is a length byte, sign, days (4 bytes), hour, minute, second and microseconds (4 bytes). Zero
+    microseconds are omitted, and a zero time has only the length byte.
+    """
+    us = _values(column)
+    size = np.abs(us)
+    packed = np.zeros(len(column), _TIME)
+    packed["negative"] = us < 0
+    packed["days"] = size // DAY_US
+    _put_time(packed, size % DAY_US)
+    lengths: Lengths = np.full(len(column), 8, np.int64)
+    lengths[us == 0] = 0
+    lengths[size % _SECOND_US != 0] = 12
+    packed["length"] = lengths
+    return packed.view(np.uint8).reshape(len(column), _TIME.itemsize), np.where(present, lengths + 1, 0)
+
+
+_CLOCK: Final = [("hour", "u1"), ("minute", "u1"), ("second", "u1"), ("microsecond", "<u4")]
+_INSTANT: Final = np.dtype([("length", "u1"), ("year", "<u2"), ("month", "u1"), ("day", "u1"), *_CLOCK])
+_TIME: Final = np.dtype([("length", "u1"), ("negative", "u1"), ("days", "<u4"), *_CLOCK])
+
+
+def _put_time(packed: npt.NDArray[np.void], of_day: Lengths) -> None:
+    seconds = of_day // _SECOND_US
+    packed["hour"] = seconds // 3600
+    packed["minute"] = seconds // 60 % 60
+    packed["second"] = seconds % 60
+    packed["microsecond"] = of_day % _SECOND_US
+
+
+def _binary_rows(columns: Sequence[pa.Array], types: Sequence[SqlType], heads: Bytes) -> Iterator[bytes]:
+    kinds = [(sql_type.kind, _get_number_format(sql_type)) for sql_type in types]
+    rows = zip(*(column.to_pylist() for column in columns), strict=True)
+    for head, row in zip(heads, rows, strict=True):
+        values = [_cell(value, *kind) for value, kind in zip(row, kinds, strict=True) if value is not None]
+        yield head.tobytes() + b"".join(values)
+
+
+def _cell(value: Any, kind: Kind, number_format: str) -> bytes:
+    if number_format:
+        return struct.pack(number_format, value)
+    if isinstance(value, datetime):
+        whole = struct.pack("<HBBBBB", *value.timetuple()[:6])
+        return _datetime(whole, value.microsecond)
+    if isinstance(value, date):
+        return b"\x04" + struct.pack("<HBB", value.year, value.month, value.day)
+    if kind is Kind.TIME:
+        seconds, us = divmod(abs(value), _SECOND_US)
+        if not value:
+            return b"\0"
+        clock = struct.pack(
+            "<BIBBB", value < 0, seconds // 86_400, seconds // 3600 % 24, seconds // 60 % 60, seconds % 60
+        )
+        return bytes((12,)) + clock + struct.pack("<I", us) if us else bytes((8,)) + clock
+    return bytes(str_len(value))
+
+
+def _datetime(whole: bytes, microsecond: int) -> bytes:
+    if microsecond:
+        return b"\x0b" + whole + struct.pack("<I", microsecond)
+    return b"\x07" + whole if any(whole[4:]) else b"\x04" + whole[:4]
+
+
+# Complete responses to commands.
+
+CURSOR_EXISTS: Final = int(ServerStatus.SERVER_STATUS_CURSOR_EXISTS)
+LAST_ROW_SENT: Final = int(ServerStatus.SERVER_STATUS_LAST_ROW_SENT)
+_AUTOCOMMIT: Final = int(ServerStatus.SERVER_STATUS_AUTOCOMMIT)
+
+_MAX_SLICE_ROWS: Final = 16_384
+_SLICE_BYTES: Final = 4 << 20
+_MAX_INLINE_BYTES: Final = 64 * 1024
+"""The size, in bytes, up to which rows are encoded on the event loop instead of in a thread.
+
+For smaller batches, handing the work to a thread would cost more than the encoding itself.
+"""
+
+# Use a dedicated pool. Queries block threads of the loop's default executor until their rows are consumed,
+# which could leave no thread there to encode those rows.
+_ENCODERS: Final = ThreadPoolExecutor(max_workers=2, thread_name_prefix="sql-encode")
+
+
+class ResponseWriter:
+    """A writer of response packets in the format that the client's capabilities require."""
+
+    def __init__(self, stream: PacketStream, capabilities: Capabilities, session: Session) -> None:
+        self._stream = stream
+        self._capabilities = capabilities
+        self._session = session
+        self._eof_deprecated = bool(capabilities & Capabilities.CLIENT_DEPRECATE_EOF)
+        self._head: tuple[Sequence[ResultColumn], tuple[int, int], Frames] | None = None
+        # libmariadb does not know the JSON type. MariaDB servers also send JSON as text.
+        self._json_as_text = session.attributes.get("_client_name") == "libmariadb"
+
+    def ok(self, *, warnings: int = 0) -> None:
+        self._stream.put(ok_packet(self._capabilities, self._status(), warnings=warnings))
+
+    def end(self, *, warnings: int = 0, status: int = 0) -> None:
+        """Write the EOF packet that follows rows or definitions, or OK if EOF is deprecated."""
+        status |= self._status()
+        if self._eof_deprecated:
+            self._stream.put(ok_packet(self._capabilities, status, warnings=warnings, as_eof=True))
+        else:
+            self._stream.put(eof_packet(self._capabilities, status, warnings=warnings))
+
+    def error(self, error: SqlError) -> None:
+        self._stream.put(error_packet(error))
+
+    def raw(self, payload: bytes) -> None:
+        """Write `payload` as a packet without further encoding."""
+        self._stream.put(payload)
+
+    def definitions(self, columns: Sequence[ResultColumn]) -> None:
+        """Write column definitions, followed by EOF if the client expects it.
+
+        Write nothing if there are none.
+        """
+        if columns:
+            self._stream.put_frames(_join_chunks(self._definitions(columns), self._stream.sequence))
+
+    def listed_definitions(self, columns: Sequence[ResultColumn]) -> None:
+        """Write the COM_FIELD_LIST response: one definition per column, with a NULL default."""
+        for column in columns:
+            self._stream.put(column_definition(column, json_as_text=self._json_as_text) + b"\xfb")
+        self.end()
+
+    def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
+        """Write the column definitions of a result whose rows will be fetched through a cursor."""
+        self._stream.put(uint_len(len(columns)))
+        for definition in self._describe(columns):
+            self._stream.put(definition)
+        self.end(status=CURSOR_EXISTS)
+
+    async def result(self, result: Result, encode: RowEncoder) -> None:
+        """Write a complete result. The last packets stay in the stream's buffer until the caller flushes it.
+
+        The first batch is awaited before the column definitions are written. A query that fails early
+        therefore produces only an error, and a small result takes a single write.
+
+        Args:
+            encode: The row encoder for the text or binary protocol.
+
+        Raises:
+            SqlError: If the query fails. An ERR packet may safely follow the packets already written.
+        """
+        if isinstance(result, Ok):
+            self.ok(warnings=result.warnings)
+            return
+        async with aclosing(result.batches):
+            batch = await anext(result.batches, None)
+            self._stream.put_frames(self._framed_definitions(result.columns))
+            types = [column.type for column in result.columns]
+            while batch is not None:
+                await self.rows(batch, types, encode)
+                batch = await anext(result.batches, None)
+            # Do not await after this point, or a KILL could append its error after the end of the result.
+            self.end(warnings=result.warnings.count)
+
+    async def rows(self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder) -> None:
+        """Encode and write the rows of `batch` in bounded slices, waiting while the client is not reading."""
+        for piece, piece_bytes in _slices(batch):
+            if piece_bytes <= _MAX_INLINE_BYTES:
+                encoded = encode(piece, types, self._stream.sequence)
+            else:
+                loop = asyncio.get_running_loop()
+                sequence = self._stream.sequence
+                encoded = await loop.run_in_executor(_ENCODERS, encode, piece, types, sequence)
+            for frames in encoded:
+                await self._stream.write_frames(frames)
+        self._stream.release_soon()
+
+    def _describe(self, columns: Sequence[ResultColumn]) -> list[bytes]:
+        return [column_definition(column, json_as_text=self._json_as_text) for column in columns]
+
+    def _definitions(self, columns: Sequence[ResultColumn]) -> list[bytes]:
+        """Return the column definition payloads, followed by EOF if the client expects it."""
+        end = [] if self._eof_deprecated else [eof_packet(self._capabilities, self._status())]
+        return [*self._describe(columns), *end]
+
+    def _framed_definitions(self, columns: Sequence[ResultColumn]) -> Frames:
+        """Return the packets that precede the rows of a result set.
+
+        The most recent value is cached, because dashboards request the same columns repeatedly.
+        """
+        status, sequence = self._status(), self._stream.sequence
+        known = self._head
+        if known is None or known[0] != columns or known[1] != (status, sequence):
+            payloads = [uint_len(len(columns)), *self._definitions(columns)]
+            known = self._head = columns, (status, sequence), _join_chunks(payloads, sequence)
+        return known[2]
+
+    def _status(self) -> int:
+        return _AUTOCOMMIT if self._session.autocommit else 0
+
+
+def _slices(batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:
+    """Yield slices of `batch` with a bounded size, each with its approximate size in bytes."""
+    rows, total_bytes = batch.num_rows, size_bytes(batch)
+    if rows <= _MAX_SLICE_ROWS and total_bytes <= _SLICE_BYTES:
+        yield batch, total_bytes
+        return
+    step = max(1, min(_MAX_SLICE_ROWS, rows * _SLICE_BYTES // max(total_bytes, 1)))
+    for start in range(0, rows, step):
+        part = batch.slice(start, step)
+        yield part, size_bytes(part)

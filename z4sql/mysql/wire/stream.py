@@ -1,0 +1,232 @@
+"""Packet-level I/O for a client connection, with size-limited reads and backpressure on writes."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from z4sql.mysql.errors import SqlError, mysql_error
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.wire.packets import MAX_PAYLOAD, Frames, frame
+
+
+@dataclass(slots=True, frozen=True)
+class WireSettings:
+    """The settings of the MySQL protocol server. Durations are in seconds.
+
+    If `tls` is None, the server does not offer TLS.
+    """
+
+    tls: ssl.SSLContext | None = None
+    tls_required: bool = False
+    tls_required_remotely: bool = False
+    """Whether TLS is required for connections that do not come from a loopback address."""
+    max_connections: int = 512
+    login_timeout_s: float = 10.0
+    read_timeout_s: float = 30.0
+    """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
+    write_timeout_s: float = 600.0
+    """The time, in seconds, that a client may leave a full send buffer unread before it is disconnected."""
+    linger_s: float = 0.5
+    max_prepared_statements: int = 1024
+    """The maximum number of prepared statements per connection."""
+
+    def requires_tls(self, host: str) -> bool:
+        """Return True if a client must use TLS. ``host`` is its IP address, or ``localhost``."""
+        is_loopback = host in ("localhost", "::1") or host.removeprefix("::ffff:").startswith("127.")
+        return self.tls_required or (self.tls_required_remotely and not is_loopback)
+
+
+WRITE_BUFFER_BYTES: Final = 64 * 1024
+READ_BUFFER_BYTES: Final = 256 * 1024
+_RELEASE_DELAY_S: Final = 0.02
+_MAX_LINGER_BYTES: Final = 64 << 20
+
+
+class PacketTooLarge(SqlError):
+    """The error (1153) for an oversized packet. The connection must close, as the payload was not read."""
+
+    code = ErrorCode.NET_PACKET_TOO_LARGE
+    text = "Got a packet bigger than 'max_allowed_packet' bytes"
+
+
+class ClientLost(Exception):
+    """The client has disconnected, stalled or stopped reading, so no error can be sent to it."""
+
+
+class WatchedProtocol(asyncio.StreamReaderProtocol):
+    """A stream protocol that calls `on_gone` as soon as the client disconnects, even with unread data."""
+
+    def __init__(self, reader: asyncio.StreamReader, on_gone: Callable[[], None]) -> None:
+        super().__init__(reader)
+        self._on_disconnect = on_gone
+
+    def eof_received(self) -> bool | None:
+        self._on_disconnect()
+        return super().eof_received()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._on_disconnect()
+        super().connection_lost(exc)
+
+
+class PacketStream:
+    """A buffered stream of MySQL packets over one client connection.
+
+    Attributes:
+        sequence: The sequence number of the next packet in either direction. It restarts at 0 for each
+            command.
+    """
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        *,
+        read_timeout_s: float,
+        write_timeout_s: float,
+    ) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._read_timeout_s = read_timeout_s
+        self._write_timeout_s = write_timeout_s
+        self._buffer = bytearray()
+        self._release_timer: asyncio.TimerHandle | None = None
+        self.sequence = 0
+        writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
+
+    async def read(self, max_bytes: int, idle_timeout_s: float | None = None) -> bytes:
+        """Read and return the next payload, reassembling it if it spans several packets.
+
+        Raises:
+            TimeoutError: If no packet arrives within `idle_timeout_s` seconds.
+            PacketTooLarge: If the payload would exceed `max_bytes`. The oversized packet is not read.
+            SqlError: If a packet has the wrong sequence number (1156).
+            ClientLost: If the client disconnects, or stalls in the middle of a packet.
+        """
+        async with asyncio.timeout(idle_timeout_s):
+            header = await self._exactly(4)
+        parts: list[bytes] = []
+        total = 0
+        while True:
+            length = int.from_bytes(header[:3], "little")
+            if header[3] != self.sequence:
+                raise mysql_error(ErrorCode.NET_PACKETS_OUT_OF_ORDER)
+            self.sequence = self.sequence + 1 & 0xFF
+            total += length
+            if total > max_bytes:
+                raise PacketTooLarge
+            parts.append(await self._soon(length))
+            if length < MAX_PAYLOAD:
+                return parts[0] if len(parts) == 1 else b"".join(parts)
+            header = await self._soon(4)
+
+    async def _soon(self, length: int) -> bytes:
+        try:
+            async with asyncio.timeout(self._read_timeout_s):
+                return await self._exactly(length)
+        except TimeoutError:
+            raise ClientLost from None
+
+    async def _exactly(self, length: int) -> bytes:
+        try:
+            return await self._reader.readexactly(length)
+        except (asyncio.IncompleteReadError, OSError) as error:
+            raise ClientLost from error
+
+    def put(self, payload: bytes) -> None:
+        """Frame `payload` as one or more packets, and append them to the write buffer."""
+        self.put_frames(frame(payload, self.sequence))
+
+    def put_frames(self, frames: Frames) -> None:
+        """Append already framed packets to the write buffer, and advance the sequence number."""
+        self._buffer += frames.data
+        self.sequence = self.sequence + frames.packets & 0xFF
+
+    async def write_frames(self, frames: Frames) -> None:
+        """Write already framed packets, waiting if the buffer is full and the client is not reading.
+
+        This is safe to cancel, because a packet is never written partially.
+
+        Raises:
+            ClientLost: If the client has disconnected or does not read within the write timeout.
+        """
+        if len(self._buffer) + len(frames.data) < WRITE_BUFFER_BYTES:
+            self.put_frames(frames)
+            return
+        self._release()
+        self.sequence = self.sequence + frames.packets & 0xFF
+        self._writer.write(frames.data)
+        await self._drain()
+
+    def release_soon(self) -> None:
+        """Schedule the buffered data to be sent after a short delay, unless it is flushed before then.
+
+        This lets the client receive the first rows of a slow query while the rest are still being computed.
+        """
+        if self._buffer and self._release_timer is None:
+            loop = asyncio.get_running_loop()
+            self._release_timer = loop.call_later(_RELEASE_DELAY_S, self._release)
+
+    async def flush(self) -> None:
+        """Send all buffered data, waiting if the client is not reading.
+
+        Raises:
+            ClientLost: If the client has disconnected or does not read within the write timeout.
+        """
+        self._release()
+        await self._drain()
+
+    def _release(self) -> None:
+        self._stop_timer()
+        if self._buffer:
+            self._writer.write(bytes(self._buffer))
+            self._buffer.clear()
+
+    def _stop_timer(self) -> None:
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+            self._release_timer = None
+
+    async def _drain(self) -> None:
+        await asyncio.sleep(0)  # Yield to the event loop, so that a fast client cannot starve the others.
+        try:
+            async with asyncio.timeout(self._write_timeout_s):
+                await self._writer.drain()
+        except OSError as error:
+            raise ClientLost from error
+
+    async def linger(self, timeout_s: float) -> None:
+        """Half-close the connection and discard incoming data for up to `timeout_s` seconds.
+
+        Closing a socket with unread data resets the connection, which could destroy an error that was just
+        sent.
+        """
+        discarded = 0
+        try:
+            if self._writer.can_write_eof():
+                self._writer.write_eof()
+            async with asyncio.timeout(timeout_s):
+                while discarded < _MAX_LINGER_BYTES and (piece := await self._reader.read(1 << 16)):
+                    discarded += len(piece)
+        except (TimeoutError, OSError):
+            return
+
+    def send_final_packet(self, payload: bytes) -> None:
+        """Send a final, unsolicited packet to an idle client, and close the connection."""
+        if not self._writer.is_closing():
+            self._writer.write(frame(payload, 0).data)
+            self._writer.close()
+
+    def close(self) -> None:
+        """Close the connection. Data in this stream's buffer that was not flushed is not sent."""
+        self._stop_timer()
+        self._writer.close()
+
+    def abort(self) -> None:
+        """Close the connection immediately, discarding all unsent data."""
+        self._stop_timer()
+        self._writer.transport.abort()

@@ -52,7 +52,7 @@ from benchmarks.support.stored_tasks import store_tasks
 from tests.mysql.reference.reference_server import server_program
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient, NewTask
-from z4sql.cluster.shards import TASKS
+from z4sql.server.cluster.shards import TASKS
 from z4sql.tasks.formats import model
 
 START: Final = datetime(2030, 1, 1, tzinfo=UTC)

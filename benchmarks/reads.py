@@ -44,9 +44,9 @@ from benchmarks.support.releases import CURRENT, add_release_argument
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
-from z4sql.cluster.shards import TASKS
 from z4sql.proto.fields import Extra
 from z4sql.proto.z4_pb2 import ClusterInfo
+from z4sql.server.cluster.shards import TASKS
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.events import EventKind

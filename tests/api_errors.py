@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from z4sql.rpc.errors import CallError
+from z4sql.server.rpc.errors import CallError
 
 
 def read_cause(error: Any) -> tuple[str, str]:

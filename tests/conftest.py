@@ -48,7 +48,7 @@ RAFT_TESTS = Path(__file__).with_name("raftcore")
 END_TO_END = "tests/test_end_to_end.py"
 STARTED_FIRST = (
     END_TO_END,
-    "tests/web/console/test_scenarios.py",
+    "tests/server/web/console/test_scenarios.py",
     "tests/system/test_upgraded_features.py",
     "tests/system/test_ledger_histories.py",
     "tests/documents/test_quickstart.py",

@@ -67,7 +67,7 @@ STEPS = (
     Step("chart", "make chart", (_HELM,)),
     Step("image", "make image", (_ENGINE, _INDEX)),
     Step("scenarios", "make test-scenarios"),
-    Step("seeds", "make test-long DURATION=15m ARGS='tests/tasks tests/delivery'"),
+    Step("seeds", "make test-long DURATION=15m ARGS='tests/tasks tests/server/delivery'"),
     Step("sim", "make sim DURATION=5m"),
 )
 

@@ -18,12 +18,12 @@ import grpc
 import pymysql
 import pytest
 
-from tests.delivery.streams import TaskStream
-from tests.rpc.plain_calls import create
+from tests.server.delivery.streams import TaskStream
+from tests.server.rpc.plain_calls import create
+from tests.server.web.http_requests import send_http
 from tests.system.support.acknowledged import Ledger, Writer
 from tests.system.support.peers import info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.http_requests import send_http
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client

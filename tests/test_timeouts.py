@@ -28,7 +28,7 @@ CANDIDATE = re.compile(
     r"|wait_for\(|until\(|create_connection\("
 )
 """Matches every module that may have a literal timeout. Parsing all modules would take seconds."""
-VIRTUAL_CLOCK = re.compile(r"tests\.delivery\.world|joining_world|class VirtualLoop")
+VIRTUAL_CLOCK = re.compile(r"tests\.server\.delivery\.world|joining_world|class VirtualLoop")
 
 
 def find_timeouts(node: ast.AST, source: str) -> Iterator[ast.expr | None]:
@@ -44,7 +44,7 @@ def find_timeouts(node: ast.AST, source: str) -> Iterator[ast.expr | None]:
             yield node.right
         case ast.Call(ast.Name("wait_for" | "until")):
             yield from node.args[1:2]
-        case ast.Call(ast.Attribute(attr="wait")) if "tests.delivery.streams" in source:
+        case ast.Call(ast.Attribute(attr="wait")) if "tests.server.delivery.streams" in source:
             pass  # These streams wait for a number of tasks.
         case ast.Call(ast.Attribute(owner, method)):
             position = POSITIONS.get(f"{getattr(owner, 'id', '')}.{method}", POSITIONS.get(method))
@@ -72,7 +72,7 @@ def test_tests_have_no_literal_timeouts() -> None:
     found = [
         f"{path.relative_to(TESTS.parent)}:{line}"
         for path in sorted(TESTS.rglob("*.py"))
-        if not path.is_relative_to(TESTS / "web" / "console")
+        if not path.is_relative_to(TESTS / "server" / "web" / "console")
         for line in find_literal_timeouts(path.read_text())
     ]
     assert not found, (

@@ -17,8 +17,8 @@ from google.protobuf.message import Message
 from tests.tasks.hostile_payloads import build_hostile_payloads
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import StepSuffix
-from z4sql.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
-from z4sql.rpc.messages import varint
+from z4sql.server.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
+from z4sql.server.rpc.messages import varint
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 _METADATA: Final = {f"key{number}": "v" * 20 for number in range(64)}

@@ -16,11 +16,11 @@ from tests.mysql.wire.peer import serving
 from tests.mysql.wire.raw import error_code, login, raw, sha2_response
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.wire.stream import WireSettings
-from z4sql.rpc import methods as methods_module
-from z4sql.rpc.auth import Guard
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.grpc_services import UserConnections, make_admission_check
-from z4sql.rpc.methods import Context, Methods
+from z4sql.server.rpc import methods as methods_module
+from z4sql.server.rpc.auth import Guard
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.grpc_services import UserConnections, make_admission_check
+from z4sql.server.rpc.methods import Context, Methods
 
 WATCH = "/z4.KeyValue/WatchKeys"
 

@@ -17,8 +17,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access import throttle
 from z4sql.access.throttle import LoginThrottle, Throttled
 from z4sql.mysql.wire.stream import WireSettings
-from z4sql.rpc.auth import Guard
-from z4sql.rpc.errors import CallError
+from z4sql.server.rpc.auth import Guard
+from z4sql.server.rpc.errors import CallError
 
 
 async def test_throttle_blocks_only_the_name_and_address_that_failed() -> None:

@@ -24,8 +24,8 @@ from tests.waiting import HANG_TIMEOUT_S
 from z4sql.access import tls
 from z4sql.access.certificates import create_certificates
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
-from z4sql.cluster.peer_state import PeerState
-from z4sql.rpc.forwarding import Dialer, Leadership
+from z4sql.server.cluster.peer_state import PeerState
+from z4sql.server.rpc.forwarding import Dialer, Leadership
 
 
 @pytest.fixture

@@ -27,7 +27,6 @@ from tests.app import payments
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
 from z4sql.app.functions import PreparedTask
-from z4sql.backup.format import zstd
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Attempt, Conflict, Retry, Snooze, Task, TaskFailed, current_attempt
@@ -35,6 +34,7 @@ from z4sql.client.runtime.worker_log import log as worker_log
 from z4sql.client.serialization.equality import ValueChanged, check_equal
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import OMITTED_TEXT
+from z4sql.server.backup.format import zstd
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.far_ahead import phases
 from benchmarks.far_ahead.phases import Plan, Run, find_capacity
-from tests.delivery.world import run
+from tests.server.delivery.world import run
 
 
 @pytest.mark.parametrize(("duration_s", "drops"), [(2, False), (20, True)])

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.system
 
 SLOW_PEER = """
 import asyncio, runpy, sys
-from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.server.delivery.dispatcher import Dispatcher
 
 propose, free_s = Dispatcher.propose_create, 0.0
 

@@ -22,8 +22,8 @@ from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient, Client, ClusterMismatch, Outcome, Unavailable
 from z4sql.client.connections.discovery import Discovery, ProbeResult
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.forwarding import Dialer
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.forwarding import Dialer
 
 pytestmark = pytest.mark.system
 

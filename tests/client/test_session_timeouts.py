@@ -15,15 +15,15 @@ import grpc
 import pytest
 
 from tests.api_errors import raises_api_error
-from tests.delivery.world import Listener, World, run
+from tests.server.delivery.world import Listener, World, run
 from tests.waiting import until
 from z4sql.client.consumer.consumer import AsyncConsumer
 from z4sql.client.consumer.credit import Credit
 from z4sql.client.consumer.leases import LeaseRenewer
 from z4sql.client.workers.prefetch import PrefetchBuffer
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError
-from z4sql.services.consume import ConsumeStream
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.services.consume import ConsumeStream
 from z4sql.tasks.formats.model import NewTask
 
 LEASE_MS = 600_000

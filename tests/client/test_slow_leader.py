@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.delivery.world import run
+from tests.server.delivery.world import run
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import OutcomeUnknown
 from z4sql.client.access import Access, Metadata

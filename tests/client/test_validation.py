@@ -9,8 +9,8 @@ import pytest
 from tests.tasks.task_log import TaskLog
 from z4sql.client import InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
-from z4sql.services.creation.creator import new_task
-from z4sql.services.creation.responses import rejection_error
+from z4sql.server.services.creation.creator import new_task
+from z4sql.server.services.creation.responses import rejection_error
 
 CHOICES = {
     "group": ("", "g"),

@@ -30,15 +30,15 @@ from z4sql import versions
 from z4sql.access import access_log
 from z4sql.app import encryption
 from z4sql.archive.parquet import SCHEMA
-from z4sql.backup.format import BackupInfo
 from z4sql.cli.base.parser import create_common_flags
 from z4sql.client.blocking import Blocking
 from z4sql.client.runtime.command_line import Parser, format_value, get_commands
 from z4sql.proto import z4_pb2
 from z4sql.proto.rpcs import Rpc
-from z4sql.rpc import audit_log, auth
-from z4sql.rpc.audit_events import AuditEvent
+from z4sql.server.backup.format import BackupInfo
 from z4sql.server.config import PREFIX, Settings
+from z4sql.server.rpc import audit_log, auth
+from z4sql.server.rpc.audit_events import AuditEvent
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import SEARCH, build_views
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS, TABLES
@@ -173,7 +173,7 @@ def _list_types(prefix: str, parent: FileDescriptorProto | DescriptorProto) -> I
 
 def _list_routes() -> Iterator[str]:
     """Yield the HTTP routes that are neither RPCs nor the console's. Building them would require a peer."""
-    for path in (ROOT / "z4sql" / "web").glob("*.py"):
+    for path in (ROOT / "z4sql" / "server" / "web").glob("*.py"):
         for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             match call:
                 case ast.Call(ast.Name("Route"), [ast.Constant(route) | ast.Name(route), *_], keywords):

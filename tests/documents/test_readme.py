@@ -137,7 +137,11 @@ def test_statement_has_the_documented_output(
 def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None:
     pattern = re.escape(FIND_TASKS).replace(r"\{value\}", "[^']+")
     guides = ("quickstart.md", "how-to/troubleshoot-tasks.md")
-    for path in (ROOT / "README.md", ROOT / "z4sql/web/console/sql.js", *(DOCS / name for name in guides)):
+    for path in (
+        ROOT / "README.md",
+        ROOT / "z4sql/server/web/console/sql.js",
+        *(DOCS / name for name in guides),
+    ):
         assert re.search(pattern, path.read_text().replace("\\n", "\n")), path
 
 

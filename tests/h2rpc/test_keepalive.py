@@ -9,7 +9,7 @@ import pytest
 
 from h2rpc.connection import Http2Connection
 from h2rpc.read_scheduler import Share
-from tests.delivery.world import run
+from tests.server.delivery.world import run
 
 
 @pytest.mark.parametrize(

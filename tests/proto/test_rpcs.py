@@ -11,8 +11,8 @@ from google.protobuf.descriptor import Descriptor
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Idempotency, Rpc
-from z4sql.rpc.audit_events import build_event
-from z4sql.rpc.redaction import redact_response
+from z4sql.server.rpc.audit_events import build_event
+from z4sql.server.rpc.redaction import redact_response
 
 METHODS = {
     f"/{service.full_name}/{method.name}": method

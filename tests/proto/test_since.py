@@ -13,8 +13,8 @@ from z4sql.client.connections.compatibility import find_upgrade_error
 from z4sql.proto import since
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import DECLARATIONS, Rpc
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import Context, LocalCall, Methods
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.methods import Context, LocalCall, Methods
 from z4sql.versions import NEWEST
 
 

@@ -14,7 +14,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
 VARIABLE = "TESTS_QUICK_RELEASE"
-_MODULE = "z4sql.delivery.consumers.sessions"
+_MODULES = ("z4sql.server.delivery.consumers.sessions", "z4sql.delivery.consumers.sessions")
+"""The module that has the timeouts, and its name in release 0.8.0."""
 
 
 class _Loader(SourceFileLoader):
@@ -25,7 +26,7 @@ class _Loader(SourceFileLoader):
 
 class _Finder:
     def find_spec(self, name: str, path: list[str] | None, _target: object = None) -> ModuleSpec | None:
-        spec = PathFinder.find_spec(name, path) if name == _MODULE else None
+        spec = PathFinder.find_spec(name, path) if name in _MODULES else None
         if spec is not None and spec.origin:
             spec.loader = _Loader(name, spec.origin)
         return spec

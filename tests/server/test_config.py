@@ -8,8 +8,6 @@ from pathlib import Path
 import pytest
 
 from raftcore import CoreConfig
-from z4sql.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
-from z4sql.rpc import forwarding
 from z4sql.server.config import (
     ConfigError,
     check_setting,
@@ -17,6 +15,8 @@ from z4sql.server.config import (
     split_address,
     unknown_variables,
 )
+from z4sql.server.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S, LONG_RECONNECT_TIMEOUT_S
+from z4sql.server.rpc import forwarding
 
 
 def test_no_valid_election_timeout_lets_a_consumer_outlast_its_session() -> None:

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.delivery.world import run
-from tests.services.contexts import build_context
+from tests.server.delivery.world import run
+from tests.server.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.server import index_keeper
 from z4sql.tasks._pb import command_pb2 as pb

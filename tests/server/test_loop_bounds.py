@@ -31,28 +31,28 @@ from raftcore.core.types import Index, NodeId, ShardId
 from raftcore.host.runner import ReplicaRunner
 from raftcore.kv import watches
 from raftcore.kv._pb import kv_pb2 as kv
-from tests.delivery.scaling import Client
-from tests.delivery.steady_consumer import SteadyConsumer
-from tests.delivery.world import Listener, World, run
 from tests.h2rpc import frames
 from tests.h2rpc import serving as http2
 from tests.raftcore.kv.serving import command, serving
 from tests.raftcore.replica.driver import Calls, Cluster
-from tests.services.contexts import build_context
+from tests.server.delivery.scaling import Client
+from tests.server.delivery.steady_consumer import SteadyConsumer
+from tests.server.delivery.world import Listener, World, run
+from tests.server.services.contexts import build_context
 from tests.tasks.task_log import TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.delivery.consumers.consumer import Consumer, Delivery
-from z4sql.delivery.leases import leases
-from z4sql.delivery.queues import due_queue
 from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError
-from z4sql.rpc.methods import Context, LocalCall
-from z4sql.services import settler
-from z4sql.services.change_tasks import TaskChanges
-from z4sql.services.consume import ConsumeStream, StreamEnd
-from z4sql.services.leasing import apply_settlements
-from z4sql.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
+from z4sql.server.delivery.consumers.consumer import Consumer, Delivery
+from z4sql.server.delivery.leases import leases
+from z4sql.server.delivery.queues import due_queue
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.methods import Context, LocalCall
+from z4sql.server.services import settler
+from z4sql.server.services.change_tasks import TaskChanges
+from z4sql.server.services.consume import ConsumeStream, StreamEnd
+from z4sql.server.services.leasing import apply_settlements
+from z4sql.server.services.watch_responses import MAX_CONCURRENT_WRITES, WatchResponses
 from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS, estimate_cost_us
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

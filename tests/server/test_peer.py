@@ -12,13 +12,13 @@ import pytest
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
 from tests.waiting import HANG_TIMEOUT_S
-from z4sql.cluster.member_reports import MemberReports
-from z4sql.cluster.peer_state import PeerState
-from z4sql.rpc.health import Health
+from z4sql.server.cluster.member_reports import MemberReports
+from z4sql.server.cluster.peer_state import PeerState
 from z4sql.server.config import load
 from z4sql.server.metrics_publisher import MetricsPublisher
 from z4sql.server.peer import UnusableSettingError, _check_directories
-from z4sql.web.cluster_history import ClusterHistory
+from z4sql.server.rpc.health import Health
+from z4sql.server.web.cluster_history import ClusterHistory
 
 
 def build_partial(kind: Any, **parts: object) -> Any:
@@ -70,9 +70,9 @@ async def test_background_loops_continue_after_an_error(
     }
     for module in (
         "z4sql.server.metrics_publisher",
-        "z4sql.rpc.health",
-        "z4sql.cluster.member_reports",
-        "z4sql.web.cluster_history",
+        "z4sql.server.rpc.health",
+        "z4sql.server.cluster.member_reports",
+        "z4sql.server.web.cluster_history",
     ):
         monkeypatch.setattr(f"{module}._POLL_S", 0.001)
     polling = asyncio.create_task(running[kind]())

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.system
 DAY = "day=2026-01-01"
 SECRET_URL = "s3://KEY:SE/CRET@bucket/x?region=eu&X-Amz-Signature=CRET"
 WITHOUT_VALIDATION = """
-from z4sql.services import archives
+from z4sql.server.services import archives
 
 archives.is_partial_file = lambda namespace, name: True
 archives.strip_credentials = lambda location: location

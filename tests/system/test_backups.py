@@ -28,13 +28,13 @@ from tests.system.support.backups import restored
 from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
-from z4sql.backup.format import BackupInfo, write_backup
-from z4sql.backup.record import RECORD_KEY
-from z4sql.backup.restore import RecoveryError, Survivor, find_live_members, restore
 from z4sql.cli.cluster import backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
-from z4sql.cluster.shards import KEYS
+from z4sql.server.backup.format import BackupInfo, write_backup
+from z4sql.server.backup.record import RECORD_KEY
+from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_members, restore
+from z4sql.server.cluster.shards import KEYS
 from z4sql.versions import NEWEST, OLDEST, RELEASE, RELEASES
 
 pytestmark = pytest.mark.system

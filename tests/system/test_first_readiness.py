@@ -16,9 +16,9 @@ from tests.ports import free_address
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import Client
-from z4sql.cluster.peer_state import PeerState
-from z4sql.cluster.shards import NAMES, REGISTRY
-from z4sql.rpc.health import Health
+from z4sql.server.cluster.peer_state import PeerState
+from z4sql.server.cluster.shards import NAMES, REGISTRY
+from z4sql.server.rpc.health import Health
 
 pytestmark = [pytest.mark.system, pytest.mark.failover]
 
@@ -81,7 +81,7 @@ async def test_peer_stops_waiting_for_a_newcomer_that_never_joins(
         while "catching up" in (reason := await patient.check_ready()):
             pass
         assert reason.partition(". ")[0] == "joining: peer2 has not finished joining the shard tasks"
-        monkeypatch.setattr("z4sql.rpc.health._SHARDS_TIMEOUT_S", 0.0)
+        monkeypatch.setattr("z4sql.server.rpc.health._SHARDS_TIMEOUT_S", 0.0)
         while "catching up" in (reason := await impatient.check_ready()):
             pass
         assert not reason

@@ -35,9 +35,9 @@ FAULTS = (*STATES, "frozen")
 SERVER = """
 import asyncio, os, sys
 from z4sql.cli import z4
-import raftcore, z4sql.rpc.health
+import raftcore, z4sql.server.rpc.health
 
-z4sql.rpc.health._LOG_INTERVAL_S = 1
+z4sql.server.rpc.health._LOG_INTERVAL_S = 1
 if os.environ["Z4_PEER_ID"] == "peer6":
     raftcore.Host.start = lambda *_: asyncio.Event().wait()
 z4.main(sys.argv[1:])

@@ -11,7 +11,7 @@ from typing import Any
 import pymysql
 import pytest
 
-from tests.diagnostics.brevity import check_brevity
+from tests.server.diagnostics.brevity import check_brevity
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.cli.z4t import main

@@ -17,7 +17,7 @@ from tests.client.breaking_proxy import BreakingProxy
 from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.client import AsyncClient
-from z4sql.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
+from z4sql.server.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.system,

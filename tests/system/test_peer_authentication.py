@@ -18,10 +18,10 @@ from structlog.testing import capture_logs
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import AccessFileError, new_token, token_hash
-from z4sql.backup.restore import RecoveryError, Survivor, find_live_members
 from z4sql.cli import z4, z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.proto import z4_pb2 as pb
+from z4sql.server.backup.restore import RecoveryError, Survivor, find_live_members
 from z4sql.server.config import load
 from z4sql.server.security import Security
 

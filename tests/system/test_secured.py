@@ -21,7 +21,7 @@ import pymysql
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from tests.delivery.streams import Stream
+from tests.server.delivery.streams import Stream
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash

@@ -26,9 +26,9 @@ from tests.system.support.peers import FaultyCluster, FaultyPeer, needs_root
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.client import Client, NewTask, Overloaded, Z4Error
-from z4sql.cluster.disks import default_reserve
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.errors import CallError
+from z4sql.server.cluster.disks import default_reserve
+from z4sql.server.rpc.errors import CallError
 
 pytestmark = [pytest.mark.system, pytest.mark.failover]
 

@@ -32,9 +32,9 @@ from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.system.support.standby_app import remind
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.app import App
-from z4sql.backup.restore import create_single_peer_cluster
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Client, NotFound, Z4Error
+from z4sql.server.backup.restore import create_single_peer_cluster
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.machine import TaskMachine
 

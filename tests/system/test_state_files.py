@@ -21,9 +21,9 @@ from tests.system.support.acknowledged import NAMESPACE, Writer
 from tests.system.support.disks import flip_byte
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of, readiness
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from z4sql.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.cli import z4, z4t
 from z4sql.client import Client, NewTask
+from z4sql.server.backup.format import BackupInfo, StateFile, write_backup
 from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = [pytest.mark.system, pytest.mark.failover]

@@ -22,7 +22,7 @@ from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
-from z4sql.rpc.forwarding import Dialer
+from z4sql.server.rpc.forwarding import Dialer
 
 pytestmark = pytest.mark.system
 

@@ -26,14 +26,14 @@ from opentelemetry import trace
 
 from tests.cli.runner import run_cli
 from tests.contrib.shop_workers import run_worker
-from tests.diagnostics.brevity import check_brevity
 from tests.documents.troubleshooting import SEARCH, STATEMENTS
+from tests.server.diagnostics.brevity import check_brevity
 from tests.system.support.backups import restored
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, change_reason
-from z4sql.diagnostics.alerts import MIN_FAILING_TASKS
+from z4sql.server.diagnostics.alerts import MIN_FAILING_TASKS
 
 pytestmark = pytest.mark.system
 

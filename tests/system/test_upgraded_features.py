@@ -20,13 +20,13 @@ import pytest
 
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
+from tests.server.web.sql_queries import query
 from tests.system.support.backups import restored
 from tests.system.support.long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.system.support.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
 from tests.system.support.typed_load import TypedLoad
 from tests.waiting import HANG_TIMEOUT_S, wait_for
-from tests.web.sql_queries import query
 from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.client import (

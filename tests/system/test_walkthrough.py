@@ -20,10 +20,10 @@ from tests.cli.runner import run_cli
 from tests.metrics import sample_metrics
 from tests.system.support.peers import info_of
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, wait_for
-from z4sql.backup.format import read_backup
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client, OutcomeUnknown, Unavailable
 from z4sql.proto import z4_pb2 as pb
+from z4sql.server.backup.format import read_backup
 from z4sql.versions import NEWEST, RELEASE
 
 pytestmark = pytest.mark.system

@@ -3,8 +3,8 @@
 ``docs/how-to/extend-z4.md`` describes how to add an RPC.
 
 The declarations are plain data, so the client and the CLI can import them without importing the server or
-protobuf. `z4sql.rpc.methods`, `z4sql.rpc.auth` and `z4sql.rpc.audit_log` enforce the declarations, and
-``tests/proto/test_rpcs.py`` fails if they disagree with the protobuf descriptors.
+protobuf. `z4sql.server.rpc.methods`, `z4sql.server.rpc.auth` and `z4sql.server.rpc.audit_log` enforce the
+declarations, and ``tests/proto/test_rpcs.py`` fails if they disagree with the protobuf descriptors.
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ class Declaration:
         first_message_only: True if only the first message of a stream determines which namespaces or keys the
             call accesses.
         audit: The action name to write to the audit log, or None if the call is not audited automatically.
-            `z4sql.rpc.audit_events` can refine the name and add details. The RPCs that create tasks write
-            their own audit events.
+            `z4sql.server.rpc.audit_events` can refine the name and add details. The RPCs that create tasks
+            write their own audit events.
         audit_aggregated: True if the calls made within one second are combined into one audit event. This is
             for RPCs that programs call frequently.
-        redacted: True if `z4sql.rpc.redaction` removes sensitive fields from the response for some callers.
-            Normally, the fields are removed if the caller lacks the ``read`` role. If the RPC itself requires
-            ``read``, the fields are removed unless the caller can read all namespaces.
+        redacted: True if `z4sql.server.rpc.redaction` removes sensitive fields from the response for some
+            callers. Normally, the fields are removed if the caller lacks the ``read`` role. If the RPC itself
+            requires ``read``, the fields are removed unless the caller can read all namespaces.
         leader_only: True if a follower forwards the unary call to the leader instead of running its handler.
         timeout_s: The timeout of a forwarded call whose client set no deadline. None means no limit, for a
             call that the leader itself fails if it makes no progress.

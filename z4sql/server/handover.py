@@ -6,9 +6,9 @@ from collections.abc import Collection
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from raftcore import ShardId
-from z4sql.cluster.member_reports import MemberReports
-from z4sql.cluster.shards import TASKS
-from z4sql.delivery.dispatcher import Dispatcher
+from z4sql.server.cluster.member_reports import MemberReports
+from z4sql.server.cluster.shards import TASKS
+from z4sql.server.delivery.dispatcher import Dispatcher
 
 
 class PeerHandover:

@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from z4sql.delivery.dispatcher import Dispatcher
-from z4sql.diagnostics.alerts import describe_cause
 from z4sql.fairness.time_slices import TimeSliced
-from z4sql.rpc.methods import require_open
-from z4sql.services.context import ServiceContext
+from z4sql.server.delivery.dispatcher import Dispatcher
+from z4sql.server.diagnostics.alerts import describe_cause
+from z4sql.server.rpc.methods import require_open
+from z4sql.server.services.context import ServiceContext
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.history import format_time_us

@@ -16,9 +16,9 @@ import uvloop
 from h2rpc.sockets import raise_open_file_limit
 from raftcore import FORMATION_WAIT_S, HostClocks, StorageError
 from z4sql.access.users import AccessFileError
-from z4sql.backup.restore import describe_remedy
 from z4sql.runtime.logging import configure_logging, set_log_level
 from z4sql.runtime.tuning import tune_memory
+from z4sql.server.backup.restore import describe_remedy
 from z4sql.server.config import ConfigError, Settings, unknown_variables
 from z4sql.server.peer import Peer, UnusableSettingError
 

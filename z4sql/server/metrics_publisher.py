@@ -13,9 +13,9 @@ import structlog
 
 from raftcore import RaftError, StorageError, directory_bytes
 from raftcore.kv.machine import KvMachine
-from z4sql.backup.record import RECORD_KEY, parse_record
-from z4sql.cluster.shards import KEYS
 from z4sql.runtime.memory import RELEASE_INTERVAL_S, measure_memory, release_unused_memory
+from z4sql.server.backup.record import RECORD_KEY, parse_record
+from z4sql.server.cluster.shards import KEYS
 from z4sql.server.security import Security
 from z4sql.server.wiring import ClusterComponents
 

@@ -24,7 +24,7 @@ class PeerTrust:
         """Exchange certificates with all members whenever the members or this peer's certificate change.
 
         Followers rarely connect to each other's peer port, but each needs the current certificates of the
-        others to call their service ports; see `z4sql.rpc.forwarding.Dialer`.
+        others to call their service ports; see `z4sql.server.rpc.forwarding.Dialer`.
         """
         tls, certificates = self._settings.tls, self._host.authenticator.certificates
         previous: object = None

@@ -13,9 +13,9 @@ from h2rpc.certificates import describe_validity_problem
 from h2rpc.listener import ALPN
 from z4sql.access.tls import TlsFiles, client_contexts, server_context
 from z4sql.access.users import AccessFileError, UserStore
-from z4sql.rpc.auth import Guard
-from z4sql.rpc.forwarding import Dialer
 from z4sql.server.config import PREFIX, Settings
+from z4sql.server.rpc.auth import Guard
+from z4sql.server.rpc.forwarding import Dialer
 
 _log = structlog.get_logger()
 

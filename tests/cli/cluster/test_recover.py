@@ -15,7 +15,7 @@ from raftcore.host.replicas import FIRST_NODE, form_cluster
 from raftcore.host.states import state_directory
 from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
-from z4sql.cluster.shards import TASKS
+from z4sql.server.cluster.shards import TASKS
 from z4sql.tasks.machine import TaskMachine
 
 

@@ -19,7 +19,7 @@ from tests.deploy.kubernetes.prometheus import run_prometheus
 from tests.deploy.kubernetes.release import ADMIN, UPGRADE, Load, Release, find_block
 from tests.documents.pages import DOCS
 from tests.waiting import wait_for
-from z4sql.backup.record import RECORD_KEY
+from z4sql.server.backup.record import RECORD_KEY
 
 CONTEXT = os.environ.get("KUBERNETES_TEST_CONTEXT", "")
 pytestmark = [pytest.mark.client, pytest.mark.skipif(not CONTEXT, reason="needs `make test-kubernetes`")]

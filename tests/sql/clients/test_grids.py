@@ -27,8 +27,8 @@ import pymysql
 import pytest
 from playwright.sync_api import Browser, Locator, Page, Response, expect, sync_playwright
 
+from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS
 from tests.waiting import wait_for
-from tests.web.console.browser import CHROMIUM, TIMEOUT_MS
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import current_attempt

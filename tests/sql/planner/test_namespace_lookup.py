@@ -27,7 +27,7 @@ from z4sql.mysql.errors import SqlError, Unbounded
 from z4sql.mysql.result import ResultSet
 from z4sql.mysql.statements.frontend import Front
 from z4sql.mysql.wire.connections import ConnectionRegistry
-from z4sql.rpc.health import Readiness
+from z4sql.server.rpc.health import Readiness
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.z4_tables import CHANGES, MEMBERS
 from z4sql.sql.executor.constants import Evaluation

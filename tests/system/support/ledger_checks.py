@@ -79,7 +79,7 @@ from tests.system.support.ledger import (
     Outcome,
     Step,
 )
-from z4sql.delivery.queues.levels import LOW_PRIORITY_INTERVAL
+from z4sql.server.delivery.queues.levels import LOW_PRIORITY_INTERVAL
 from z4sql.tasks.formats.events import MAX_EVENTS
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 

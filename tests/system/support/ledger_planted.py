@@ -13,13 +13,13 @@ from functools import partialmethod
 from itertools import count
 from typing import Any
 
-from z4sql.delivery.consumers.consumer import Consumer, Delivery
-from z4sql.delivery.leases.attempts import AttemptMonitor
-from z4sql.delivery.leases.leases import LeaseTable, TaskLease
-from z4sql.delivery.leases.settlements import SettleCallback, SettlementBatcher
-from z4sql.delivery.maintenance.retention import Retention
-from z4sql.delivery.maintenance.scheduler import Scheduler, _DueSchedule
-from z4sql.delivery.queues.due_queue import DueQueue, DueQueues
+from z4sql.server.delivery.consumers.consumer import Consumer, Delivery
+from z4sql.server.delivery.leases.attempts import AttemptMonitor
+from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease
+from z4sql.server.delivery.leases.settlements import SettleCallback, SettlementBatcher
+from z4sql.server.delivery.maintenance.retention import Retention
+from z4sql.server.delivery.maintenance.scheduler import Scheduler, _DueSchedule
+from z4sql.server.delivery.queues.due_queue import DueQueue, DueQueues
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands.builder import CommandBuilder

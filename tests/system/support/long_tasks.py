@@ -13,7 +13,7 @@ from urllib.request import Request, urlopen
 from tests.system.support.peers import FaultyPeer
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Task, Worker
-from z4sql.cluster.shards import TASKS
+from z4sql.server.cluster.shards import TASKS
 
 LEASE_S = 600
 

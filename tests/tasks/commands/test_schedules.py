@@ -14,7 +14,7 @@ from cronsim import CronSim
 
 from tests.tasks.audit import audit
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.services.schedules import check_intent
+from z4sql.server.services.schedules import check_intent
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.calendar import Calendar
 from z4sql.tasks.commands.lifecycle import LifecycleCommands

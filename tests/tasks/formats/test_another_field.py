@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[3]
 TESTS = (
     "tests/tasks/transitions/test_lifecycle.py",
     "tests/tasks/test_audit.py",
-    "tests/rpc/test_messages_deliveries.py",
+    "tests/server/rpc/test_messages_deliveries.py",
     "tests/sql/scan/test_tasks.py::test_scan_returns_every_column_of_a_new_task",
     "tests/sql/scan/test_tasks.py::test_variable_length_record_fields_are_decoded_separately",
     "tests/sql/scan/test_tasks.py::test_a_moved_task_keeps_its_id_and_is_found_by_it",

@@ -12,9 +12,9 @@ import pytest
 from tests.tasks.audit import audit
 from tests.tasks.life_history import NAMESPACES, History
 from tests.tasks.task_log import TaskLog, opened
-from z4sql.delivery.consumers.consumer import Delivery
 from z4sql.proto import z4_pb2
-from z4sql.rpc.messages import encode_task, task_message
+from z4sql.server.delivery.consumers.consumer import Delivery
+from z4sql.server.rpc.messages import encode_task, task_message
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import QuotaExceeded

@@ -18,8 +18,8 @@ from z4sql.cli.base.parser import Commands, add_command
 from z4sql.proto.rpcs import Rpc
 
 if TYPE_CHECKING:
-    from z4sql.backup.format import BackupInfo, StateFile
     from z4sql.proto import z4_pb2 as pb
+    from z4sql.server.backup.format import BackupInfo, StateFile
 
 
 _HEALTH_TIMEOUTS_S: Final = (1, 1, 1, 1, 2, 2, 2, 4, 4, 8)
@@ -48,7 +48,7 @@ def add(commands: Commands) -> None:
 
 
 def _backup(options: argparse.Namespace) -> None:
-    from z4sql.backup.format import InvalidBackup
+    from z4sql.server.backup.format import InvalidBackup
 
     match options.words:
         case ["verify", _] if options.record:
@@ -69,7 +69,7 @@ def _backup(options: argparse.Namespace) -> None:
 
 
 def _verify_file(file: str) -> BackupInfo:
-    from z4sql.backup.restore import verify_backup
+    from z4sql.server.backup.restore import verify_backup
 
     with _input_path(file).open("rb") as source:
         return verify_backup(source)
@@ -89,7 +89,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
     from z4sql.client.connections.http_connection import run_blocking
     from z4sql.client.errors import Code
     from z4sql.client.transports.grpc import decode_failure
-    from z4sql.rpc.errors import SHARD_MISSING
+    from z4sql.server.rpc.errors import SHARD_MISSING
 
     # Data written to a pipe cannot be discarded, so only a regular file allows retries.
     can_restart = file != "-" and (Path(file).is_file() or not Path(file).exists())
@@ -120,8 +120,8 @@ def _save(options: argparse.Namespace, file: str) -> None:
 
 
 def _record(options: argparse.Namespace, info: BackupInfo) -> None:
-    from z4sql.backup.record import RECORD_KEY
     from z4sql.client import Z4Error
+    from z4sql.server.backup.record import RECORD_KEY
 
     client = connect(options)
     try:
@@ -136,8 +136,8 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     Warn if the peer knows no leader. It may have been partitioned for a long time, and a cron job that
     retains only the newest files would replace good backups with stale ones.
     """
-    from z4sql.backup.format import BackupInfo, write_backup
     from z4sql.proto import z4_pb2 as pb
+    from z4sql.server.backup.format import BackupInfo, write_backup
 
     peer, cluster = probe_endpoints(options)
     access = read_access(options)
@@ -192,7 +192,7 @@ def _dial(options: argparse.Namespace, address: str, cluster: pb.ClusterInfo | N
 
 def _iter_files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
     """Yield the files in a backup stream. The caller must read each file fully before the next."""
-    from z4sql.backup.format import StateFile
+    from z4sql.server.backup.format import StateFile
 
     def content(size_bytes: int) -> Iterator[bytes]:
         while size_bytes > 0:
@@ -232,10 +232,10 @@ def add_restore_flags(parser: argparse.ArgumentParser) -> None:
 
 def restore(options: argparse.Namespace) -> None:
     """Run ``z4 restore``, which fills empty data directories from a backup."""
-    from z4sql.backup.format import InvalidBackup
-    from z4sql.backup.restore import RecoveryError, preserve_ownership
-    from z4sql.backup.restore import restore as restored
     from z4sql.server import config
+    from z4sql.server.backup.format import InvalidBackup
+    from z4sql.server.backup.restore import RecoveryError, preserve_ownership
+    from z4sql.server.backup.restore import restore as restored
 
     try:
         state_dir, log_dir = config.data_directories(vars(options), os.environ)
@@ -281,14 +281,14 @@ def recover(options: argparse.Namespace) -> None:
     import asyncio
 
     from z4sql.access.users import AccessFileError
-    from z4sql.backup.restore import (
+    from z4sql.server import config
+    from z4sql.server.backup.restore import (
         RecoveryError,
         create_single_peer_cluster,
         find_live_members,
         inspect_survivor,
         preserve_ownership,
     )
-    from z4sql.server import config
     from z4sql.server.security import Security
 
     try:

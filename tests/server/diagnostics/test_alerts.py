@@ -1,0 +1,88 @@
+"""Tests for the conditions that do and do not raise an alert."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from z4sql.server.diagnostics.alerts import (
+    ErrorGroup,
+    OverdueNamespace,
+    PeerHealth,
+    check_errors,
+    check_overdue,
+    check_peers,
+)
+
+NOW = datetime(2026, 3, 12, 14, 32, tzinfo=UTC)
+MINUTE = timedelta(minutes=1)
+
+
+ERROR = "connection to smtp3.example.com:587 refused"
+
+
+def group(tasks: int, dead: int = 0, recently_dead: int = 0, *namespaces: str) -> ErrorGroup:
+    since = NOW - 24 * MINUTE
+    return ErrorGroup(
+        "0123456789abcdef", ERROR, namespaces or ("mail",), tasks, dead, recently_dead, since, NOW
+    )
+
+
+def test_tasks_overdue_for_a_minute_raise_alert_with_cause() -> None:
+    def message(age: timedelta, consumers: int | None, credit: int = 0) -> list[str]:
+        return [
+            one.text
+            for one in check_overdue([OverdueNamespace("payouts", 37, NOW - age, consumers, credit)], NOW)
+        ]
+
+    assert message(41 * MINUTE, 0) == ["has no consumer: 37 tasks are overdue, the oldest by 41 min"]
+    assert "has no consumer with free capacity" in message(41 * MINUTE, 2)[0]
+    assert "has a backlog" in message(41 * MINUTE, 2, credit=5)[0]
+    assert "has overdue tasks" in message(41 * MINUTE, None)[0]
+    assert message(MINUTE / 2, 0) == []
+    (many,) = check_overdue(
+        [OverdueNamespace("payouts", 1_000, NOW - 41 * MINUTE, 0, 0, is_counted=False)], NOW
+    )
+    assert many.text.startswith("has no consumer: more than 1,000 tasks are overdue")
+
+
+def test_error_alert_requires_ten_tasks_and_a_fifth_of_attempts() -> None:
+    assert not check_errors([group(9)], {})
+    (found,) = check_errors([group(1284)], {"mail": 6000})
+    assert found.text == "has been failing since 2026-03-12T14:08:00Z: 1,284 tasks are waiting for a retry"
+    assert found.search == {
+        "ns": "mail",
+        "from": "-6h",
+        "to": "+6h",
+        "state": "failing",
+        "fingerprint": "0123456789abcdef",
+    }
+    assert not check_errors([group(1284)], {"mail": 7000}), "most attempts succeed"
+    (found,) = check_errors([group(20, 20, 12, "a,b", "c")], {})
+    assert (found.kind, found.about) == ("dead", "a,b and 1 more")
+    assert found.search is not None and found.search["ns"] == "a%2Cb,c"
+
+
+def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
+    names = {"a", "b", "c"}
+
+    def message(*peers: PeerHealth) -> list[str]:
+        return [one.text for one in check_peers(peers, names, NOW)]
+
+    healthy = [PeerHealth(name, None, 5 * 10**9, False, NOW + timedelta(days=90)) for name in "abc"]
+    unresponsive = PeerHealth("c", NOW - MINUTE)
+    assert message(*healthy) == []
+    assert message(healthy[0], healthy[1], unresponsive) == [
+        "has been unreachable since 2026-03-12T14:31:00Z: one more failure would lose quorum"
+    ]
+    assert "quorum is lost" in message(healthy[0], PeerHealth("b", NOW), unresponsive)[0]
+    assert message(PeerHealth("a", None, 9 * 10**7, disk_low=True)) == [
+        "has only 90 MB of free disk space: free up space, or purge finished tasks"
+    ]
+    assert message(PeerHealth("a", clock_ahead=timedelta(hours=-2))) == [
+        "has a clock 2 h behind cluster time: check NTP"
+    ]
+    assert message(PeerHealth("a", clock_ahead=timedelta(milliseconds=-57))) == []
+    assert (
+        "certificate that expires"
+        in message(PeerHealth("a", certificate_expires_at=NOW + timedelta(days=13)))[0]
+    )

@@ -1,0 +1,87 @@
+"""Tests each condition of the alerts for expired tasks, dead hooks and paused keys, without a peer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.access.users import Grant
+from z4sql.server.diagnostics.alerts import Alert
+from z4sql.server.diagnostics.checks import Activity, Workload, compute_alerts
+from z4sql.server.diagnostics.namespaces import FirstDueCache, read_namespaces
+from z4sql.server.diagnostics.wording import format_time
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.formats.model import NewTask, id_key
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
+from z4sql.times import to_datetime
+
+HOUR_US = 3_600_000_000
+
+
+class State:
+    def __init__(self, path: Path) -> None:
+        self.log, self._machine = TaskLog(), opened(path)
+        self._commands = LifecycleCommands(self.log.builder)
+
+    def execute(self, command: bytes) -> bytes:
+        return self.log.execute_command(self._machine, command)
+
+    def create(self, task: NewTask, count: int = 1) -> list[bytes]:
+        return [id_key(task.namespace, one) for one in self.log.create(self._machine, [task] * count).ids]
+
+    def expire(self, namespace: str, count: int) -> None:
+        keys = self.create(NewTask(namespace, expire_at_us=self.log.now_us + 1), count)
+        self.log.now_us += 1
+        self.execute(self._commands.retire([], keys))
+
+    def kill(self, namespace: str, count: int) -> None:
+        for key in self.create(NewTask(namespace), count):
+            lease = self._commands.lease("w", self.log.now_us, [Due(key, self.log.now_us, 0, None)])
+            (token,) = lease_outcome(self.execute(lease))
+            self.execute(self._commands.settle([Settlement(key, token, SettleKind.DEAD)]))
+
+    def list_alerts(self, pattern: str = "*") -> list[Alert]:
+        reader, grant, now = TaskReader(self._machine.store), Grant((pattern,)), to_datetime(self.log.now_us)
+        workload = Workload(now, read_namespaces(reader, grant, now, FirstDueCache()), [], None, False)
+        return compute_alerts(reader, grant, workload, Activity([], {}, []))[0]
+
+
+def test_losses_are_reported_largest_first_and_only_if_granted(tmp_path: Path) -> None:
+    state = State(tmp_path)
+    state.kill("a", 9)
+    state.create(NewTask("b.on_dead"), 9)
+    state.kill("a.on_dead", 2)
+    state.expire("a", 1)
+    state.expire("b", 3)
+    found = [(alert.kind, alert.about, alert.tasks) for alert in state.list_alerts()]
+    assert found == [("expired", "b", 3), ("dead", "a.on_dead", 2), ("expired", "a", 1)]
+    assert [alert.about for alert in state.list_alerts("a")] == ["a"]
+
+
+def test_expiries_are_reported_for_a_day_from_the_earliest_one(tmp_path: Path) -> None:
+    state = State(tmp_path)
+    state.expire("n", 1)
+    first_at = format_time(to_datetime(state.log.now_us))
+    state.log.now_us += 23 * HOUR_US
+    state.expire("n", 2)
+    (alert,) = state.list_alerts()
+    assert f"3 tasks expire since {first_at}" in alert.text
+    for hours, counts in ((2, [2]), (23, [])):
+        state.log.now_us += hours * HOUR_US
+        assert [alert.tasks for alert in state.list_alerts()] == counts
+
+
+def test_alert_names_the_paused_key_with_the_oldest_task_after_a_day(tmp_path: Path) -> None:
+    state = State(tmp_path)
+    for key, max_concurrency in (("limited", 1), ("m", 0), ("z", 0), ("a", 0), ("recent", 0)):
+        state.execute(state.log.builder.set_limit("n", key, max_concurrency=max_concurrency))
+        state.create(NewTask("n", limit_key=key))
+        state.log.now_us += 2 * HOUR_US
+    state.log.now_us += 15 * HOUR_US
+    assert not state.list_alerts()
+    state.log.now_us += 6 * HOUR_US
+    (alert,) = state.list_alerts()
+    assert "limit key 'm', and 2 other such keys" in alert.text

@@ -1,0 +1,238 @@
+"""Tests that a write that the leader may have applied is never reported as "not executed"."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
+
+import grpc
+import pytest
+from grpc import StatusCode
+
+from tests.server.rpc.fake_leadership import FakeLeadership, forwarding_to
+from tests.server.services.contexts import build_context
+from tests.waiting import HANG_TIMEOUT_S
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
+from z4sql.server.rpc.forwarding import leadership_moved
+from z4sql.server.rpc.methods import LocalCall
+from z4sql.server.services.change_tasks import TaskChanges
+from z4sql.server.services.creation.forwarder import Forwarder
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.transitions.changes import RangeChangeResult, range_result
+from z4sql.versions import NEWEST
+
+Lead = Callable[[bytes], Awaitable[bytes]]
+
+
+async def start_closing_server() -> asyncio.Server:
+    """Start a server that accepts a call and then closes the connection."""
+
+    async def take(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Send an empty HTTP/2 SETTINGS frame. The client sends its call after its own settings.
+        writer.write(b"\0\0\0\4\0\0\0\0\0")
+        while b"z4.Collection" not in await reader.read(1 << 16):
+            pass
+        writer.close()
+
+    return await asyncio.start_server(take, "127.0.0.1", 0)
+
+
+def address_of(server: asyncio.Server) -> str:
+    return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+async def hang(_: bytes) -> bytes:
+    await asyncio.Event().wait()
+    return b""
+
+
+async def reject_without_leader(_: bytes) -> bytes:
+    raise no_leader()
+
+
+async def fail_with_unknown_outcome(_: bytes) -> bytes:
+    raise CallError(StatusCode.DEADLINE_EXCEEDED, "outcome unknown", reason=OUTCOME_UNKNOWN)
+
+
+async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> CallError:
+    forwarder = Forwarder(forwarding_to(known), lead)
+    with pytest.raises(CallError) as ended:
+        await forwarder.send(b"", 0.5, was_attempted=tried)
+    for channel in known.channels:
+        await channel.close()
+    return ended.value
+
+
+@pytest.mark.parametrize(
+    ("lead", "tried", "code"),
+    [
+        (reject_without_leader, False, StatusCode.UNAVAILABLE),
+        (reject_without_leader, True, StatusCode.DEADLINE_EXCEEDED),
+        (hang, False, StatusCode.DEADLINE_EXCEEDED),
+        (fail_with_unknown_outcome, False, StatusCode.DEADLINE_EXCEEDED),
+    ],
+)
+@pytest.mark.usefixtures("stall_free_clock")
+async def test_local_create_reports_unknown_outcome_only_if_it_may_have_applied(
+    lead: Lead, tried: bool, code: StatusCode
+) -> None:
+    error = await send(FakeLeadership(local=True), lead, tried=tried)
+    assert error.code is code
+    assert (error.reason == OUTCOME_UNKNOWN) == (code is StatusCode.DEADLINE_EXCEEDED)
+
+
+def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
+    assert asyncio.run(send(FakeLeadership(), hang)).code is StatusCode.UNAVAILABLE
+    leaderless = FakeLeadership("127.0.0.1:1")
+    assert asyncio.run(send(leaderless, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
+
+
+async def test_withdrawn_create_is_never_sent() -> None:
+    """A request to create a task is never forwarded if its caller gives up while there is no leader.
+
+    The other requests that were waiting for a leader are still forwarded.
+    """
+    sent: list[str] = []
+    ended: list[object] = []
+
+    async def lead(data: bytes) -> bytes:
+        tasks = pb.CreateTasksRequest.FromString(data).tasks
+        sent.extend(task.namespace for task in tasks)
+        return pb.CreateTasksResponse(results=[{"task_id": "x"} for _ in tasks]).SerializeToString()
+
+    known = FakeLeadership()
+    forwarder = Forwarder(forwarding_to(known), lead)
+    waiting = [
+        forwarder.add(pb.CreateTaskRequest(namespace=name).SerializeToString(), ended.append)
+        for name in ("early", "left", "stays")
+    ]
+    await asyncio.sleep(0)
+    assert waiting[1].withdraw()
+    known.local = True
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while len(ended) < 2:
+            await asyncio.sleep(0.01)
+    assert (sent, len(ended)) == (["early", "stays"], 2)
+    assert not waiting[0].withdraw(), "a request that was sent may have been applied"
+
+
+def test_create_outcome_is_unknown_when_connection_breaks() -> None:
+    async def run() -> CallError:
+        server = await start_closing_server()
+        async with server:
+            return await send(FakeLeadership(address_of(server)), hang)
+
+    error = asyncio.run(run())
+    assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN), error.message
+
+
+def test_change_outcome_is_unknown_when_connection_breaks() -> None:
+    async def run() -> None:
+        server = await start_closing_server()
+        async with server:
+            known = FakeLeadership(address_of(server))
+            with pytest.raises(CallError) as ended:
+                await forwarding_to(known).unary("/z4.Collection/ChangeTask", b"", LocalCall((), 1.0))
+            await known.channels[0].close()
+        assert (ended.value.code, ended.value.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("rpc", "timeout_s"), [(Rpc.CHANGE_TASK, 10), (Rpc.CHANGE_TASKS, 600)])
+async def test_forwarded_call_has_declared_timeout_and_names_the_leader(rpc: Rpc, timeout_s: float) -> None:
+    remaining_s: list[float] = []
+
+    async def change(_data: bytes, context: grpc.aio.ServicerContext) -> bytes:
+        remaining_s.append(context.time_remaining())
+        return b""
+
+    server = grpc.aio.server()
+    handlers = {rpc.rpartition("/")[2]: grpc.unary_unary_rpc_method_handler(change)}
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Collection", handlers),))
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    known = FakeLeadership(address)
+    await server.start()
+    response = await forwarding_to(known).forward(rpc, b"", LocalCall((), None))
+    await known.channels[0].close()
+    await server.stop(0)
+    assert response is not None and pb.ChangeTaskResponse.FromString(response).forwarded_to == address
+    assert timeout_s - 10 < remaining_s[0] < timeout_s * 1.1
+
+
+def test_forwarded_stream_is_unavailable_when_leader_aborts_during_write() -> None:
+    """A forwarded stream fails with UNAVAILABLE if the leader aborts it while the follower is writing to it.
+
+    In that case, gRPC reports INTERNAL and drops the leader's status. UNAVAILABLE tells the client to retry.
+    """
+
+    class EndlessSender(LocalCall):
+        async def read(self) -> bytes:
+            await asyncio.sleep(0)
+            return b"more"
+
+    async def reject(_: object, context: grpc.aio.ServicerContext) -> None:
+        await context.read()
+        await context.abort_with_status(leadership_moved().to_status())
+
+    async def run() -> None:
+        server = grpc.aio.server()
+        handlers = {"Consume": grpc.stream_stream_rpc_method_handler(reject)}
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("z4.Queue", handlers),))
+        known = FakeLeadership(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}")
+        await server.start()
+        reasons = set()
+        for _ in range(30):
+            with pytest.raises(CallError) as ended:
+                await forwarding_to(known).stream("/z4.Queue/Consume", EndlessSender((), None))  # type: ignore[arg-type]
+            assert ended.value.code is StatusCode.UNAVAILABLE, ended.value
+            reasons.add(ended.value.reason)
+        assert reasons <= {"LEADERSHIP_MOVED", "LEADER_LOST"}
+        await known.channels[0].close()
+        await server.stop(0)
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize("steps", [0, 1, 3])
+def test_interrupted_range_change_reports_number_of_changed_tasks(steps: int) -> None:
+    class FailingForwarding:
+        """A fake forwarding layer that applies ``steps`` commands and then loses leadership."""
+
+        left = steps
+
+        async def unary(self, *_: object, **__: object) -> None:
+            return None
+
+        async def execute_change(self, make: Callable[[], bytes], *_: object, **__: object) -> bytes:
+            make()
+            if not self.left:
+                raise no_leader()
+            self.left -= 1
+            return range_result(RangeChangeResult(1000, 1000, b"\1n" + bytes(16)))
+
+    async def run() -> CallError:
+        removed: list[tuple[str, str, int]] = []
+        changing = TaskChanges(
+            build_context(
+                forwarding=FailingForwarding(),
+                builder=CommandBuilder(lambda: 1, lambda: 0, lambda: NEWEST),
+                reader=SimpleNamespace(count_fitting=lambda *_: 1000),
+                metrics=SimpleNamespace(record_removed=lambda *one: removed.append(one)),
+            )
+        )
+        request = pb.ChangeTasksRequest(namespace="n", change="purge", all_tasks=True)
+        with pytest.raises(CallError) as ended:
+            await changing.change_tasks(request, LocalCall((), 1.0))
+        assert sum(count for _, _, count in removed) == steps * 1000
+        return ended.value
+
+    error = asyncio.run(run())
+    if steps:
+        assert (error.code, error.reason) == (StatusCode.DEADLINE_EXCEEDED, OUTCOME_UNKNOWN)
+        assert f"{steps * 1000} tasks" in error.message and "nothing" not in error.message
+    else:
+        assert error.code is StatusCode.UNAVAILABLE

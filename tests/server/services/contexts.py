@@ -1,0 +1,25 @@
+"""Builds a `ServiceContext` for tests that run one service without a peer."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from types import SimpleNamespace
+from typing import Any
+
+from z4sql.fairness.bulk_turns import BulkTurns
+from z4sql.server.services.context import ServiceContext
+
+
+def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> ServiceContext:
+    """Return a `ServiceContext` for testing a service without a peer.
+
+    `components` sets fields of the context. By default, the context reads tasks through `reader`, its clock
+    always returns `now_us`, and its disk space check always passes. All other fields are None.
+    """
+    defaults: dict[str, Any] = dict.fromkeys(field.name for field in fields(ServiceContext)) | {
+        "state": SimpleNamespace(reader=lambda: reader, store=lambda: None, offset_us=lambda: 0),
+        "bulk_turns": BulkTurns(),
+        "clock": SimpleNamespace(now_us=lambda: now_us),
+        "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),
+    }
+    return ServiceContext(**defaults | components)

@@ -1,0 +1,117 @@
+"""Runs bulk changes against the real state machine, while other writes precede each of their commands."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from tests.api_errors import raises_api_error
+from tests.server.delivery.world import World
+from tests.server.services.contexts import build_context
+from z4sql.proto import z4_pb2 as pb
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.methods import LocalCall
+from z4sql.server.services import change_tasks, metadata_search
+from z4sql.tasks.formats import runs
+from z4sql.tasks.formats.model import NewTask, id_key
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading import reader
+from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+
+ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
+
+
+@pytest.fixture
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+    monkeypatch.setattr(change_tasks, "_PART_S", 0)
+    monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 2)
+    monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
+    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(runs, "RUN_SLOTS", 16)
+    world = World(tmp_path, 1)
+    world.log_delay_s = (0, 0)
+    yield world
+    await world.dispatcher.close()
+    world.machine.close()
+
+
+async def change_all(world: World, interfere: Callable[[], Awaitable[object]], **fields: Any) -> int:
+    """Send each part of a bulk change to a new service, as after a change of the leader."""
+
+    async def execute(build: Callable[[], bytes], *_: object) -> object:
+        await interfere()
+        return await world.execute_command(build())
+
+    forwarding = SimpleNamespace(execute_change=execute, catch_up=lambda _: asyncio.sleep(0))
+    context = build_context(
+        reader=world.reader, builder=world.builder, forwarding=forwarding, metrics=world.observed
+    )
+    request, count = pb.ChangeTasksRequest(namespace="n", allow_partial=True, **fields), 0
+    while True:
+        response = await change_tasks.TaskChanges(context).change_tasks(request, LocalCall((), None))
+        count, request.page_token = count + response.changed, response.next_page_token
+        if not request.page_token:
+            return count
+        await interfere()
+
+
+async def move(world: World, *ids: str) -> None:
+    """Move tasks to random times before or after their original ones."""
+    times_us = {task_id: world.clock_us() + random.randint(-(10**12), 10**12) for task_id in ids}
+    await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
+
+
+@pytest.mark.parametrize("path", ["ids", "scan", "index"])
+async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: World, path: str) -> None:
+    if path == "index":
+        await world.execute_command(world.builder.start_index(b"secret"))
+        world.reader.search_ids = lambda *_: pytest.fail("the change must not scan")
+    others = [BOB, {"customer": "Ada"}, {"friend": "ada"}, {'x"customer': "ada"}]
+    ids = await world.create([NewTask("n", metadata) for metadata in (ADA, *others)] * 12)
+    selection = {"task_ids": ids[::5]} if path == "ids" else {"metadata": ADA}
+    # Unlike a cancellation, the first two changes would count a task that is visited twice.
+    for fields in ({"change": "purge", "dry_run": True}, {"change": "run_now"}, {"change": "cancel"}):
+        assert await change_all(world, lambda: move(world, *ids[::2]), **selection, **fields) == 12
+    assert [one for one in ids if world.reader.get("n", one).state is State.CANCELED] == ids[::5]
+
+
+@pytest.mark.parametrize("field", ["states", "metadata", "task_name"])
+async def test_task_that_stops_matching_before_its_change_is_not_purged(world: World, field: str) -> None:
+    ids = await world.create([NewTask("n", ADA | {"task": "send"})] * 2)
+    kind = ChangeKind.CANCEL if field == "states" else ChangeKind.UPDATE
+    command = world.commands.change_task(TaskChange(id_key("n", ids[0]), kind, metadata=BOB))
+    selection = {
+        "states": {"task_ids": ids, "states": ["scheduled"]},
+        "metadata": {"metadata": ADA},
+        "task_name": {"task_ids": ids, "task_name": "send"},
+    }[field]
+    assert await change_all(world, lambda: world.execute_command(command), change="purge", **selection) == 1
+    assert [one for one in ids if world.reader.get("n", one)] == ids[:1]
+
+
+async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -> None:
+    await world.execute_command(world.builder.start_index(b"secret"))
+    ids = await world.create([NewTask("n", metadata, bytes(100_000)) for metadata in (ADA, ADA, BOB)])
+    candidates = await metadata_search.MetadataSearch(build_context(reader=world.reader)).find_candidates(
+        "n", ADA
+    )
+    await move(world, ids[0])
+    await world.change("n", ids[1], ChangeKind.REMOVE)
+    page = world.reader.page(
+        "n", 0, 1 << 62, limit=9, wanted=reader.TaskFilter(metadata=ADA), candidates=candidates
+    )
+    assert [(task.id, len(task.payload)) for task in page.tasks] == [(one, 100_000) for one in ids[:2]]
+
+
+async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:
+    ids = await world.create([NewTask("n")])
+    fields, moves = {"change": "cancel", "task_ids": ids, "task_name": "n"}, iter([ids] * 3)
+    with raises_api_error(CallError, "WRONG_ETAG"):
+        await change_all(world, lambda: move(world, *ids), **fields)
+    assert await change_all(world, lambda: move(world, *next(moves, ())), **fields) == 1

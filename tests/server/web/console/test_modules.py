@@ -1,0 +1,231 @@
+"""Tests for the console's input parsing, search and export modules, run in Node.js without a browser."""
+
+from __future__ import annotations
+
+import csv
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.node import NODE
+from tests.sql.service import create_service, run_query
+from tests.tasks.stores import add_tasks, open_machine
+from z4sql.mysql.binder.bind import bind
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.parser.grammar import parse
+from z4sql.sql.catalog.catalog import Z4Catalog
+from z4sql.sql.catalog.z4_tables import TASKS
+from z4sql.sql.planner.mistakes import find_mistakes
+from z4sql.sql.planner.planner import Planner
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
+
+pytestmark = [pytest.mark.system, pytest.mark.skipif(NODE is None, reason="Node.js 18 is not installed")]
+MODULES = Path(__file__).parents[4] / "z4sql" / "server" / "web" / "console"
+NOW = "2026-12-24T08:30:00Z"
+
+
+@pytest.fixture(scope="module")
+def module_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Copy the console's scripts to a folder in which Node.js loads them as ES modules."""
+    folder = tmp_path_factory.mktemp("modules")
+    for file in MODULES.glob("*.js"):
+        shutil.copy(file, folder)
+    (folder / "package.json").write_text('{"type": "module"}')
+    return folder
+
+
+def run_script(module_dir: Path, module: str, script: str, provided: object) -> object:
+    """Run the JavaScript function body ``script`` in Node.js, and return its result.
+
+    The script can access the exports of the file ``module`` through the variable ``module``, and the value
+    ``provided`` through the variable ``given``.
+    """
+    whole = f"""
+        Object.defineProperty(globalThis, "localStorage", {{ value: {{ getItem: () => null }} }});
+        const module = await import("./{module}");
+        const work = (given) => {{ {script} }};
+        process.stdout.write(JSON.stringify(await work({json.dumps(provided)})), () => process.exit());
+    """
+    command = [str(NODE), "--input-type=module", "--eval", whole]
+    done = subprocess.run(command, cwd=module_dir, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+TIMES = {
+    "+2h": "2026-12-24T10:30:00Z",
+    "-4h": "2026-12-24T04:30:00Z",
+    "2026-12-30 09:00": "2026-12-30T09:00:00Z",
+    "2026-12-30 9:00": "2026-12-30T09:00:00Z",
+    "2026-12-30T09:00:05.250+01:00": "2026-12-30T08:00:05.250Z",
+    "2026-12-30": "2026-12-30T00:00:00Z",
+    "18:00": "2026-12-24T18:00:00Z",
+    "9:15:30": "2026-12-24T09:15:30Z",
+}
+INVALID_TIMES = (
+    *("", "-", "Z", "9", "9:0", "tomorrow 9:00", "2 hours", "+1.5h", "+2w", "1h30m", "+1:30", "+01:00"),
+    *("30.12.2026", "12/30/2026", "2026-12-30 9 pm", "2026-12-30 25:00", "2026-02-30", "2026-13-01"),
+)
+
+
+def test_time_parser_accepts_valid_input_and_returns_null_otherwise(module_dir: Path) -> None:
+    wrong = f"""
+        const now = Date.parse("{NOW}");
+        return given.filter(([text, at]) => module.parseTimeInput(text, now) !== (at && Date.parse(at)));
+    """
+    assert (
+        run_script(module_dir, "times.js", wrong, [*TIMES.items(), *((text, None) for text in INVALID_TIMES)])
+        == []
+    )
+
+
+def test_axis_label_has_a_year_unless_it_is_the_current_one(module_dir: Path) -> None:
+    labels = f"""
+        Date.now = () => Date.parse("{NOW}");
+        return given.map((day) => module.formatDay(Date.parse(day)));
+    """
+    days = ["2025-12-31", "2026-12-31", "2027-12-31"]
+    assert run_script(module_dir, "times.js", labels, days) == ["2025-12-31", "12-31", "2027-12-31"]
+
+
+def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
+    formulas = ["=1+1", "+1+1", "@SUM(A1)", "-2+3+cmd|' /C calc'!A0", "-1-1", "\t=1+1", " =1", '-"x"']
+    harmless = ["-5", "-0.25", "-9007199254740993", "a=1", "Zürich", "", -5]
+    written = run_script(
+        module_dir,
+        "download.js",
+        'return module.toCsv(["cell"], given)',
+        [[each] for each in formulas + harmless],
+    )
+    cells = [row[0] if row else "" for row in csv.reader(str(written).split("\r\n"))]
+    assert cells == ["cell", *(f"'{each}" for each in formulas), *map(str, harmless)]
+
+
+def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
+    """The console's search covers all namespaces, even if listing them takes several queries.
+
+    A peer returns at most 10,000 rows per query.
+    """
+    searched = """
+        const name = (at) => `n${String(at).padStart(6, "0")}`,
+          all = Array.from({ length: given }, (_, at) => [name(at), String(at % 7), 0]);
+        globalThis.fetch = async (_path, { body }) => {
+          const { params: [after], max_rows: most } = JSON.parse(body),
+            rows = all.filter(([name]) => name > after).slice(0, most),
+            response = { columns: [{ name: "name" }, { name: "size" }, { name: "tasks_done" }], rows };
+          return { ok: true, text: async () => JSON.stringify(response) };
+        };
+        return module.planSearch(new URLSearchParams({ q: "x" })).then(({ names, parts }) => [
+          new Set(names).size, new Set(parts.flatMap((part) => part.names)).size, names[0] ?? ""
+        ]);
+    """
+    for count in (0, 10_000, 23_456):
+        found = run_script(module_dir, "search.js", searched, count)
+        assert found == [count, count, "n000006" if count else ""]
+
+
+def test_export_orders_a_chain_of_batches_with_linear_work(module_dir: Path) -> None:
+    """Each task is the callback of the next one. The work is the number of visited array elements."""
+    exported = """
+        let work = 0;
+        for (const name of [Symbol.iterator, "filter", "map", "every", "some", "concat"]) {
+          const method = Array.prototype[name];
+          Array.prototype[name] = function (...values) {
+            work += this.length;
+            return method.apply(this, values);
+          };
+        }
+        globalThis.fetch = async (_path, { body }) => {
+          const columns = ["id", "batch", "after_batch", "deliver_at"].map((name) => ({ name })),
+            rows = JSON.parse(body).params.slice(1).map((id) => [id, `${id}`, `${id + 1}`, "2026-01-01"]);
+          return { ok: true, text: async () => JSON.stringify({ columns, rows, warnings: [] }) };
+        };
+        const tasks = Array.from({ length: given }, (_, id) => ({ namespace: "a", state: "dead", id }));
+        return module.formatTasks(tasks).then((text) => ({ work, text }));
+    """
+    work = []
+    for count in (1000, 4000):
+        result = run_script(module_dir, "bulk_actions.js", exported, count)
+        assert isinstance(result, dict)
+        batches = [int(json.loads(line)["batch"]) for line in result["text"].splitlines()]
+        assert batches == list(reversed(range(count)))
+        work.append(result["work"])
+    assert work[1] < 4.2 * work[0]
+
+
+def build_conditions(module_dir: Path, inputs: list[str]) -> dict[str, str]:
+    """Return the SQL condition of each input of the Find box, for the namespaces a and b."""
+    planned = """
+        const plan = (q) => module.planSearch(new URLSearchParams({ ns: "a,b", q }));
+        return Promise.all([import("./api.js"), ...given.map(plan)]).then(([{ inlineParams }, ...plans]) =>
+          plans.map(({ parts: [{ where, params }] }) => inlineParams(where, params)));
+    """
+    conditions = run_script(module_dir, "search.js", planned, inputs)
+    assert isinstance(conditions, list)
+    return dict(zip(inputs, conditions, strict=True))
+
+
+async def test_find_matches_arguments_and_metadata_by_the_same_wildcards(
+    module_dir: Path, tmp_path: Path
+) -> None:
+    values = [
+        "ana",
+        "Ana@x.org",
+        "diana@x.org",
+        "diana",
+        'say "ana',
+        "\nada",
+        "nada",
+        "a, b",
+        "an_",
+        "José\n",
+    ]
+    expected = {
+        "ana": ["ana"],
+        "ANA*": ["ana", "Ana@x.org"],
+        "*ana": ["ana", "diana", 'say "ana'],
+        "*ana@*": ["Ana@x.org", "diana@x.org"],
+        "*nada*": ["nada"],
+        "*,*": ["a, b"],
+        "*[*": [],
+        "an_*": ["an_"],
+        "jose*": ["José\n"],
+    }
+    machine = open_machine(tmp_path)
+    tasks = [NewTask("a", {"other": "z"}, json.dumps([value]).encode()) for value in values]
+    tasks += [NewTask("b", {"other": "z", "k": value}) for value in values]
+    add_tasks(machine, tasks)
+    service, _ = create_service(machine)
+    conditions = build_conditions(module_dir, [key + text for text in expected for key in ("", "k:")])
+    for text, where in conditions.items():
+        sql = f"SELECT COALESCE(metadata->>'$.k', payload_json->>'$[0]') FROM tasks WHERE {where}"
+        key, _, pattern = text.rpartition(":")
+        wanted = [(value,) for value in expected[pattern]] * (1 if key else 2)
+        assert sorted(await run_query(service, sql)) == sorted(wanted), text
+        assert not list(find_mistakes(bind(parse(sql), Z4Catalog(), "z4").query)), text
+        assert ("keywords" in where) == (not key or "*" not in text), "a key and a wildcard need no payload"
+    service.close()
+    machine.close()
+
+
+def test_find_searches_all_time_through_the_search_index(module_dir: Path) -> None:
+    inputs = [
+        *("ana@example.com", "user_id:ana@example.com", 'user_id:"Ana B"', "order:1234567", "1234567"),
+        *("error:refused", '"Ana"', "region:eu user_id:ana", "50%_off", 'say "hi"', "Müller"),
+        *("task:shop.charge", 'task:"shop.charge"', "400SHRWTA0TWT00000000S0000"),
+    ]
+    for text, where in build_conditions(module_dir, inputs).items():
+        sql = f"SELECT id FROM tasks WHERE {where}"
+        planner = Planner(bind(parse(sql), Z4Catalog(), "z4"), sql, StatementContext(0))
+        (plan,) = planner.plan().references.values()
+        assert plan.search and ("last_error" in where) == text.startswith("error:"), text
+        assert all(one.from_us == 0 and one.to_us > MAX_DELIVER_AT_US - 1_000 for one in plan.ranges)
+
+
+def test_export_and_task_page_select_every_stored_column(module_dir: Path) -> None:
+    sql = f"SELECT {run_script(module_dir, 'api.js', 'return module.TASK_COLUMNS;', None)} FROM tasks"
+    (block,) = bind(parse(sql), Z4Catalog(), "z4").blocks
+    assert sorted(block.headers) == sorted(column.name for column in TASKS.columns)

@@ -1,0 +1,480 @@
+"""Stages incidents on real peers, and checks that one SQL statement explains each of them."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import socket
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pymysql
+import pytest
+
+from tests.server.diagnostics.brevity import check_brevity
+from tests.server.web.sql_queries import query
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
+from z4sql.app import App
+from z4sql.app.policies import PolicyReconciler
+from z4sql.archive.parquet import to_record_batch
+from z4sql.cli import z4t
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.client import Client, NewTask, change_reason
+from z4sql.client.serialization.results import report_unstorable
+from z4sql.proto.hooks import HOOK_SUFFIX
+from z4sql.proto.rpcs import Rpc
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+ROLES = {"root": 'roles = ["admin"]', "ada": 'roles = ["operate"]\nnamespaces = ["a.*"]'}
+TOKENS = {name: new_token() for name in ROLES}
+HOUR = timedelta(hours=1)
+
+
+def explain(port: int, namespace: str, task_id: str, user: str = "root", password: str = "") -> str:
+    where = f"namespace = '{namespace}' AND task_id = '{task_id}'"
+    rows = query(
+        port, f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line", user, password
+    )
+    return check_brevity("\n".join(line for (line,) in rows))
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[TestCluster]:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as started:
+        wait_for(lambda: is_serving_sql(started.sql_port), "the SQL port")
+        yield started
+
+
+def finish(client: Client, namespace: str) -> None:
+    with client.consume(namespace, limit=1) as tasks:
+        next(iter(tasks)).ack()
+
+
+def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    with change_reason("incident 7"):
+        client.namespaces.pause("late.*")
+    task_id = client.create("late.mail")
+    assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
+    cluster.clock.advance(hours=1)
+    client.quotas.set("late.*", max_tasks=1)
+    alerts = str(query(port, "SELECT message FROM alerts"))
+    assert "late.mail is paused" in alerts and "late.* has used 1 of its quota of 1" in alerts
+    client.quotas.delete("late.*")
+    client.namespaces.resume("late.*")
+
+    def wait_for_row(part: str) -> None:
+        def is_recorded() -> bool:
+            cluster.clock.advance(seconds=5)
+            return part in str(query(port, "SELECT kind, detail FROM changes WHERE namespace = 'late.mail'"))
+
+        wait_for(is_recorded, part)
+
+    wait_for_row("no consumer")
+    assert "no consumer of 'late.mail' is connected" in explain(port, "late.mail", task_id)
+    with change_reason("overload"):
+        client.namespaces.set("late.mail", max_concurrency=0)
+    assert "has reached its concurrency limit of 0" in str(query(port, "SELECT message FROM alerts"))
+    assert re.search(r"limit is 0.\n.*max_concurrency .*overload", explain(port, "late.mail", task_id))
+    wait_for_row("reached its concurrency limit of 0")
+    client.namespaces.set("late.mail", max_concurrency=5)
+    finish(client, "late.mail")
+    wait_for_row("caught_up")
+    text = explain(port, "late.mail", task_id)
+    assert re.match(r"The task completed .* started 1 h.* late, .*\n.*paused .*incident 7\), until ", text)
+    assert "overload" not in text and "no consumer" not in text, "only the main cause is cited"
+    prompt = client.create("late.mail")
+    finish(client, "late.mail")
+    assert "paused" not in explain(port, "late.mail", prompt)
+
+
+def test_removal_is_explained_when_a_retry_has_moved_the_task(cluster: TestCluster) -> None:
+    """The history does not list the tasks that Celery reschedules, and an ID has the original due time."""
+    client, port = cluster.client, cluster.sql_port
+    client.create_many(NewTask("moved.purged", delay=HOUR * 2) for _ in range(100))
+    purged, retained = client.create("moved.purged"), client.create("moved.retained")
+    with change_reason("Celery retry", automatic=True):
+        client.reschedule("moved.purged", purged, cluster.clock.now() + HOUR * 3)
+        client.reschedule("moved.retained", retained, cluster.clock.now() + HOUR)
+    client.change_tasks("moved.purged", "purge", states=["scheduled"])
+    assert "may have deleted it" in explain(port, "moved.purged", purged)
+    client.cancel("moved.retained", retained)
+    cluster.clock.advance(hours=25)
+    wait_for(lambda: "does not exist" in explain(port, "moved.retained", retained), "retention")
+    assert "Retention may have removed it" in explain(port, "moved.retained", retained)
+
+
+def test_missing_task_is_explained_by_the_change_that_removed_it(
+    cluster: TestCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client, port = cluster.client, cluster.sql_port
+    retained = client.create("gone")
+    finish(client, "gone")
+    deleted, holder = (
+        client.create("gone", delay=HOUR),
+        client.create("gone", delay=HOUR * 99, unique_key="k"),
+    )
+    client.create("gone", unique_key="k")
+    assert z4t.main(["-t", cluster.address, "task", "delete", "gone", deleted, "--reason", "spam"]) == 0
+    *_, purged = [client.create("gone", delay=HOUR * 50) for _ in range(101)]
+    moved = client.create("gone", delay=HOUR * 200)
+    client.reschedule("gone", moved, cluster.clock.now() + HOUR * 51)
+    client.change_tasks("gone", "purge", deliver_to=cluster.clock.now() + HOUR * 52, states=["scheduled"])
+    cluster.clock.advance(hours=25)
+    wait_for(lambda: "Retention may have removed it" in explain(port, "gone", retained), "retention")
+    assert "purge" not in explain(port, "gone", retained)
+    assert "may have deleted it: the purge deleted 102 scheduled tasks" in explain(port, "gone", purged)
+    assert "may have deleted it" in explain(port, "gone", moved)
+    assert "1 later create with its unique key was skipped" in explain(port, "gone", holder)
+    assert "does not exist either" in explain(port, "typo", holder)
+    assert "not the ID of a z4 task" in explain(port, "gone", "1234")
+    capsys.readouterr()
+    assert z4t.main(["-t", cluster.address, "task", "explain", "gone", deleted]) == 3
+    for text in (capsys.readouterr().out, explain(port, "gone", deleted)):
+        assert "it was deleted at" in text and "(reason: spam), while it was scheduled" in text
+    client.namespaces.delete("gone")
+    assert "Its namespace was deleted" in explain(port, "gone", holder)
+    sql = "SELECT tasks FROM changes WHERE namespace LIKE 'gon%' AND kind = 'namespace_deleted'"
+    wait_for(lambda: query(port, sql) == [(1,)], "the row in the SQL replica")
+    with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
+        query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
+
+
+def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: TestCluster) -> None:
+    client, app = cluster.client, App("kinds", cluster.address)
+
+    @app.task(max_attempts=3)
+    def send() -> None: ...
+
+    for _ in range(2):
+        PolicyReconciler(client, "kinds", {"kinds.send": {"max_attempts": 3}}).reconcile(force=True)
+    with change_reason("why"):
+        send.enqueue().cancel()
+        app.client.close()
+        ids = [client.create("kinds.send", delay=HOUR, batch="b") for _ in range(3)]
+        client.update("kinds.send", ids[0], payload=b"secret")
+        client.change_tasks("kinds.send", "run_now", task_ids=ids)
+        client.cancel_batch("kinds.send", "b")
+        client.change_tasks("kinds.send", "redrive", states=["canceled"])
+        client.namespaces.set_limit("kinds.send", "key", max_concurrency=1)
+        client.quotas.set("kinds.*", max_keys=100)
+        for _ in range(2):
+            client.schedules.set("kinds.send", every=HOUR * 999, payload=b"secret")
+        for change in ("pause", "resume", "run_now", "delete"):
+            getattr(client.schedules, change)("kinds.send")
+    cluster.restart(crash=True)
+    wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
+    sql = "SELECT kind, tasks, LEFT(reason, 9), detail FROM changes WHERE namespace LIKE 'k%' AND reason > ''"
+    wait_for(lambda: "schedule_deleted" in str(query(cluster.sql_port, sql)), "the replayed log")
+    rows = query(cluster.sql_port, f"{sql} ORDER BY at")
+    assert [row[:2] for row in rows] == [
+        *(("settings_changed", None), ("canceled", 1), ("updated", 1), ("run_now", 3), ("canceled", 3)),
+        *(("redriven", 4), ("limit_changed", None), ("quota_changed", None), ("schedule_created", None)),
+        *(
+            ("schedule_paused", None),
+            ("schedule_resumed", None),
+            ("schedule_run", 1),
+            ("schedule_deleted", None),
+        ),
+    ]
+    assert rows[0][2:] == ("@app.task", '{"max_attempts": {"new": 3, "old": 20}}')
+    assert {row[2] for row in rows[1:]} == {"why"} and "secret" not in str(rows)
+    assert "(reason: why), as one of 4 tasks" in explain(cluster.sql_port, "kinds.send", ids[1])
+
+
+def test_concurrent_queries_on_alerts_do_not_exhaust_the_query_slots(cluster: TestCluster) -> None:
+    cluster.client.create("slots", delay=HOUR)
+    sql = "SELECT COUNT(*) FROM alerts, namespaces WHERE kind = 'note' AND message NOT LIKE '%still running%'"
+    with ThreadPoolExecutor(12) as threads:
+        assert list(threads.map(query, [cluster.sql_port] * 12, [sql] * 12)) == [[(0,)]] * 12
+    wait_for(lambda: not query(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), "all checks")
+
+
+def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:
+    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKENS['ada']}", **headers}
+    with closing(HTTPConnection("127.0.0.1", peer.ports.service, 60, ("127.0.0.9", 0))) as connection:
+        connection.request("POST", path, json.dumps(body), headers)
+        return connection.getresponse().status
+
+
+@pytest.mark.failover
+def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_a_leader(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    directory, hashed = tmp_path_factory.mktemp("authors"), format_password_hashes(password_hashes("pw"))
+    (directory / "access.toml").write_text(
+        f'peer_token = "{new_token()}"\n'
+        + "".join(
+            f'[users.{name}]\n{roles}\ntokens = ["{token_hash(TOKENS[name]).hex()}"]\n'
+            f'passwords = ["{hashed}"]\n'
+            for name, roles in ROLES.items()
+        )
+    )
+    with LocalCluster(directory, free_ports(2)) as peers:
+        first, second = peers.peers
+        for peer in peers.peers:
+            peer.environment["Z4_ACCESS_FILE"] = str(directory / "access.toml")
+        second.environment["Z4_SQL_ENABLED"] = "false"
+        peers.start_joining()
+        port = first.ports.sql
+        wait_for(lambda: is_serving_sql(port), "the SQL port")
+
+        def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
+            return query(port, sql, user, "pw")
+
+        with Client(first.service_address, token=TOKENS["root"], rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.namespaces.pause("b.secret")
+            other = client.create("b.secret")
+            ids = [client.create("a.mail", deliver_at=datetime.now(UTC) - HOUR) for _ in range(3)]
+        wait_for(lambda: select("SELECT COUNT(*) FROM members WHERE role = 'follower'") == [(1,)], "voters")
+        forged: dict[str, str | bytes] = {"z4-forwarded-user": "root", "z4-forwarded-address": "10.0.0.1:1"}
+        for peer, task_id in zip(peers.peers, ids, strict=False):
+            body = {"namespace": "a.mail", "task_id": task_id, "cancel": {}}
+            path = "/z4.Collection/ChangeTask"
+            assert post(peer, path, body, {**forged, "z4-forwarded": "1"}) == 403
+            assert post(peer, path, body, {"z4-reason": "x" * 501}) == 400
+            assert post(peer, path, body, {"z4-reason": "x", "z4-reason-kind": "replaced"}) == 400
+            assert post(peer, path, body, {**forged, "z4-reason": "für%20Zoë%00!".encode()}) == 200
+        sql = "SELECT user, LEFT(address, 9), reason, task_id FROM changes WHERE kind = 'canceled'"
+        expected = [("ada", "127.0.0.9", "für Zoë !", task_id) for task_id in ids[:2]]
+        wait_for(lambda: select(sql) == expected, "the rows in the SQL replica")
+        sql = f"SELECT user, reason FROM task_events WHERE namespace = 'a.mail' AND task_id = '{ids[1]}'"
+        assert select(sql) == [(None, None), ("ada", "für Zoë !")]
+        assert "by ada from 127.0.0.9" in explain(port, "a.mail", ids[1], "ada", "pw")
+        forged["z4-producer"] = "lap%00top/send.py/v%2F1"
+        for peer in peers.peers:
+            task, path = {"namespace": "a.new", "tts_seconds": 9999}, "/z4.Collection/CreateTask"
+            assert (
+                post(peer, path, task, forged) == post(peer, f"{path}s", {"tasks": [task] * 2}, forged) == 200
+            )
+            assert post(peer, f"{path}s", {"tasks": [task], "creators": ["\0root"]}, forged) == 400
+        sql = "SELECT created_by, producer_host, producer_release FROM due_next WHERE namespace = 'a.new'"
+        wait_for(lambda: select(sql) == [("ada", "lap top", "v/1")] * 6, "the creators")
+        sql = "SELECT user FROM changes WHERE namespace LIKE 'b%'"
+        assert (select(sql), select(sql, "root")) == ([], [("root",)])
+        assert not explain(port, "b.secret", other, "ada", "pw")
+        sql = "SELECT DISTINCT namespace FROM alerts WHERE namespace IS NOT NULL"
+        assert wait_for(lambda: select(sql), "an alert about a namespace") == [("a.mail",)]
+
+        second.kill()
+        wait_for(lambda: "quorum is lost" in str(select("SELECT message FROM alerts")), "the alert")
+        wait_for(lambda: "has no leader" in str(select("SELECT message FROM alerts")), "no leader")
+        leaderless_at = datetime.now(UTC)
+        assert explain(port, "a.mail", ids[2], "ada", "pw").startswith("This peer cannot reach a leader")
+        wait_for(lambda: datetime.now(UTC) - leaderless_at > timedelta(seconds=4), "a long enough outage")
+        second.start()
+        wait_for(lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), "the outage")
+
+
+def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(1)) as peers:
+        (peer,) = peers.peers
+        peers.start_joining()
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            before = datetime.now(UTC)
+            client.create("mail")
+        peer.kill()
+        killed_at = datetime.now(UTC)
+        wait_for(lambda: datetime.now(UTC) - killed_at > timedelta(seconds=4), "a long enough outage")
+        peer.start()
+        wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
+        sql = "SELECT detail->>'$.since' FROM changes WHERE kind = 'outage'"
+        wait_for(lambda: query(peer.ports.sql, sql), "the outage")
+        ((since,),) = query(peer.ports.sql, sql)
+        assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at
+
+
+def settle(client: Client, namespace: str, worker: str, count: int, error: str = "") -> list[str]:
+    """Create tasks with different arguments, and ack them or else make them dead."""
+    ids = [client.create(namespace, payload=os.urandom(8)) for _ in range(count)]
+    with client.consume(namespace, limit=count, name=worker) as tasks:
+        for task in tasks:
+            task.dead(error) if error else task.ack()
+    return ids
+
+
+def test_tasks_with_the_same_cause_are_counted_without_naming_a_culprit(cluster: TestCluster) -> None:
+    client, port = cluster.client, cluster.sql_port
+    done, *_ = settle(client, "sms", "web-1:7/4.17.2", 2)
+    (other,) = settle(client, "sms", "web-1:7/4.17.2", 1, "HTTP 500")
+    first, *_, last = settle(client, "sms", "web-2:7/4.18.0", 3, "HTTP 401")
+    task = client.get("sms", first)
+    text = explain(port, "sms", last)
+    assert "on web-2:7/4.18.0: HTTP 401\n2 other tasks of 'sms' have failed with the same cause" in text
+    assert f"(fingerprint {task.error_fingerprint}) since {task.finished_at:%FT%T}Z.\n" in text
+    assert "4.17.2" not in text and "had its effect" not in text
+    assert "other task" not in explain(port, "sms", other)
+    assert len(explain(port, "sms", done).splitlines()) == 2
+
+
+def test_replacements_are_reported_with_the_distance_that_they_moved_the_task(cluster: TestCluster) -> None:
+    client, start = cluster.client, cluster.clock.now() + HOUR
+    for step in range(24):
+        due_at = start + timedelta(seconds=5 * step)
+        task_id = client.create("debounce", deliver_at=due_at, unique_key="k", on_existing="replace")
+    cluster.clock.advance(hours=2)
+    finish(client, "debounce")
+    text = explain(cluster.sql_port, "debounce", task_id)
+    assert "23 later creates with its unique key replaced it" in text and "last replaced from" in text
+    assert f"Its due time has moved by 1 min 55 s, from {start:%FT%T}Z to {due_at:%FT%T}Z." in text
+
+
+def test_task_of_a_hook_names_the_dead_task_and_has_no_error(cluster: TestCluster) -> None:
+    cluster.client.namespaces.set("hooked", on_dead=True)
+    (dead,) = settle(cluster.client, "hooked", "web:1", 1, "HTTP 500")
+    (hook,) = wait_for(lambda: list(cluster.client.list("hooked" + HOOK_SUFFIX)), "the hook's task")
+    text = explain(cluster.sql_port, hook.namespace, hook.id)
+    assert f"Z as the on_dead hook of task {dead} of 'hooked'.\n" in text
+    assert "Last error" not in text and "aliases" not in text
+
+
+def test_task_that_was_replaced_while_running_names_its_successor(cluster: TestCluster) -> None:
+    client = cluster.client
+    old = client.create("superseded", unique_key="k")
+    with client.consume("superseded", limit=1) as tasks:
+        delivery = next(iter(tasks))
+        new = client.create("superseded", unique_key="k", on_existing="replace", delay=HOUR)
+        delivery.nack("down")
+    text = explain(cluster.sql_port, "superseded", old)
+    assert re.match(r"The task was canceled .* a newer task took its unique key .*\n.*: down\n", text)
+    assert text.endswith(f"unique key is task {new} of 'superseded'.") and "redrive" not in text
+
+
+def test_result_that_was_not_stored_is_reported(cluster: TestCluster) -> None:
+    task_id = cluster.client.create("unstored")
+    with cluster.client.consume("unstored", limit=1) as tasks:
+        delivery = next(iter(tasks))
+        delivery.ack(report_unstorable(delivery.task, "it has 70,000 bytes"))
+    assert "\nIts result was not stored: it has 70,000 bytes\n" in explain(
+        cluster.sql_port, "unstored", task_id
+    )
+
+
+def test_redrive_after_expired_leases_has_a_warning(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.namespaces.set("vans", max_attempts=2, min_backoff=0, max_backoff=0)
+    task_id = client.create("vans")
+    request = {"namespaces": ["vans"], "consumer": "poller", "lease_ms": 1000}
+
+    def is_dead() -> bool:
+        httpx.post(
+            f"http://{cluster.address}{Rpc.LEASE}", json=request, timeout=HANG_TIMEOUT_S
+        ).raise_for_status()
+        assert "crashed" not in explain(cluster.sql_port, "vans", task_id)
+        return client.get("vans", task_id).state == "dead"
+
+    wait_for(is_dead, "the last expiry")
+    text = explain(cluster.sql_port, "vans", task_id)
+    assert "on poller: the lease expired" in text and "backoff" not in text
+    assert "\nAn attempt was interrupted, so its work may already have had its effect. To retry it" in text
+
+
+@pytest.mark.parametrize("count", [1, 100], ids=["row by row", "vectorized"])
+def test_creator_and_worker_are_the_same_in_every_interface(
+    cluster: TestCluster, count: int, capsys: pytest.CaptureFixture[str]
+) -> None:
+    client, name = cluster.client, f"origins{count}"
+    first, *_ = client.create_many([NewTask(name, payload=b"x" * 5_000)] + [NewTask(name)] * (count - 1))
+    for _ in range(20):  # These events evict the oldest ones.
+        client.update(name, first, metadata={"edited": "yes"})
+    with client.consume(name, limit=count, name="host:1/v1") as tasks:
+        for delivery in tasks:
+            delivery.ack()
+    task = client.get(name, first)
+    assert task.producer_process.endswith(f"[{os.getpid()}]") and len(task.events) == 17
+    columns = "schedule, created_by, producer_host, producer_process, worker_name, worker_release"
+    expected = (None, None, socket.gethostname(), task.producer_process, "host:1/v1", "v1")
+    where = f"namespace = '{name}' AND deliver_at > '1970-01-01'"
+    sql = f"SELECT {columns} FROM tasks WHERE {where}"
+    wait_for(lambda: query(cluster.sql_port, sql) == [expected] * count, "the columns")
+    sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND kind = 'created'"
+    assert query(cluster.sql_port, sql) == [(count,)]
+    (row,) = to_record_batch([task]).select(columns.split(", ")).to_pylist()
+    assert tuple(row.values()) == expected
+    assert z4t.main(["-t", cluster.address, "task", "get", name, first]) == 0
+    assert task.producer_process in capsys.readouterr().out
+
+
+def test_creator_is_that_of_the_first_request_or_of_the_replacement_or_the_schedule(
+    cluster: TestCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, ids = cluster.client, []
+    for release in ("first", "second"):
+        monkeypatch.setattr("z4sql.client.runtime.origins._release", release)
+        ids += [
+            client.create("again", request_id="r"),
+            client.create("again", unique_key="k", on_existing="replace"),
+        ]
+    assert ids[:2] == ids[2:]
+    assert [client.get("again", one).producer_release for one in ids[:2]] == ["first", "second"]
+    client.schedules.set("again", name="nightly", every=HOUR, overlap="all")
+    client.schedules.run_now("again", "nightly")
+    manual = next(task.id for task in client.list("again") if task.schedule)
+    assert explain(cluster.sql_port, "again", manual).count("It was created") == 1
+    cluster.clock.advance(hours=1)
+    wait_for(lambda: sum(task.schedule == "nightly" for task in client.list("again")) >= 2, "both runs")
+
+
+def test_idle_consumer_receives_every_task_while_another_holds_one(cluster: TestCluster) -> None:
+    client = cluster.client
+    with client.consume("uneven", prefetch=9, name="production") as busy:
+        client.create("uneven")
+        next(iter(busy))
+        with client.consume("uneven", prefetch=9, name="laptop") as idle:
+            wait_for(lambda: [one.credit > 0 for one in client.namespaces.consumers("uneven")] == [True] * 2)
+            for _ in range(5):
+                task_id = client.create("uneven")
+                assert wait_for(lambda: client.get("uneven", task_id).worker_name) == "laptop"  # noqa: B023
+                next(iter(idle)).ack()
+
+
+def test_text_that_imitates_a_message_of_z4_changes_nothing(cluster: TestCluster) -> None:
+    client, port, worker = cluster.client, cluster.sql_port, "imitator:1"
+    task_id = client.create("imitation")
+    client.namespaces.set("imitation", min_backoff=HOUR, max_backoff=HOUR)
+    with client.consume("imitation", name=worker) as tasks:
+        deliveries = iter(tasks)
+        next(deliveries).nack("the attempt timed out after 1 s")
+        with change_reason("automatic: Celery retry"):
+            client.run_now("imitation", task_id)
+        next(deliveries).snooze(delay=HOUR, reason="waiting for a compatible worker: just kidding")
+        wait_for(lambda: client.get("imitation", task_id).state == "scheduled", "the snooze")
+        sql = "SELECT name, incompatibility FROM consumers WHERE namespace = 'imitation'"
+        assert query(port, sql) == [(worker, None)]
+    for reason, automatic in [("automatic: by hand", False), ("replaced", False), ("cleanup", True)] * 2:
+        with change_reason(reason, automatic=automatic):
+            client.update("imitation", task_id, metadata={})
+    events = [(one.kind, one.cause) for one in client.get("imitation", task_id).events if one.cause]
+    updates = [("updated", cause) for cause in ("other", "other", "automatic") * 2]
+    assert events == [("nacked", "failed"), ("run_now", "other"), ("snoozed", "other"), *updates]
+    where = "namespace = 'imitation' AND kind = 'updated'"
+    rows = [("automatic: by hand", 1)] * 2 + [("automatic: cleanup", 2)] + [("replaced", 1)] * 2
+    wait_for(lambda: sorted(query(port, f"SELECT reason, tasks FROM changes WHERE {where}")) == rows, "rows")
+    sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND task_id = '{task_id}'"
+    assert query(port, sql) == [(6,)]
+    text = explain(port, "imitation", task_id)
+    assert re.search(r"It was updated .*\(reason: replaced\)\.\n", text) and "unique key" not in text
+    assert "cleanup" not in text
+
+
+def test_timeouts_are_counted_as_such_and_a_stopped_coroutine_is_located(cluster: TestCluster) -> None:
+    client = cluster.client
+    client.namespaces.set("stuck", max_attempts=1)
+    first, _ = (client.create("stuck") for _ in range(2))
+    traceback = '  File "/srv/shop/exports.py", line 9, in export\n    await upload(documents)\n'
+    with client.consume("stuck", limit=2) as tasks:
+        for task in tasks:
+            task.nack("too slow", traceback=traceback, error_kind="timed_out")
+    text = explain(cluster.sql_port, "stuck", first)
+    assert "1 other task of 'stuck' has failed with the same error (fingerprint" in text
+    assert "in export of exports.py: too slow" in text and "may already have had its effect" in text

@@ -1,0 +1,213 @@
+"""Tests for the overview endpoint and the data that it caches between responses."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+from urllib.request import urlopen
+
+import pytest
+from grpc import StatusCode
+from starlette.requests import Request
+
+from tests.server.services.contexts import build_context
+from tests.tasks.life_history import History
+from tests.tasks.stores import add_tasks, open_machine
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.server.diagnostics.namespaces import FirstDueCache
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.services.live_tables import LiveRows, LiveTables
+from z4sql.server.web import overview
+from z4sql.server.web.cluster_history import ClusterHistory
+from z4sql.server.web.overview import Overview
+from z4sql.server.web.sql import SqlQueries
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.testing import TestCluster
+
+pytestmark = pytest.mark.system
+
+SECOND_US = 1_000_000
+NOW_US = 1_700_000_000 * SECOND_US
+
+
+def test_first_due_time_is_reread_only_when_it_may_have_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine = open_machine(tmp_path / "state")
+    reader = TaskReader(machine.store)
+    reads: list[str] = []
+    first_due_us = TaskReader.first_due_us
+
+    def counting(self: TaskReader, namespace: str) -> int | None:
+        reads.append(namespace)
+        return first_due_us(self, namespace)
+
+    monkeypatch.setattr(TaskReader, "first_due_us", counting)
+    dues = FirstDueCache()
+
+    def since(now_us: int) -> int | None:
+        return dues.since(reader, {"mail": reader.counts("mail")}, now_us).get("mail")
+
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US + 20 * SECOND_US)])
+    assert [since(NOW_US + second * SECOND_US) for second in range(0, 20, 5)] == [None] * 4
+    assert len(reads) == 1, "unchanged counts must use the cache"
+    assert since(NOW_US + 21 * SECOND_US) == NOW_US + 20 * SECOND_US
+    assert len(reads) == 2, "a due time that has passed must be read again"
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
+    assert since(NOW_US + 22 * SECOND_US) == NOW_US, "a new task must invalidate the cache"
+    assert since(NOW_US + 23 * SECOND_US) == NOW_US
+    assert len(reads) == 3
+    since(NOW_US + 1000 * SECOND_US)
+    assert len(reads) == 4, "entries must expire even if the counts are unchanged"
+    machine.close()
+
+
+def test_first_due_cache_evicts_namespaces_that_are_no_longer_requested(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state")
+    reader, dues = TaskReader(machine.store), FirstDueCache()
+    for minute in range(100):
+        dues.since(reader, {f"job{minute}": {}}, NOW_US + minute * 60 * SECOND_US)
+    assert 2 <= len(dues._entries) <= 8, "an entry lives for 2.5 to 7.5 minutes"
+    machine.close()
+
+
+def test_bulk_first_due_times_match_per_namespace_reads(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state")
+    history = History(5, machine)
+    history.grow(300)
+    add_tasks(machine, [NewTask(f"n{n}", {}, b"", NOW_US, priority=n) for n in range(10)])
+    add_tasks(machine, [NewTask("grouped", {}, b"", NOW_US, group=str(n)) for n in range(10)])
+    reader = TaskReader(machine.store)
+    each = {name: reader.first_due_us(name) for name in reader.counts_of_namespaces()}
+    assert reader.first_dues_us() == {name: due_us for name, due_us in each.items() if due_us is not None}
+    machine.close()
+
+
+def test_overdue_count_includes_grouped_and_prioritized_tasks(tmp_path: Path) -> None:
+    machine = open_machine(tmp_path / "state")
+    reader = TaskReader(machine.store)
+    due_us, later_us = NOW_US - SECOND_US, NOW_US + SECOND_US
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us)] * 20 + [NewTask("mail", {}, b"", later_us)] * 7)
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us, group="one after another")] * 5)
+    add_tasks(machine, [NewTask("mail", {}, b"", due_us, priority=3)] * 4)
+    assert reader.count_due("mail", NOW_US, 1_000) == 29
+    assert reader.count_due("mail", NOW_US, 12) == 12
+    assert reader.count_due("mail", later_us, 1_000) == 36
+    assert reader.count_due("other", NOW_US, 1_000) == 0
+    machine.close()
+
+
+async def test_overview_is_incomplete_until_charts_are_loaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The overview is marked as incomplete until the data for its charts has been loaded.
+
+    Otherwise a page that is opened just as the first tasks arrive would show no deliveries and no problems.
+    """
+
+    class Sql:
+        ready = asyncio.Event()
+        problem: CallError | None = None
+
+        async def rows(self, _user: str, _query: str, _params: Sequence[object]) -> list[Mapping[str, Any]]:
+            await self.ready.wait()
+            if self.problem:
+                raise self.problem
+            return []
+
+    class Leader:
+        async def rows(self, _table: str, _patterns: object) -> LiveRows:
+            return LiveRows([])
+
+    monkeypatch.setattr(overview, "_MAX_CACHE_AGE_S", 0.0)
+    machine = open_machine(tmp_path / "state")
+    reader = TaskReader(machine.store)
+    endpoint = Overview(
+        build_context(reader=reader, now_us=NOW_US),
+        cast(LiveTables, Leader()),
+        cast(SqlQueries, Sql()),
+        cast(ClusterHistory, SimpleNamespace(list_alerts=tuple)),
+        None,
+    )
+
+    async def fetch_overview() -> dict[str, Any]:
+        return dict(json.loads((await endpoint.respond(Request({"type": "http"}))).body))
+
+    async def is_complete() -> bool:
+        return bool((await fetch_overview())["is_complete"])
+
+    assert await is_complete(), "there is nothing to count"
+    add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)])
+    assert not await is_complete()
+    Sql.ready.set()
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while not await is_complete():
+            await asyncio.sleep(0.01)
+        Sql.ready.clear()
+        hour_s = 3600
+        monkeypatch.setattr(overview, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + hour_s))
+        assert not await is_complete(), "the charts are an hour old"
+        Sql.ready.set()
+        Sql.problem = CallError(StatusCode.UNAVAILABLE, "SQL is disabled")
+        add_tasks(machine, [NewTask("mail", {}, b"", NOW_US)] * 9)
+        while not (now := await fetch_overview())["chart_error"]:
+            await asyncio.sleep(0.01)
+    assert now["chart_error"] == "SQL is disabled" and not now["is_complete"]
+    machine.close()
+
+
+def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        client = cluster.client
+        for namespace, sleep in (("long", timedelta(days=14)), ("short", timedelta(hours=1))):
+            client.namespaces.set(namespace, min_backoff=timedelta(hours=1))
+            for outcome in ("dead", "nack"):
+                client.create(namespace, metadata={"outcome": outcome})
+            with client.consume(namespace, limit=2) as deliveries:
+                for delivery in deliveries:
+                    delivery.sleep("trial", sleep)
+            cluster.clock.advance(sleep)
+            with client.consume(namespace, limit=2) as deliveries:
+                for delivery in deliveries:
+                    getattr(delivery, delivery.task.metadata["outcome"])("offer rejected")
+
+        def fetch_complete() -> Any:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
+                content = json.load(response)
+            return sum(error["tasks"] for error in content["errors"]) == 4 and content
+
+        content = wait_for(fetch_complete, "the errors of all four tasks")
+        (error,) = content["errors"]
+        assert sorted(error["namespaces"]) == ["long", "short"]
+        first_due = min(task.deliver_at for task in client.list("long"))
+        assert datetime.fromisoformat(error["search"]["from"]) <= first_due
+        assert content["lateness"] == []
+
+
+def test_blocked_group_raises_alert() -> None:
+    """The overview shows an alert if a failing task blocks its group while a consumer has spare capacity."""
+    with TestCluster() as cluster:
+
+        def list_alerts() -> list[str]:
+            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
+                return [item["text"] for item in json.load(response)["alerts"]]
+
+        cluster.client.namespaces.set("orders", min_backoff=timedelta(hours=1))
+        first = cluster.client.create("orders", group="order 7")
+        with cluster.client.consume("orders") as consumer:
+            next(iter(consumer)).nack("out of stock")
+            wait_for(lambda: cluster.client.get("orders", first).last_error, "a failure")
+            for _ in range(12):
+                cluster.client.create("orders", group="order 7")
+            cluster.clock.advance(timedelta(minutes=15))
+            wait_for(lambda: "has 12 tasks blocked" in str(list_alerts()), "an alert for the whole group")
+            (alert,) = list_alerts()
+            assert alert.startswith("has 12 tasks blocked since ")
+            assert alert.endswith(": no task of group 'order 7' has started recently")

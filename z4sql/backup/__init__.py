@@ -1,7 +1,0 @@
-"""Defines the backup file format, and implements offline restore and recovery.
-
-`BackupInfo` describes a backup file. The ``restore`` module implements ``z4 restore`` and ``z4 recover``,
-which work on the directories of a stopped peer.
-
-This package may import `z4sql.cluster`, `z4sql.tasks` and any package that those two may import.
-"""

@@ -1,0 +1,236 @@
+"""Keeps the cluster's clock accurate, even if the clocks of a minority of the peers are wrong.
+
+The leader compares the voters' clocks before it accepts its first write, and then twice per second. Each
+comparison corrects cluster time (see `raftcore.host.cluster_time`). If the median of the wall clocks has
+jumped, the leader also commits a command that changes the offset of the cluster's wall clock.
+
+Between two comparisons, the leader relies on its own clock. A timestamp in the log cannot be taken back, so
+the leader holds its commands back whenever that clock may have jumped. If the next comparison shows that the
+process was only paused, the commands proceed. Otherwise they are discarded, and the peer starts again as if
+it had just been elected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Final
+
+import structlog
+
+from raftcore import STEP_US, ClockReading, Host, RaftError
+from z4sql.server.cluster.peer_state import PeerState
+from z4sql.server.rpc.forwarding import Leadership
+from z4sql.tasks.commands.builder import CommandBuilder
+from z4sql.tasks.machine import TaskMachine
+
+TICK_S: Final = 0.1
+"""The interval at which an idle peer reads its clock, so that idle time is not mistaken for a jump."""
+_COMPARE_US: Final = 450_000
+"""The minimum time between two comparisons, in microseconds. The next one starts at the following tick."""
+_SUSPECT_ERROR_US: Final = 2_000
+"""The error from which the leader's own clock is suspected of running at the wrong rate, in microseconds."""
+_SUSPECT_US: Final = 3_000_000
+"""How long a leader whose clock is suspect or untested compares clocks at every tick, in microseconds."""
+_RESPONSE_TIMEOUT_S: Final = 1.0
+_FAILURES_PER_WARNING: Final = 10
+
+_log = structlog.get_logger()
+
+
+class ClockSynchronizer:
+    """Compares the voters' clocks while this peer is the leader, and corrects the cluster's clock.
+
+    A new leader accepts writes only once it knows the cluster time. At that point, this class calls
+    `Leadership.begin` and then `on_change`. It also calls `on_change` after `Leadership.restart`.
+    """
+
+    def __init__(
+        self,
+        host: Host,
+        state: PeerState,
+        leadership: Leadership,
+        builder: CommandBuilder,
+        on_change: Callable[[], None],
+    ) -> None:
+        self._host = host
+        self._state = state
+        self._leadership = leadership
+        self._builder = builder
+        self._on_change = on_change
+        self._wake = asyncio.Event()
+        self._compare_at_us = self._suspect_until_us = 0
+        self._failure_count = 0
+        self._gap_count = 0
+        self._is_holding = False
+        """Whether commands are held back until the next comparison, because the clock may have jumped."""
+        self._is_setting = False
+        """Whether a command that changes the offset is in flight."""
+        self._inherited_write_us: int | None = None
+        """The timestamp of the last write before a new leader's first comparison, until the leader begins."""
+        host.time.on_gap = self._on_gap
+
+    def check_leadership(self) -> None:
+        """Start the first comparison if this peer has just become the leader.
+
+        Call this method whenever the peer's Raft role or state changes.
+        """
+        if self._leadership.is_ready_leader:
+            return
+        if not self._leadership.is_caught_up:
+            self._host.time.stop_leading()
+            self._inherited_write_us = None
+        elif (machine := self._state.machine) is not None and len(voters := self._voters()) == 1:
+            self._host.time.now_us()
+            self._correct({}, voters, machine)
+        else:
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Compare the voters' clocks periodically until canceled.
+
+        The loop continues after any error, because a new leader accepts no writes until it knows the cluster
+        time.
+        """
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._tick_forever())
+            while True:
+                await self._wake.wait()
+                try:
+                    await self.step()
+                except Exception:
+                    _log.exception("clock_comparison_failed")
+
+    async def _tick_forever(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            self.tick()
+
+    def tick(self) -> None:
+        """Check the leader's clock for a jump, and request a comparison if one is due."""
+        if self._leadership.is_caught_up:
+            self._host.time.now_us()
+            if self._is_blocked or self._host.time.clocks.uptime_us() >= self._compare_at_us:
+                self._wake.set()
+
+    async def step(self) -> None:
+        """Compare the voters' clocks if this peer is the leader and a comparison was requested."""
+        host, is_requested = self._host, self._wake.is_set()
+        host.time.now_us()
+        self._wake.clear()
+        if not is_requested or not self._leadership.is_caught_up:
+            return
+        gap_count, is_blocked, started_us = self._gap_count, self._is_blocked, host.time.clocks.uptime_us()
+        responses = await host.request_clocks(
+            _RESPONSE_TIMEOUT_S, send_time=lambda: not self._is_blocked, urgent=is_blocked
+        )
+        host.time.now_us()
+        machine, voters = self._state.machine, self._voters()
+        # Readings from before a jump would appear to confirm it.
+        if machine is None or not self._leadership.is_caught_up or gap_count != self._gap_count:
+            return
+        responses = {name: reading for name, reading in responses.items() if name in voters}
+        if 2 * (len(responses) + 1) <= len(voters):
+            self._failure_count += 1
+            if self._failure_count % _FAILURES_PER_WARNING == 0:
+                _log.warning("clock_quorum_timed_out", responses=len(responses))
+            return
+        self._failure_count = 0
+        self._correct(responses, voters, machine)
+        self._compare_at_us = started_us + (_COMPARE_US if started_us >= self._suspect_until_us else 0)
+
+    @property
+    def _is_blocked(self) -> bool:
+        """True if writes are waiting for a comparison."""
+        return self._is_holding or not self._leadership.is_ready_leader
+
+    def _on_gap(self) -> None:
+        self._gap_count += 1
+        if self._leadership.is_caught_up:
+            self._wake.set()
+            if not self._is_holding and len(self._voters()) > 1:
+                self._is_holding = True
+                self._host.hold_commands()
+
+    def _correct(
+        self, responses: Mapping[str, ClockReading], voters: list[str], machine: TaskMachine
+    ) -> None:
+        """Correct cluster time and its offset, and let the writes proceed that were waiting for that."""
+        time, is_ready = self._host.time, self._leadership.is_ready_leader
+        if not is_ready:
+            self._builder.forget_stamps()
+            if self._inherited_write_us is None:
+                self._inherited_write_us = machine.clock_us
+        skewed_before, was_synchronized = time.skewed_clocks, time.is_synchronized
+        behind_us, step_us = time.correct(
+            self._host.config.name,
+            responses,
+            voters,
+            offset_us=machine.clock.offset_us,
+            last_write_us=machine.clock_us,
+        )
+        if not was_synchronized:
+            if machine.clock_us and (stopped_us := time.now_us() - machine.clock_us) > STEP_US:
+                _log.info("clock_caught_up", by=_format_signed(stopped_us), by_s=stopped_us / 1e6)
+        elif abs(behind_us) > STEP_US:
+            _log.warning("clock_corrected", by=_format_signed(behind_us), by_s=behind_us / 1e6)
+        if abs(behind_us) > _SUSPECT_ERROR_US or not is_ready:
+            self._suspect_until_us = time.clocks.uptime_us() + _SUSPECT_US
+        for name in sorted(time.skewed_clocks.keys() - skewed_before.keys()):
+            _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(time.skewed_clocks[name]))
+        for name in sorted(skewed_before.keys() - time.skewed_clocks.keys()):
+            _log.info("peer_clock_agrees", peer=name)
+        if self._is_holding:
+            self._is_holding = False
+            if abs(behind_us) > STEP_US and (is_ready or self._is_setting):
+                self._restart()
+                return
+            self._host.release_commands()
+        if self._is_setting:
+            return
+        if step_us:
+            self._set_offset(machine.clock.offset_us, step_us)
+        elif self._inherited_write_us is not None:
+            self._leadership.begin(self._inherited_write_us)
+            self._inherited_write_us = None
+            self._on_change()
+            # The next leader continues from the time that the followers receive with the next comparison.
+            self._wake.set()
+
+    def _restart(self) -> None:
+        """Discard everything that was derived from a clock that has jumped."""
+        self._leadership.restart()
+        self._host.time.stop_leading()
+        self._on_change()
+        self._host.release_commands(discard=True)
+        self._builder.forget_stamps()
+        self._wake.set()
+
+    def _set_offset(self, offset_us: int, step_us: int) -> None:
+        def on_done(result: bytes | RaftError) -> None:
+            self._is_setting = False
+            if isinstance(result, RaftError):
+                _log.info("clock_comparison_failed", reason=str(result))
+            else:
+                _log.warning("clock_set", by=_format_signed(step_us), by_s=step_us / 1e6)
+                self._wake.set()
+
+        self._is_setting = True
+        try:
+            self._host.propose(self._builder.set_clock(offset_us + step_us), on_done)
+        except RaftError as error:
+            on_done(error)
+
+    def _voters(self) -> list[str]:
+        """Return the names of the voters, and of this peer, which may be the leader while it is removed."""
+        names = {self._host.config.name}
+        if (status := self._host.status()) is not None:
+            membership = status.membership
+            names.update(member.name for member in membership.members if member.id in membership.voters)
+        return list(names)
+
+
+def _format_signed(duration_us: int) -> str:
+    """Format a duration with its sign, such as ``-2:00:00``."""
+    return ("-" if duration_us < 0 else "+") + str(timedelta(milliseconds=round(abs(duration_us) / 1000)))

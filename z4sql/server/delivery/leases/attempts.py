@@ -1,0 +1,126 @@
+"""Monitors running tasks on the leader, enforces their timeouts, and ends revoked leases."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from heapq import heappop, heappush
+from itertools import chain, count, islice
+from typing import Final
+
+from z4sql.server.delivery.context import DeliveryContext
+from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease, choose_timeout_ms
+from z4sql.tasks.formats.keys import SUFFIX_BYTES
+
+_PAUSE_S: Final = 0.25
+_LEASES_PER_STEP: Final = 250
+_GRACE_US: Final = 250_000
+"""How long the leader waits after a task's timeout before it fails the task, in microseconds.
+
+The delay lets the worker report the timeout first. The worker's report is more useful than the leader's,
+because it includes a traceback.
+"""
+
+_Heap = list[tuple[int, int]]
+"""A min-heap of times and lease tokens. The entry of an attempt that has ended is removed later."""
+
+
+class AttemptMonitor:
+    """A background job on the leader that fails tasks that have run longer than their timeout.
+
+    The monitor also replicates the starts of attempts that do not finish quickly, and handles revoked leases.
+    It examines a lease when its attempt starts and when it times out, and does no work for it in between.
+    """
+
+    def __init__(self, context: DeliveryContext, leases: LeaseTable) -> None:
+        self._deadlines: _Heap = []
+        """The attempts that have a timeout, by the time at which they fail."""
+        self._starts: defaultdict[bytes, _Heap] = defaultdict(list)
+        """The attempts of each namespace by start time. The keys are the namespaces' key prefixes."""
+        self._added = 0
+        """The number of attempts that were added to the heaps since they were last rebuilt."""
+        self._context = context
+        self._leases = leases
+        self._checking: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._checking = asyncio.create_task(self._run(), name="attempt monitor")
+
+    def stop(self) -> None:
+        if self._checking is not None:
+            self._checking.cancel()
+
+    async def apply_timeout(self, ns_prefix: bytes, timeout_ms: int) -> None:
+        """Apply a namespace's current timeout to the attempts that started before it was set."""
+        if not timeout_ms:
+            return
+        started_before_us = self._context.builder.stamp_us() - timeout_ms * 1000
+        for moved in count(1):
+            if (lease := await self._find_oldest(ns_prefix)) is None or lease.started_us > started_before_us:
+                return
+            heappop(self._starts[ns_prefix])
+            lease.timeout_ms = choose_timeout_ms(lease.timeout_ms, timeout_ms)
+            heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
+            if moved % _LEASES_PER_STEP == 0:
+                await asyncio.sleep(0)
+
+    async def find_longest_s(self, ns_prefix: bytes) -> float:
+        """Return how long a namespace's oldest attempt has been running, in seconds, or 0 if none is."""
+        lease = await self._find_oldest(ns_prefix)
+        return 0.0 if lease is None else max(self._context.builder.stamp_us() - lease.started_us, 0) / 1e6
+
+    async def _find_oldest(self, ns_prefix: bytes) -> TaskLease | None:
+        while starts := self._starts.get(ns_prefix):
+            if (lease := self._leases.find_running(starts[0][1])) is not None:
+                return lease
+            heappop(starts)
+            if len(starts) % _LEASES_PER_STEP == 0:
+                await asyncio.sleep(0)
+        return None
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(_PAUSE_S)
+                started = self._leases.take_started()
+                if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
+                    # Most of the entries belong to attempts that have ended, so rebuild the heaps.
+                    started += await self._clear()
+                for at in range(0, len(started), _LEASES_PER_STEP):
+                    self._add(started[at : at + _LEASES_PER_STEP])
+                    await asyncio.sleep(0)
+                while self._fail_overdue() + self._leases.expire_revoked(_LEASES_PER_STEP):  # noqa: ASYNC110
+                    await asyncio.sleep(0)
+        except Exception as error:
+            self._context.failed(error)
+
+    def _add(self, tokens: Iterable[int]) -> None:
+        for lease in filter(None, map(self._leases.find_running, tokens)):
+            self._added += 1
+            self._leases.save_start(lease)
+            heappush(self._starts[lease.task_key[:-SUFFIX_BYTES]], (lease.started_us, lease.token))
+            if lease.timeout_ms:
+                heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
+
+    def _fail_overdue(self) -> int:
+        """Fail a limited number of attempts that have timed out, and return how many were examined."""
+        now_us, examined = self._context.builder.stamp_us(), 0
+        while self._deadlines and self._deadlines[0][0] <= now_us and examined < _LEASES_PER_STEP:
+            examined += 1
+            if (lease := self._leases.find_running(heappop(self._deadlines)[1])) is not None:
+                self._leases.time_out(lease, lease.timeout_ms)
+        return examined
+
+    async def _clear(self) -> list[int]:
+        """Empty the heaps, and return the tokens that they held."""
+        entries, tokens = chain(self._deadlines, *self._starts.values()), dict[int, None]()
+        self._deadlines, self._starts, self._added = [], defaultdict(list), 0
+        while batch := {token: None for _, token in islice(entries, _LEASES_PER_STEP)}:
+            tokens |= batch
+            await asyncio.sleep(0)
+        return list(tokens)
+
+
+def _get_deadline_us(lease: TaskLease) -> int:
+    return lease.started_us + lease.timeout_ms * 1000 + _GRACE_US

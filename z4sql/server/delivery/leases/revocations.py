@@ -1,0 +1,92 @@
+"""Decides when the leader ends revoked leases: at their deadlines, or if a tenant has too many of them.
+
+A revoked lease outlives its task, so the task's quota does not limit it. It normally ends within moments,
+when its consumer reports that the handler has stopped.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable
+from functools import cache
+from heapq import heapify, heappop, heappush
+from typing import Final
+
+from z4sql.server.delivery.context import DeliveryContext, decode_namespace
+from z4sql.tasks.tables.quotas import NO_LIMIT
+
+MAX_REVOKED: Final = 10_000
+"""The maximum number of revoked leases in a namespace, and under a quota that has no ``max_tasks``."""
+MIN_REVOKED_PER_QUOTA: Final = 1_000
+"""The number of revoked leases that a quota allows even if its ``max_tasks`` is lower."""
+
+_Scope = tuple[str, bytes]
+"""A namespace or a quota whose revoked leases are limited, as a pair of kind and name."""
+
+
+class Revocations:
+    """The leader's index of the revoked leases, by deadline and by the limits that they count toward."""
+
+    def __init__(self, context: DeliveryContext) -> None:
+        self._context = context
+        self._scopes: dict[int, Iterable[_Scope]] = {}
+        """The namespace and the quotas of each lease, by token."""
+        self._tokens: defaultdict[_Scope, OrderedDict[int, None]] = defaultdict(OrderedDict)
+        """The leases of each namespace and quota, in the order in which they were added."""
+        self._deadlines: list[tuple[int, int]] = []
+        """A min-heap of deadlines and tokens. Some of the leases may have ended."""
+        self._entries: dict[int, tuple[int, int]] = {}
+        """The entries of ``_deadlines`` whose leases have not ended, by token."""
+
+    def add(self, tokens: Iterable[int]) -> list[int]:
+        """Index revoked leases. Tokens that are already indexed or not revoked are ignored.
+
+        Returns:
+            The tokens of the oldest leases that must end so that no limit is exceeded. They are removed from
+            the index.
+        """
+        revoked, read_limits = self._context.state.revoked().leases, cache(self._read_limits)
+        excess = []
+        for token in tokens:
+            if token in self._scopes or token not in revoked:
+                continue
+            limits = self._scopes[token] = read_limits(decode_namespace(revoked[token].task_key))
+            heappush(self._deadlines, self._entries.setdefault(token, (revoked[token].until_us, token)))
+            for scope in limits:
+                self._tokens[scope][token] = None
+            for scope, limit in limits.items():
+                while len(self._tokens[scope]) > limit:
+                    excess.append(next(iter(self._tokens[scope])))
+                    self.discard(excess[-1])
+        if len(self._deadlines) > 2 * len(self._scopes):
+            self._deadlines = list(self._entries.values())
+            heapify(self._deadlines)
+        return excess
+
+    def discard(self, token: int) -> None:
+        """Remove a lease from the index, if it is there."""
+        self._entries.pop(token, None)
+        for scope in self._scopes.pop(token, ()):
+            del self._tokens[scope][token]
+            if not self._tokens[scope]:
+                del self._tokens[scope]
+
+    def take_expired(self, now_us: int, max_count: int) -> list[int]:
+        """Remove up to ``max_count`` leases that are past their deadlines, and return their tokens.
+
+        Some of them may have ended already.
+        """
+        expired: list[int] = []
+        while self._deadlines and self._deadlines[0][0] <= now_us and len(expired) < max_count:
+            expired.append(heappop(self._deadlines)[1])
+            self.discard(expired[-1])
+        return expired
+
+    def _read_limits(self, namespace: str) -> dict[_Scope, int]:
+        limits = {("namespace", namespace.encode()): MAX_REVOKED}
+        for quota in self._context.reader.quotas_covering(namespace):
+            is_limited = quota.max_tasks != NO_LIMIT
+            limits["quota", quota.name] = (
+                max(quota.max_tasks, MIN_REVOKED_PER_QUOTA) if is_limited else MAX_REVOKED
+            )
+        return limits

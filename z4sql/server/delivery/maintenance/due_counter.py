@@ -1,0 +1,127 @@
+"""Counts the due tasks of each namespace without stalling the event loop.
+
+Tasks become due as time passes, so a stored counter cannot track them. They must be counted by scanning the
+due-time index.
+
+A small backlog is counted on every request. A large backlog is counted in the background, and the result is
+cached. To limit CPU use, expensive results are cached for longer: the cache lifetime is the scan's CPU time
+multiplied by `_REUSE_RATIO`. No count is repeated unless an entry was applied or a task may have become due.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftcore import Store
+from z4sql.server.delivery.context import ReplicatedState
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.reader import TaskReader
+
+_REUSE_RATIO: Final = 25
+_MIN_CACHED_TASKS: Final = 64
+_PAUSE_S: Final = 0.001
+"""The pause between two chunks of a background index scan, in seconds."""
+MAX_WAIT_S: Final = 1.0
+"""The maximum time that a request for task counts waits for background scans, in seconds."""
+
+
+@dataclass(slots=True)
+class _Backlog:
+    """The cached number of due tasks in a namespace."""
+
+    due_tasks: int = 0
+    """The number of due tasks that the last complete scan found.
+
+    A scan in progress raises this value as soon as it has counted more tasks.
+    """
+    scan: asyncio.Task[None] | None = None
+    reuse_until_s: float = 0.0
+    applied_index: int = -1
+    counted_us: int = 0
+    """The time at which the last count started, when the log had been applied up to `applied_index`."""
+
+
+class DueCounter:
+    """Counts the tasks that are due for delivery in the local replica.
+
+    All time arguments are in monotonic cluster time. The leader passes its ``reader``, which has floors.
+    """
+
+    def __init__(self, state: ReplicatedState, reader: DueReader | None = None) -> None:
+        self._reader = reader
+        self._state = state
+        self._backlogs: dict[str, _Backlog] = {}
+
+    def estimate(self, namespace: str, now_us: int, after: bytes | None = None) -> int:
+        """Return an estimate of the number of due tasks in a namespace, without waiting for a long scan.
+
+        A small backlog is counted exactly. For a large backlog, the cached count is returned, and a
+        background scan is started if that count is out of date.
+
+        Args:
+            namespace: The namespace.
+            now_us: The current time.
+            after: The position in the due-time index at which to start counting, or None to start at the
+                beginning. Pass a position to skip the tasks that were already delivered.
+        """
+        store = self._state.store()
+        if store is None or not (scheduled := TaskReader(store).counts(namespace)[State.SCHEDULED]):
+            self._backlogs.pop(namespace, None)
+            return 0
+        backlog = self._backlogs.get(namespace) or _Backlog()
+        if backlog.scan is None and time.monotonic() >= backlog.reuse_until_s:
+            reader, applied_index = self._reader or DueReader(store), self._state.applied_index()
+            if (
+                applied_index == backlog.applied_index
+                and now_us >= backlog.counted_us
+                and (
+                    backlog.due_tasks >= scheduled
+                    or not reader.may_become_due(namespace.encode(), backlog.counted_us, now_us)
+                )
+            ):
+                return min(backlog.due_tasks, scheduled)
+            backlog.applied_index, backlog.counted_us = applied_index, now_us
+            steps = reader.count_due_in_steps(namespace.encode(), after, now_us)
+            total = next(steps)
+            if (larger_total := next(steps, None)) is None:
+                backlog.due_tasks = total
+            else:
+                backlog.due_tasks = max(backlog.due_tasks, larger_total)
+                backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
+            self._backlogs[namespace] = backlog
+            if backlog.scan is None and total < _MIN_CACHED_TASKS:
+                del self._backlogs[namespace]
+        return min(backlog.due_tasks, scheduled)
+
+    async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
+        """Return the number of due tasks in a namespace, waiting for a background scan if one is running.
+
+        If the scan has not finished when `time.monotonic` reaches ``deadline_s``, return an estimate.
+        """
+        estimate = self.estimate(namespace, now_us)
+        backlog = self._backlogs.get(namespace)
+        if backlog is None or backlog.scan is None:
+            return estimate
+        await asyncio.wait([backlog.scan], timeout=max(deadline_s - time.monotonic(), 0))
+        return self.estimate(namespace, now_us)
+
+    async def _finish_scan(self, store: Store, backlog: _Backlog, steps: Iterator[int], total: int) -> None:
+        worked_s = 0.0
+        try:
+            while self._state.store() is store:
+                started_s = time.thread_time()
+                if (next_total := next(steps, None)) is None:
+                    backlog.due_tasks = total
+                    return
+                total, worked_s = next_total, worked_s + time.thread_time() - started_s
+                backlog.due_tasks = max(backlog.due_tasks, total)
+                await asyncio.sleep(_PAUSE_S)
+            backlog.applied_index = -1
+        finally:
+            backlog.scan = None
+            backlog.reuse_until_s = time.monotonic() + _PAUSE_S + worked_s * _REUSE_RATIO

@@ -1,0 +1,253 @@
+"""Creates the tasks of recurring schedules when they are due.
+
+Due schedules wait in a priority queue. A schedule that has just become due takes precedence over one that is
+catching up on missed runs or being retried, and namespaces are served round-robin. Each schedule has at most
+one Raft command in flight.
+
+The scheduler limits both its time per event loop iteration and the total size of its in-flight commands. This
+keeps it from stalling the peer or filling the Raft log's proposal queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from raftcore import NotAccepted, PayloadTooLarge, RaftError
+from z4sql.server.delivery.context import DeliveryContext
+from z4sql.server.delivery.queues.new_tasks import NewTaskLeases
+from z4sql.tasks.commands.schedules import ON_TIME_US, SET_BACK_US, ScheduleCommands, find_due_occurrences
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.keys import BIAS
+from z4sql.tasks.tables.effects import Effects
+from z4sql.tasks.tables.schedules import Schedule, load_schedule, scan_occurrences, schedule_names
+
+_POLL_S: Final = 0.5
+"""How often the schedule index is rescanned to detect changed schedules or clock changes, in seconds."""
+_SLICE_S: Final = 0.004
+"""The maximum time spent finding due schedules in one event loop iteration, in seconds.
+
+Building the commands that create their tasks may take the same amount of time again.
+"""
+_MAX_IN_FLIGHT_BYTES: Final = 128 << 10
+"""The total size of in-flight Raft commands at which the scheduler stops proposing more, in bytes.
+
+This size corresponds to about 1,000 small tasks.
+"""
+_BUSY_PAUSE_S: Final = 0.05
+_RETRY_S: Final = 2.0
+"""The delay before a failed schedule is tried again."""
+
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True, order=True)
+class _DueSchedule:
+    """An entry in the scheduler's priority queue, for a due schedule whose tasks have not been created yet.
+
+    Entries are handled in ascending order of ``attempts``, then ``rank``, then ``due_us``.
+
+    Attributes:
+        attempts: The number of times that the scheduler has handled the schedule since it became due, plus 1
+            if the schedule was late when it was queued.
+        rank: The schedule's position among the waiting schedules of its namespace when it was queued. Sorting
+            by rank serves the namespaces round-robin.
+        due_us: The time at which the schedule became due.
+        key: The storage key of the schedule.
+        namespace: The namespace of the schedule.
+        logged: The kind of problem that was last logged for the schedule. It is saved so that retries do not
+            log the same problem again.
+    """
+
+    attempts: int
+    rank: int
+    due_us: int
+    key: bytes
+    namespace: str
+    logged: str = field(default="", compare=False)
+
+
+class Scheduler:
+    """A background job on the leader that creates the tasks of recurring schedules.
+
+    The scheduler's state is only a cache, so nothing is lost when the leader changes.
+    """
+
+    def __init__(self, context: DeliveryContext, new_tasks: NewTaskLeases) -> None:
+        self._new_tasks = new_tasks
+        self._context = context
+        self._commands = ScheduleCommands(context.builder)
+        self._loop = asyncio.get_running_loop()
+        self._queue: list[_DueSchedule] = []
+        self._due_keys: set[bytes] = set()
+        self._due_counts: Counter[str] = Counter()
+        self._in_flight_bytes = 0
+        self._cursor: tuple[int, bytes] | None = None
+        """The due time and key of the last schedule read from the index. The next scan resumes there."""
+        self._floor_us = -BIAS
+        """A lower bound for the run times in the index. Every earlier run has left a tombstone."""
+        self._rewind_at_s = 0.0
+        self._steps: ClockSteps | None = None
+        self._reads_whole_index = False
+        """True if the next scan must also check schedules that are not due yet.
+
+        This is needed after the cluster's clock is set back, because next run times that were computed with
+        the old clock may be too far in the future.
+        """
+        self._wake = asyncio.Event()
+        self._running: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        self._running = asyncio.create_task(self._run(), name="scheduler")
+
+    def stop(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+
+    def on_applied(self, effects: Effects) -> None:
+        self._floor_us = min([self._floor_us, *effects.run_times_us])
+
+    async def _run(self) -> None:
+        while True:
+            self._wake.clear()
+            try:
+                wait_s = self._run_once()
+            except Exception as error:
+                self._context.failed(error)
+                return
+            if not wait_s:
+                await asyncio.sleep(0)
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._wake.wait()
+
+    def _run_once(self) -> float:
+        """Propose tasks for the schedules that are due. Return the seconds to wait before the next call."""
+        context = self._context
+        now_us = context.clock_us(context.builder.stamp_us())
+        if (steps := context.state.clock()) is not self._steps:
+            self._steps, self._cursor = steps, None
+            self._reads_whole_index = steps.set_back_us > SET_BACK_US
+        wait_s = self._read_index(now_us)
+        if context.draining or not context.disks.has_disk_space:
+            return wait_s
+        return min(wait_s, self._propose_queued(now_us))
+
+    def _read_index(self, now_us: int) -> float:
+        """Find the schedules that have become due, and add them to the scheduler's queue.
+
+        Return the number of seconds to wait before calling this method again.
+        """
+        deadline_s = time.perf_counter() + _SLICE_S
+        if self._cursor is None:
+            runs = scan_occurrences(self._context.store, (self._floor_us, b""))
+            self._floor_us, _ = next(runs, (BIAS - 1, b""))
+            self._context.observer.record_schedule_lateness(max(now_us - self._floor_us, 0) / 1e6)
+            self._rewind_at_s = self._loop.time() + _POLL_S
+        wait_s = _POLL_S
+        for at_us, key in scan_occurrences(self._context.store, self._cursor or (self._floor_us, b"")):
+            if at_us > now_us and not self._reads_whole_index:
+                wait_s = min((at_us - now_us) / 1e6, _POLL_S)
+                break
+            self._cursor = at_us, key
+            if key not in self._due_keys:
+                namespace, _ = schedule_names(key)
+                # A late schedule starts at 1, so that schedules that are on time go first.
+                attempts = int(now_us - at_us >= ON_TIME_US)
+                self._enqueue(_DueSchedule(attempts, self._due_counts[namespace], at_us, key, namespace))
+                self._due_keys.add(key)
+                self._due_counts[namespace] += 1
+            if time.perf_counter() > deadline_s:
+                return 0
+        if self._reads_whole_index or self._loop.time() >= self._rewind_at_s:
+            self._cursor, self._reads_whole_index = None, False
+        return wait_s
+
+    def _propose_queued(self, now_us: int) -> float:
+        """Propose the Raft commands that create the tasks of the queued schedules.
+
+        Return the number of seconds to wait before calling this method again.
+        """
+        deadline_s = time.perf_counter() + _SLICE_S
+        while self._queue and self._in_flight_bytes < _MAX_IN_FLIGHT_BYTES:
+            due = heapq.heappop(self._queue)
+            try:
+                self._propose(due, now_us)
+            except Exception as error:
+                if isinstance(error, NotAccepted) and not isinstance(error, PayloadTooLarge):
+                    heapq.heappush(self._queue, due)
+                    return _BUSY_PAUSE_S
+                self._retry_later(due, error)
+            if time.perf_counter() > deadline_s:
+                return 0
+        return _POLL_S
+
+    def _propose(self, due: _DueSchedule, now_us: int) -> None:
+        """Propose the creation of a schedule's due tasks, or stop tracking the schedule if nothing is due."""
+        context = self._context
+        schedule = load_schedule(context.store, due.key)
+        if schedule is None or not self._needs_command(schedule, now_us):
+            self._remove_due(due)
+            return
+        command = self._commands.create_due_tasks(
+            schedule, context.reader.quotas_covering(schedule.namespace)
+        )
+        size_bytes, steps = len(command), context.state.clock()
+
+        def on_applied(result: bytes | RaftError) -> None:
+            self._in_flight_bytes -= size_bytes
+            if isinstance(result, PayloadTooLarge):
+                self._retry_later(due, result)
+                return
+            advanced = load_schedule(context.store, due.key)
+            if advanced is not None:
+                for cause, count in (Counter(advanced.skipped) - Counter(schedule.skipped)).items():
+                    context.observer.record_skipped(due.namespace, cause, count)
+            is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
+            if is_due or context.state.clock() is not steps:
+                due.attempts += 1
+                self._enqueue(due)
+            else:
+                self._remove_due(due)
+                self._wake.set()
+
+        self._new_tasks.propose(command, context.guard(on_applied))
+        self._in_flight_bytes += size_bytes
+        if (late_us := schedule.lateness_us(now_us)) >= ON_TIME_US and not due.logged:
+            due.logged = "late"
+            _log.warning(
+                "schedule_late", namespace=due.namespace, schedule=schedule.name, late_s=late_us / 1e6
+            )
+
+    def _needs_command(self, schedule: Schedule, now_us: int) -> bool:
+        """Return True if ``schedule`` is due, or if a clock change has made its next run time incorrect."""
+        if schedule.is_due(now_us):
+            return True
+        was_clock_wrong = self._context.state.clock().set_back_us > SET_BACK_US
+        return was_clock_wrong and find_due_occurrences(schedule, now_us).next_us != schedule.next_us
+
+    def _retry_later(self, due: _DueSchedule, error: Exception) -> None:
+        if due.logged != (kind := type(error).__name__):
+            due.logged = kind
+            _, name = schedule_names(due.key)
+            _log.error("schedule_failed", namespace=due.namespace, schedule=name, reason=f"{kind}: {error}")
+        due.attempts += 1
+        self._loop.call_later(_RETRY_S, self._enqueue, due)
+
+    def _remove_due(self, due: _DueSchedule) -> None:
+        self._due_keys.remove(due.key)
+        self._due_counts[due.namespace] -= 1
+        if not self._due_counts[due.namespace]:
+            del self._due_counts[due.namespace]
+
+    def _enqueue(self, due: _DueSchedule) -> None:
+        heapq.heappush(self._queue, due)
+        self._wake.set()

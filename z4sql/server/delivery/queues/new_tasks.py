@@ -1,0 +1,107 @@
+"""Leases due tasks in the log entry that creates them, which saves one commit before a handler starts.
+
+The leader proposes an ordinary lease command directly after the create command. The tasks have no IDs yet, so
+the lease refers to them by their positions (``has_new_tasks`` in ``command.proto``). The state machine checks
+it like any other lease. If it leases nothing, the tasks that were created are delivered in the usual way.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from raftcore import RaftError
+from z4sql.server.delivery.context import Applied, DeliveryContext
+from z4sql.server.delivery.queues.due_queue import MAX_TASKS_PER_ROUND, DueQueues
+from z4sql.server.delivery.queues.levels import build_due
+from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.clock_steps import ClusterMoment
+from z4sql.tasks.formats.keys import LANE, TIME_BYTES
+from z4sql.tasks.formats.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order
+from z4sql.tasks.ordering.due import Due
+from z4sql.tasks.ordering.lanes import Lane
+
+_MAX_COMMAND_BYTES: Final = 512 << 10
+"""The size above which a create command may fill a log entry, so that a lease would be in the next one."""
+_ANY_NAMESPACE: Final = b""
+
+
+class NewTaskLeases:
+    """Proposes create commands, and leases their tasks to the consumers that are waiting."""
+
+    def __init__(self, context: DeliveryContext, queues: DueQueues) -> None:
+        self._context = context
+        self._queues = queues
+        self._unleased: Counter[bytes] = Counter()
+        """The number of creates in flight whose tasks a later create must not overtake, by key prefix."""
+
+    def propose(self, data: bytes, done: Applied, *, has_credit: bool = True) -> None:
+        """Propose the create command ``data``. ``has_credit`` is False if no consumer can accept a task.
+
+        Raises:
+            NotAccepted: If the log rejects the command.
+        """
+        unleased: Collection[bytes] = ()
+
+        def applied(result: bytes | RaftError) -> None:
+            for ns_prefix in unleased:
+                self._unleased[ns_prefix] -= 1
+                if not self._unleased[ns_prefix]:
+                    del self._unleased[ns_prefix]
+            done(result)
+
+        context = self._context
+        context.log.propose(data, applied)
+        try:
+            unleased = self._lease(data) if has_credit else (_ANY_NAMESPACE,)
+        except Exception as error:
+            context.failed(error)
+        for ns_prefix in unleased:
+            self._unleased[ns_prefix] += 1
+
+    def _lease(self, data: bytes) -> Collection[bytes]:
+        """Lease the tasks of a create command, and return the namespaces in which some tasks may remain."""
+        create = pb.Command.FromString(data).create_tasks
+        task_keys = create.task_keys[:]
+        if (
+            len(task_keys) > MAX_TASKS_PER_ROUND
+            or len(data) > _MAX_COMMAND_BYTES
+            or _ANY_NAMESPACE in self._unleased
+        ):
+            return {task_key[:-TIME_BYTES] for task_key in task_keys}
+        positions: defaultdict[bytes, list[int]] = defaultdict(list)
+        for position, task_key in enumerate(task_keys):
+            positions[task_key[:-TIME_BYTES]].append(position)
+        return [
+            ns_prefix for ns_prefix in positions if not self._offer(ns_prefix, create, positions[ns_prefix])
+        ]
+
+    def _offer(self, ns_prefix: bytes, create: pb.CreateTasks, positions: Sequence[int]) -> bool:
+        """Lease the new tasks of one namespace if possible.
+
+        Return True if all of them are being leased and none has a lane, so no later task can overtake them.
+        """
+        queue = self._queues.find_queue(ns_prefix)
+        if queue is None or ns_prefix in self._unleased or not queue.has_credit():
+            return False
+        now_us = self._context.builder.stamp_us()
+        now = ClusterMoment(now_us, self._context.clock_us(now_us))
+        found: list[tuple[int, int, Due]] = []
+        has_lanes = False
+        for position in positions:
+            record = create.records[position]
+            due = build_due(create.task_keys[position] + position.to_bytes(8), record, b"", now)
+            order = decode_order(record)
+            has_lanes |= len(order) > 1
+            if due.due_us > now_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
+                continue
+            if len(order) <= 1 or self._is_lane_empty(ns_prefix, order[1:]):
+                found.append((-order[0] if order else 0, due.due_us, due))
+        found.sort()
+        is_leased = bool(found) and queue.lease_new([due for _, _, due in found], now)
+        return is_leased and len(found) == len(positions) and not has_lanes
+
+    def _is_lane_empty(self, ns_prefix: bytes, name: bytes) -> bool:
+        """Return True if no task waits for a group or a limit key."""
+        return not Lane(ns_prefix, name, self._context.store.get(LANE + ns_prefix + name)).heads

@@ -1,0 +1,413 @@
+"""Alert rules that detect overdue tasks, frequent errors and unhealthy peers."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.times import format_duration, format_rate, format_timestamp
+
+MIN_OVERDUE_TIME: Final = timedelta(seconds=60)
+"""How long a task must be overdue to trigger an alert. A shorter delay is considered normal."""
+MIN_FAILING_TASKS: Final = 10
+"""The minimum number of tasks that must share an error to trigger an alert.
+
+It applies to tasks that are being retried and to tasks that became dead in the last hour.
+"""
+_FULL_QUOTA: Final = 0.9
+"""The fraction of a quota whose use triggers an alert."""
+_CERTIFICATE_WARNING_PERIOD: Final = timedelta(days=14)
+_MAX_CLOCK_SKEW: Final = timedelta(seconds=1)
+"""The clock skew of a peer, in either direction, at which an alert is triggered.
+
+A smaller skew is harmless, because tasks are scheduled by the median of all peers' clocks. Only the SQL
+function `NOW()` uses a single peer's clock.
+"""
+_ATTEMPTS_DIVISOR: Final = 5
+"""An error triggers an alert only if the number of failing tasks is at least the number of recent attempts
+divided by this value.
+"""
+
+
+@dataclass(slots=True, frozen=True)
+class Alert:
+    """An alert for the operator.
+
+    The message consists of `about`, which names the affected object such as a namespace, followed by `text`,
+    such as "has overdue tasks". Timestamps in `text` are formatted with `format_timestamp`.
+    """
+
+    kind: str
+    """The category: "late", "failing", "dead", "expired" or "peer"."""
+    about: str
+    text: str
+    tasks: int
+    """The number of affected tasks, or 0 if they were not counted."""
+    namespaces: Sequence[str] = ()
+    error: str = ""
+    search: Mapping[str, str] | None = None
+    """Query parameters for the console view that shows the affected tasks."""
+
+
+@dataclass(slots=True, frozen=True)
+class OverdueNamespace:
+    """A namespace with overdue tasks.
+
+    Attributes:
+        namespace: The name of the namespace.
+        tasks: The number of overdue tasks.
+        oldest: The due time of the oldest one.
+        consumers: The number of connected consumers, or None if it is unknown.
+        credit: The number of additional tasks that the consumers would accept.
+        is_counted: False if counting stopped early. In that case, `tasks` is only a lower bound.
+        running: The number of leased tasks.
+        max_concurrency: The namespace's concurrency limit, or None if it has none.
+        rate_limit: The namespace's rate limit in tasks per second, or None if it has none.
+    """
+
+    namespace: str
+    tasks: int
+    oldest: datetime
+    consumers: int | None
+    credit: int
+    is_counted: bool = True
+    running: int = 0
+    max_concurrency: int | None = None
+    rate_limit: float | None = None
+
+
+@dataclass(slots=True, frozen=True)
+class BlockedLane:
+    """A group or limit key that has due tasks but has not started any recently."""
+
+    namespace: str
+    kind: str
+    """Either "group" or "limit key"."""
+    name: str
+    tasks: int
+    oldest: datetime
+
+
+@dataclass(slots=True, frozen=True)
+class ErrorGroup:
+    """Tasks whose most recent failures have the same fingerprint. `example` is one of their errors."""
+
+    fingerprint: str
+    example: str
+    namespaces: Sequence[str]
+    tasks: int
+    dead: int
+    recently_dead: int
+    since: datetime
+    last: datetime
+    first_due: datetime | None = None
+    """The earliest due time of the tasks, if it is more than six hours ago."""
+
+    @property
+    def search(self) -> Mapping[str, str]:
+        """The console search parameters that find these tasks."""
+        return {
+            "ns": _join_namespaces(self.namespaces),
+            "from": format_timestamp(self.first_due.replace(microsecond=0)) if self.first_due else "-6h",
+            "to": "+6h",
+            "fingerprint": self.fingerprint,
+        }
+
+
+@dataclass(slots=True, frozen=True)
+class PeerHealth:
+    """A peer's current health. `certificate_expires_at` is None if it has not reported a certificate."""
+
+    name: str
+    unreachable_since: datetime | None = None
+    disk_free_bytes: int = 0
+    disk_low: bool = False
+    certificate_expires_at: datetime | None = None
+    clock_ahead: timedelta = timedelta(0)
+    """The offset of the peer's clock from cluster time. It is positive if the peer's clock is ahead."""
+    faults: Sequence[str] = ()
+    """Descriptions of the faults that were injected into the peer."""
+    disk_error: str = ""
+    """The disk error that caused `disk_low` to be set. It is empty if the cause is only a lack of free
+    space.
+    """
+    state_damage: str = ""
+    """A description of the peer's damaged shards and the first error. It is empty if no shard is damaged."""
+    stall: str = ""
+    """The reason why the peer makes no progress. It is empty if the peer is not stalled."""
+
+
+def _quote_phrase(text: str) -> str:
+    """Quote `text` as an exact phrase for `Alert.search`."""
+    doubled = text.replace('"', '""')
+    return f'"{doubled}"'
+
+
+def _join_namespaces(namespaces: Iterable[str]) -> str:
+    """Join namespace names with commas for `Alert.search`, escaping commas and percent signs."""
+    return ",".join(name.replace("%", "%25").replace(",", "%2C") for name in namespaces)
+
+
+def _create_late_alert(
+    namespace: str, text: str, search: Mapping[str, str], tasks: int = 0, error: str = ""
+) -> Alert:
+    """Return an alert about one namespace, to which the console search `search` is restricted."""
+    search = {"ns": _join_namespaces([namespace]), **search}
+    return Alert("late", namespace, text, tasks, [namespace], error, search)
+
+
+def describe_cause(
+    consumers: int | None, credit: int, running: int, max_concurrency: int | None, rate_limit: float | None
+) -> str:
+    """Return why a namespace has overdue tasks, as the object of "has". See `OverdueNamespace`."""
+    if max_concurrency is not None and running >= max_concurrency:
+        return f"reached its concurrency limit of {max_concurrency}"
+    if consumers is None:
+        return "overdue tasks"
+    if credit:
+        return f"reached its rate limit of {format_rate(rate_limit)}" if rate_limit else "a backlog"
+    return "no consumer with free capacity" if consumers else "no consumer"
+
+
+def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Alert]:
+    """Return an alert for each namespace whose oldest task is overdue by at least `MIN_OVERDUE_TIME`."""
+    alerts = []
+    for backlog in waiting:
+        age = now - backlog.oldest
+        if age < MIN_OVERDUE_TIME:
+            continue
+        cause = describe_cause(
+            backlog.consumers, backlog.credit, backlog.running, backlog.max_concurrency, backlog.rate_limit
+        )
+        count_text = "1 task is" if backlog.tasks == 1 else f"{backlog.tasks:,} tasks are"
+        count_text = count_text if backlog.is_counted else f"more than {count_text}"
+        text = f"has {cause}: {count_text} overdue, the oldest by {format_duration(age)}"
+        search = {"from": f"-{age.days + 1}d", "to": "+0s", "state": "overdue"}
+        alerts.append(_create_late_alert(backlog.namespace, text, search, backlog.tasks))
+    return alerts
+
+
+def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
+    """Return an alert for each stalled group or limit key.
+
+    The cause may be a failing task that blocks the others, or a limit that was set deliberately.
+    """
+    alerts = []
+    for lane in lanes:
+        text = (
+            f"has {lane.tasks:,} tasks blocked since {format_timestamp(lane.oldest)}: no task of "
+            f"{lane.kind} {lane.name!r} has started recently"
+        )
+        search = {"from": "-6h", "to": "+0s", "q": _quote_phrase(lane.name), "state": "overdue"}
+        alerts.append(_create_late_alert(lane.namespace, text, search, lane.tasks))
+    return alerts
+
+
+def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:
+    """Return the alert for an attempt that has been running unusually long and may be stuck."""
+    text = f"has a task that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
+    search = {"from": "-30d", "to": "+0s", "state": "leased"}
+    return _create_late_alert(namespace, text, search, tasks=1)
+
+
+def create_incompatibility_alert(namespace: str, consumer: str, reason: str) -> Alert:
+    """Return the alert for tasks that a worker's version of the code cannot run."""
+    text = (
+        f"has had tasks that wait for a compatible worker in the last 5 minutes: {consumer} cannot run them"
+    )
+    search = {"from": "-30d", "to": "+0s", "state": "scheduled"}
+    return _create_late_alert(namespace, text, search, error=reason)
+
+
+def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> Alert:
+    """Return the alert for a namespace without a consumer in an application whose workers are running."""
+    work = [format_count(tasks, "waiting task")] if tasks else []
+    if has_schedule:
+        work.append("a schedule")
+    text = (
+        f"has {' and '.join(work)}, but no consumer: its function or queue may have been renamed or removed"
+    )
+    search = {"from": "-1d", "to": "+365d", "state": "scheduled"}
+    return _create_late_alert(namespace, text, search, tasks)
+
+
+def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
+    """Return an alert if a paused namespace's oldest task, which was due at `oldest`, is overdue."""
+    if now - oldest < MIN_OVERDUE_TIME:
+        return []
+    text = f"is paused, and its oldest task is overdue by {format_duration(now - oldest)}"
+    search = {"from": f"-{(now - oldest).days + 1}d", "to": "+0s", "state": "scheduled"}
+    return [_create_late_alert(namespace, text, search)]
+
+
+def create_paused_key_alert(namespace: str, key: str, others: int, age: timedelta) -> Alert:
+    """Return the alert for the paused limit key with the oldest task. `others` counts the similar keys."""
+    text = f"has a task that is overdue by {format_duration(age)} behind the paused limit key {key!r}"
+    if others:
+        text += f", and {format_count(others, 'other such key')}"
+    search = {"q": _quote_phrase(key), "state": "overdue"}
+    return _create_late_alert(namespace, f"{text}. {suggest_resuming_key(namespace, key)}", search)
+
+
+def suggest_resuming_key(namespace: str, key: str) -> str:
+    """Return the remedy for a limit key whose concurrency limit is 0."""
+    return f"To resume the key, run `z4t limit set {shlex.join([namespace, key])} --max-concurrency N`"
+
+
+def create_expiry_alert(namespace: str, tasks: int, since: datetime) -> Alert:
+    """Return the alert for tasks that have reached their ``expire_at``."""
+    text = (
+        f"has had {format_count(tasks, 'task')} expire since {format_time(since)}. Check for a pause or "
+        f"missing workers. To run such tasks anyway, find them with `z4t task list {shlex.quote(namespace)} "
+        "--state expired`, and redrive them"
+    )
+    return _create_loss_alert("expired", namespace, text, tasks)
+
+
+def create_dead_hook_alert(namespace: str, tasks: int) -> Alert:
+    """Return the alert for the dead tasks of an ``on_dead`` hook, which trigger no further hook."""
+    name = shlex.quote(namespace)
+    text = (
+        f"has {format_count(tasks, 'dead hook')}. To clear this alert, fix the hook and run `z4t dead "
+        f"redrive {name} --all`, or give up with `z4t namespace purge {name} --state dead`"
+    )
+    return _create_loss_alert("dead", namespace, text, tasks)
+
+
+def _create_loss_alert(state: str, namespace: str, text: str, tasks: int) -> Alert:
+    search = {
+        "ns": _join_namespaces([namespace]),
+        "from": "1970-01-01T00:00:00Z",
+        "to": "+365d",
+        "state": state,
+    }
+    return Alert(state, namespace, text, tasks, [namespace], search=search)
+
+
+def check_quota(name: str, field: str, limit: int | None, used: int) -> list[Alert]:
+    """Return an alert if the usage of the limit `field` of a quota has reached `_FULL_QUOTA`."""
+    if not limit or used < _FULL_QUOTA * limit:
+        return []
+    text = f"has used {used:,} of its quota of {limit:,} ({field}): writes that exceed it are rejected"
+    return [_create_late_alert(name, text, {"from": "-30d", "to": "+365d"})]
+
+
+def create_late_schedule_alert(namespace: str, name: str, lateness: timedelta, error: str) -> Alert:
+    """Return the alert for a schedule that is behind in creating its tasks.
+
+    `error` is the reason why the schedule cannot create tasks. It is empty if the schedule is only catching
+    up.
+    """
+    text = f"has a late schedule: {name!r} is {format_duration(lateness)} behind"
+    return _create_late_alert(namespace, text, {"from": "-6h", "to": "+0s"}, error=error)
+
+
+def create_skipping_schedule_alert(namespace: str, name: str, cause: str, count: int, task_id: str) -> Alert:
+    """Return the alert for a schedule that has skipped `count` runs for the reason `cause`."""
+    skipped = f"skipped {format_count(count, 'run')}"
+    detail = {
+        "running": f"{skipped} while task {task_id} was still running",
+        "waiting": f"{skipped} while task {task_id} was sleeping or waiting for a consumer",
+        "missed": f"{skipped} because of an outage",
+        "superseded": f"canceled task {task_id}, which was still waiting for a retry at the next run",
+    }[cause]
+    search = {"from": "-1d", "to": "+0s"}
+    return _create_late_alert(namespace, f"has a schedule, {name!r}, that {detail}", search)
+
+
+def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int]) -> list[Alert]:
+    """Return alerts for errors that have caused many tasks to be retried or to become dead.
+
+    Args:
+        groups: The tasks, grouped by their last error.
+        recent_attempts: The number of attempts in the last ten minutes, by namespace.
+    """
+    alerts = []
+    for group in groups:
+        names = group.namespaces
+        about = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
+        waiting, attempts = group.tasks - group.dead, sum(recent_attempts.get(name, 0) for name in names)
+        kinds = (
+            (
+                "failing",
+                waiting,
+                max(MIN_FAILING_TASKS, attempts / _ATTEMPTS_DIVISOR),
+                f"has been failing since {format_timestamp(group.since)}: "
+                f"{waiting:,} tasks are waiting for a retry",
+            ),
+            (
+                "dead",
+                group.recently_dead,
+                MIN_FAILING_TASKS,
+                f"has {group.recently_dead:,} new dead tasks in the last hour",
+            ),
+        )
+        for state, tasks, threshold, text in kinds:
+            if tasks >= threshold:
+                search = {**group.search, "state": state}
+                alerts.append(Alert(state, about, text, tasks, names, group.example, search))
+    return alerts
+
+
+def check_leaderless_shards(shards: Iterable[str]) -> list[Alert]:
+    """Return an alert for each of `shards`, which are the names of shards without a leader."""
+    text = "has no leader: reads and writes are unavailable until it regains a quorum"
+    return [Alert("peer", f"shard {name}", text, 0) for name in shards]
+
+
+def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datetime) -> list[Alert]:
+    """Return alerts for peers that are unreachable or need an operator's attention.
+
+    The checks cover injected faults, stalls, damaged state, disk space, clock skew and certificate expiry.
+
+    Args:
+        peers: The current health of each peer.
+        voters: The names of the voters, used to report how many more failures the quorum tolerates.
+        now: The current time.
+    """
+    alerts = []
+    reachable_voters = sum(peer.unreachable_since is None for peer in peers if peer.name in voters)
+    tolerated_failures = reachable_voters - (len(voters) // 2 + 1)
+    for peer in peers:
+        if peer.faults:
+            text = f"has injected faults: {', '.join(peer.faults)}; run `z4t fault clear` to remove them"
+            alerts.append(Alert("peer", peer.name, text, 0))
+        if peer.unreachable_since is not None:
+            if peer.name not in voters:
+                impact = "it is a learner, so the quorum is not affected"
+            elif tolerated_failures < 0:
+                impact = "quorum is lost, so writes and deliveries are unavailable"
+            else:
+                impact = (
+                    "one more failure would lose quorum"
+                    if not tolerated_failures
+                    else f"the quorum tolerates the failure of {tolerated_failures} more"
+                )
+            text = f"has been unreachable since {format_timestamp(peer.unreachable_since)}: {impact}"
+            alerts.append(Alert("peer", peer.name, text, 0))
+            continue
+        if peer.stall:
+            remedy = "check its disk; if it stays stalled on a full disk, restart it, and then purge tasks"
+            alerts.append(Alert("peer", peer.name, f"is stalled because {peer.stall}: {remedy}", 0))
+        if peer.state_damage:
+            text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
+            alerts.append(Alert("peer", peer.name, text, 0))
+        if peer.disk_low:
+            text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB of free disk space"
+            if peer.disk_error:
+                text = f"is low on disk space ({peer.disk_error})"
+            text += ": free up space, or purge finished tasks"
+            alerts.append(Alert("peer", peer.name, text, 0))
+        if abs(peer.clock_ahead) >= _MAX_CLOCK_SKEW:
+            side = "behind" if peer.clock_ahead < timedelta(0) else "ahead of"
+            text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} cluster time: check NTP"
+            alerts.append(Alert("peer", peer.name, text, 0))
+        expires_at = peer.certificate_expires_at
+        if expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
+            text = f"has a certificate that expires at {format_timestamp(expires_at)}: renew it"
+            alerts.append(Alert("peer", peer.name, text, 0))
+    return alerts

@@ -1,0 +1,156 @@
+"""Explains the attempts of a task: their last error, their result and their timeout."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import TYPE_CHECKING, Final
+
+from z4sql.model import read_unstored_reason
+from z4sql.proto.failures import ErrorKind, ReasonKind, find_last_call
+from z4sql.server.diagnostics.evidence import OpenLease, SameCause
+from z4sql.server.diagnostics.frameworks import find_time_limit, is_celery
+from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.times import format_duration
+
+if TYPE_CHECKING:
+    from z4sql.model import Failure, Task, TaskEvent
+
+_SLEEP_SIGNATURE: Final = re.compile(r" #\S{22}$")
+_INTERRUPTION_TYPES: Final = ("Timeout", "WorkerLost")
+"""The types under which z4 stores an attempt that timed out or lost its worker."""
+_CELERY_INTERRUPTION_TYPES: Final = ("TimeLimitExceeded", "SoftTimeLimitExceeded", "WorkerLostError")
+
+
+def find_latest_event(task: Task, *kinds: str) -> TaskEvent | None:
+    """Return the task's most recent event of one of `kinds`."""
+    return next((event for event in reversed(task.events) if event.kind in kinds), None)
+
+
+def find_sleep(task: Task) -> str:
+    """Return the name of the sleep that ended the task's latest run, or an empty string."""
+    for step in task.steps[-1:]:
+        if step.wake_at and task.last_attempt_at and task.last_attempt_at <= step.finished_at:
+            return _SLEEP_SIGNATURE.sub("", step.name)
+    return ""
+
+
+def find_last_failure(task: Task) -> Failure | None:
+    """Return the failure to which the task's last error belongs."""
+    return next((one for one in task.failures if one.fingerprint == task.error_fingerprint), None)
+
+
+def is_interruption(failure: Failure | None) -> bool:
+    """Return True if the attempts of a failure timed out or lost their worker."""
+    return failure is not None and failure.error_type in (*_INTERRUPTION_TYPES, *_CELERY_INTERRUPTION_TYPES)
+
+
+def was_interrupted(task: Task) -> bool:
+    """Return True if an attempt timed out, lost its worker, or was canceled while it was running."""
+    kinds = [event.kind for event in task.events[-2:]]
+    is_revoked = kinds in (["leased", "canceled"], ["extended", "canceled"])
+    return is_revoked or any(map(is_interruption, task.failures))
+
+
+def has_uncounted_attempt(task: Task) -> bool:
+    """Return True if an attempt since the last redrive lost its worker, and its number was used again."""
+    lost: set[int] = set()
+    is_reused = False
+    for event in task.events:
+        if event.kind == "redriven":
+            lost, is_reused = set(), False
+        elif event.kind == "leased":
+            is_reused |= event.attempt in lost
+        elif event.cause == ErrorKind.WORKER_LOST:
+            lost.add(event.attempt)
+    return is_reused
+
+
+def describe_snooze(event: TaskEvent) -> str:
+    """Return a sentence with the time and the reason of a snooze."""
+    return f"Its consumer snoozed it at {format_time(event.at)}{f': {event.detail}' if event.detail else '.'}"
+
+
+def is_sleep(task: Task, snooze: TaskEvent) -> bool:
+    """Return True if a snooze started one of the task's sleeps."""
+    return any(step.finished_at == snooze.at for step in task.steps)
+
+
+def describe_steps(task: Task) -> str:
+    """Return a sentence that counts the stored steps of a task, or an empty string if it has none."""
+    if not task.steps:
+        return ""
+    sleeps = sum(step.wake_at is not None for step in task.steps)
+    steps = format_count(len(task.steps), "step")
+    if sleeps:
+        steps += f", including {format_count(sleeps, 'sleep')},"
+    return f"It has stored {steps} since {format_time(task.steps[0].finished_at)}."
+
+
+def describe_uncounted_run(task: Task, obstacle: str) -> str:
+    """Return a sentence about the last run that was snoozed, unless the line `obstacle` describes it.
+
+    A worker snoozes a task whose handler it has stopped, and only the reason shows the interruption.
+    """
+    for event in reversed(task.events):
+        if event.kind == "snoozed" and event.cause in ("", ReasonKind.OTHER) and not is_sleep(task, event):
+            reason = f": {event.detail}" if event.detail else "."
+            text = f"A run ended at {format_time(event.at)} without using an attempt{reason}"
+            return "" if obstacle == describe_snooze(event) else text
+    return ""
+
+
+def explain_error(task: Task) -> str:
+    """Return the line that states the task's last error and where it occurred. The error ends the line."""
+    if task.state == "done":
+        if reason := read_unstored_reason(task.result):
+            return f"Its result was not stored: {reason}"
+        if (acked := find_latest_event(task, "acked")) and acked.detail:
+            return f"It raised an expected error: {acked.detail}"
+    error = task.last_error or "no reason was given"
+    if (failure := find_last_failure(task)) is None:
+        return f"Last error: {error}" if task.last_error else ""
+    if failure.error_type not in error and failure.error_type not in _INTERRUPTION_TYPES:
+        error = f"{failure.error_type}: {error}"
+    subject = "Last error" if len(task.failures) == 1 else "Last error (earlier ones are in task_failures)"
+    where = f" on {failure.last_worker}" if failure.last_worker else ""
+    if call := find_last_call(task.traceback):
+        where += f", in {call.function} of {call.path.rpartition('/')[2]}"
+    return f"{subject}, at {format_time(failure.last_at)}{where}: {error}"
+
+
+def explain_same_cause(task: Task, same: SameCause | None) -> str:
+    """Return the line that counts the other tasks with the cause of the task's last error."""
+    if same is None:
+        return ""
+    # Interrupted attempts share a fingerprint, whatever has caused them.
+    shared = "error" if is_interruption(find_last_failure(task)) else "cause"
+    since, others = format_time(same.since), format_count(same.tasks, "other task")
+    if not same.is_complete:
+        since, others = f"{since} or earlier", f"At least {others}"
+    verb = "has" if same.tasks == 1 else "have"
+    return (
+        f"{others} of {task.namespace!r} {verb} failed with the same {shared} "
+        f"(fingerprint {task.error_fingerprint}) since {since}."
+    )
+
+
+def explain_timeout(task: Task, lease: OpenLease, now: datetime) -> str:
+    """Return a sentence that states whether a timeout ends the running attempt of a task."""
+    timeout, limit, start = lease.timeout, find_time_limit(task), task.last_attempt_at or now
+    if limit and start + limit > now and (not timeout or limit < timeout):
+        return (
+            f"Celery's time limit of {format_duration(limit)} ends the attempt at "
+            f"{format_time(start + limit)}, if the worker's pool enforces time limits."
+        )
+    if timeout:
+        return (
+            f"The timeout of {format_duration(timeout)} ends the attempt at {format_time(start + timeout)}."
+        )
+    if limit:
+        return (
+            f"Celery's time limit of {format_duration(limit)} has not ended it, and z4 has no timeout for it."
+        )
+    if is_celery(task):
+        return "No timeout will end the attempt, unless its Celery worker is configured with a time limit."
+    return "No timeout will end the attempt while its worker renews the lease."

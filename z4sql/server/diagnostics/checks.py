@@ -1,0 +1,272 @@
+"""Applies the alert rules to the namespaces, schedules and quotas in this peer's state."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from itertools import chain, islice, takewhile, zip_longest
+from typing import Final
+
+from raftcore import StorageError
+from z4sql.access.users import Grant
+from z4sql.proto.hooks import HOOK_SUFFIX
+from z4sql.server.diagnostics.alerts import (
+    MIN_FAILING_TASKS,
+    Alert,
+    BlockedLane,
+    ErrorGroup,
+    OverdueNamespace,
+    check_blocked_lanes,
+    check_errors,
+    check_overdue,
+    check_pause,
+    check_quota,
+    create_dead_hook_alert,
+    create_expiry_alert,
+    create_incompatibility_alert,
+    create_late_schedule_alert,
+    create_long_attempt_alert,
+    create_paused_key_alert,
+    create_skipping_schedule_alert,
+    create_unserved_alert,
+)
+from z4sql.server.diagnostics.namespaces import MAX_EXAMINED, Consumers, NamespaceStatus
+from z4sql.tasks.commands.schedules import find_error
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.ordering.lanes import limit_key_lane
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.history import DAY_US
+from z4sql.tasks.tables.schedules import SKIP_CAUSES
+from z4sql.times import to_datetime, to_epoch_us
+
+_MAX_LISTED: Final = 12
+"""Maximum number of alerts from each of the checks of schedules, pauses, quotas and unserved namespaces."""
+_RECENT_SKIP_US: Final = 86_400_000_000
+"""How long the overview shows an alert after a schedule skips a run, in microseconds.
+
+The alert disappears sooner if later outcomes remove the skip from the schedule's history.
+"""
+_HISTORIES_PER_SLICE: Final = 100
+_MAX_CHECKED_KEYS: Final = 20_000
+_KEYS_NOTE: Final = "Some limit keys are checked for a pause only if the table changes still records it."
+_LATE_SCHEDULE_US: Final = 10_000_000
+"""How late a schedule must be before the overview shows an alert, in microseconds.
+
+The value is longer than a leader election, so that elections cause no alerts.
+"""
+
+
+@dataclass(slots=True, frozen=True)
+class Workload:
+    """The current state of the namespaces that a user may read.
+
+    Attributes:
+        at: The time at which the state was read.
+        namespaces: The namespaces, largest first.
+        overdue: The namespaces with overdue tasks, longest wait first.
+        consumers: The connected consumers, or None if there is no leader.
+        has_all_consumers: False if `consumers` omits some, because there are too many.
+    """
+
+    at: datetime
+    namespaces: Sequence[NamespaceStatus]
+    overdue: Sequence[OverdueNamespace]
+    consumers: Consumers | None
+    has_all_consumers: bool
+
+
+@dataclass(slots=True, frozen=True)
+class Activity:
+    """The results of SQL queries on the recent tasks.
+
+    Attributes:
+        errors: The most frequent errors.
+        attempted: The number of recently attempted tasks, by namespace.
+        idle_lanes: The groups and limit keys in which no task has started recently.
+    """
+
+    errors: Sequence[ErrorGroup]
+    attempted: Mapping[str, int]
+    idle_lanes: Sequence[BlockedLane]
+
+
+def compute_alerts(
+    reader: TaskReader, grant: Grant, workload: Workload, activity: Activity
+) -> tuple[list[Alert], list[str]]:
+    """Return the alerts about the namespaces in `grant`, and notes about the checks that were incomplete.
+
+    The alerts that affect the most tasks come first. This function blocks, so run it in a thread.
+    """
+    now, consumers, notes = workload.at, workload.consumers or {}, list[str]()
+    overdue = {entry.namespace for entry in workload.overdue}
+    lanes = (lane for lane in activity.idle_lanes if lane.namespace not in overdue)
+    alerts = [
+        *check_overdue(workload.overdue, now),
+        *check_blocked_lanes(lane for lane in lanes if lane.tasks >= MIN_FAILING_TASKS),
+        *_check_long_attempts(consumers),
+        *_check_incompatibilities(consumers),
+        *check_errors(activity.errors, activity.attempted),
+    ]
+    if workload.has_all_consumers:
+        reported = {alert.about for alert in alerts}
+        unreported = [entry for entry in workload.namespaces if entry.name not in reported]
+        alerts += _check_unserved(reader, unreported, consumers)
+    alerts += _check_schedules(reader, grant, to_epoch_us(now), notes)
+    alerts += _check_pauses_and_quotas(reader, grant, workload.namespaces, now)
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        alerts += _check_losses(reader, workload.namespaces, to_epoch_us(now))
+        alerts += _check_paused_keys(reader, workload.namespaces, to_epoch_us(now), notes)
+    return sorted(alerts, key=lambda alert: -alert.tasks), notes
+
+
+def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int) -> Iterator[Alert]:
+    """Yield an alert for each namespace that has dead hooks, and for each with expiries in the last day."""
+    clock = reader.clock()
+    for entry in namespaces:
+        if entry.name.endswith(HOOK_SUFFIX) and entry.tasks[State.DEAD]:
+            yield create_dead_hook_alert(entry.name, entry.tasks[State.DEAD])
+        # A short retention removes expired tasks before an operator can see them.
+        if entry.tasks[State.EXPIRED] or entry.settings.retention_seconds * 1_000_000 < DAY_US:
+            days = reader.history().read_newest_first(entry.name, "expired", is_merged=True)
+            if rows := list(takewhile(lambda row: row.last_us + clock.offset_us > now_us - DAY_US, days)):
+                since = to_datetime(clock.to_wall_clock(rows[-1].at_us))
+                yield create_expiry_alert(entry.name, sum(row.tasks for row in rows), since)
+
+
+def _check_paused_keys(
+    reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int, notes: list[str]
+) -> Iterator[Alert]:
+    """Yield an alert for each namespace in which a paused limit key has delayed a task by more than a day."""
+    owners, offset_us = set(reader.list_lane_owners()), reader.clock().offset_us
+    waiting = [entry for entry in namespaces if entry.name in owners and entry.tasks[State.SCHEDULED]]
+    for entry in waiting:
+        limit = max(_MAX_CHECKED_KEYS // len(waiting), _MAX_LISTED)
+        lanes = reader.limit_keys(entry.name, "", limit + 1)
+        # There can be a key for each task, but the history names the keys that were paused recently.
+        if len(lanes) > limit:
+            if _KEYS_NOTE not in notes:
+                notes.append(_KEYS_NOTE)
+            rows = reader.history().read_newest_first(entry.name, "limit_changed")
+            keys = {json.loads(row.detail).get("limit_key") for row in rows}
+            lanes += (reader.lane(entry.name, limit_key_lane(key)) for key in keys if key)
+        ages_us = [
+            (now_us - head.at_us - (0 if head.by_clock else offset_us), lane.text)
+            for lane in lanes
+            if lane.limits(entry.settings).max_concurrency == 0
+            for head in lane.heads.values()
+        ]
+        if overdue := {key for age_us, key in ages_us if age_us > DAY_US}:
+            age_us, key = max(ages_us)
+            yield create_paused_key_alert(entry.name, key, len(overdue) - 1, timedelta(microseconds=age_us))
+
+
+def _check_long_attempts(consumers: Consumers) -> list[Alert]:
+    """Return an alert for each namespace in which an attempt has run unusually long."""
+    alerts = []
+    for namespace, rows in consumers.items():
+        age_s, name = max(
+            ((row.get("long_attempt_seconds") or 0, row["name"]) for row in rows), default=(0, "")
+        )
+        if age_s:
+            alerts.append(create_long_attempt_alert(namespace, name, timedelta(seconds=age_s)))
+    return alerts
+
+
+def _check_incompatibilities(consumers: Consumers) -> list[Alert]:
+    """Return an alert for each namespace in which a worker has left tasks for another version of the code."""
+    found = {
+        namespace: create_incompatibility_alert(namespace, row["name"], row["incompatibility"])
+        for namespace, rows in consumers.items()
+        for row in rows
+        if row.get("incompatibility")
+    }
+    return list(found.values())
+
+
+def _check_unserved(
+    reader: TaskReader, namespaces: Sequence[NamespaceStatus], consumers: Consumers
+) -> list[Alert]:
+    """Return alerts for the namespaces ``APP.NAME`` that have work but that no worker of ``APP`` serves.
+
+    If an application has no consumers at all, it may poll or be scaled to zero, so only its overdue tasks are
+    reported.
+    """
+    applications = {name.partition(".")[0] for name in consumers if "." in name}
+    unserved = (
+        entry
+        for entry in namespaces
+        if entry.name not in consumers and not entry.paused and entry.name.partition(".")[0] in applications
+        if "." in entry.name
+    )
+    alerts = []
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        for entry in islice(unserved, MAX_EXAMINED):
+            has_schedule = any(not schedule.plan.paused for schedule in reader.schedules(entry.name))
+            if (tasks := entry.tasks[State.SCHEDULED]) or has_schedule:
+                alerts.append(create_unserved_alert(entry.name, tasks, has_schedule=has_schedule))
+    return alerts[:_MAX_LISTED]
+
+
+def _check_pauses_and_quotas(
+    reader: TaskReader, grant: Grant, namespaces: Sequence[NamespaceStatus], now: datetime
+) -> list[Alert]:
+    """Return alerts for pauses that delay tasks, and for full quotas."""
+    pauses, quotas = list[Alert](), list[Alert]()
+    with suppress(StorageError):  # A snapshot is replacing the state.
+        for entry in islice(
+            (one for one in namespaces if one.paused and one.tasks[State.SCHEDULED]), MAX_EXAMINED
+        ):
+            if (due_us := reader.due_since_us(entry.name, int(now.timestamp() * 1e6))) is not None:
+                pauses += check_pause(entry.name, datetime.fromtimestamp(due_us / 1e6, UTC), now)
+        for quota in reader.quotas():
+            for name, limit in quota.limits.items() if grant.allows(quota.name.decode()) else ():
+                quotas += check_quota(
+                    quota.name.decode(), name, limit, getattr(quota, name.replace("max", "used"))
+                )
+    return pauses[:_MAX_LISTED] + quotas[:_MAX_LISTED]
+
+
+def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[str]) -> list[Alert]:
+    """Return alerts for the schedules that are late or have skipped runs, in the namespaces of `grant`.
+
+    If some are omitted, add a note to `notes`.
+    """
+    found = []
+    try:
+        names = (
+            entry for entry in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(entry[0])
+        )
+        for namespace, name in islice(names, _MAX_LISTED):
+            if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
+                error = find_error(schedule, reader.quotas_covering(namespace), now_us)
+                lateness = timedelta(microseconds=schedule.lateness_us(now_us))
+                found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
+        skipping = _find_skipping_schedules(reader, grant, now_us)
+        found += islice(skipping, _MAX_LISTED)
+        if next(names, None) or next(skipping, None):
+            notes.append(f"At most {_MAX_LISTED} late and {_MAX_LISTED} skipping schedules are listed.")
+    except StorageError:
+        return []  # A snapshot is replacing the state.
+    return found
+
+
+def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
+    """Return alerts for the active schedules that have recently skipped a run, round-robin by namespace."""
+    alerts, since_us = defaultdict[str, list[Alert]](list), now_us - _RECENT_SKIP_US
+    for number, (namespace, name, history) in enumerate(reader.schedule_histories()):
+        if not number % _HISTORIES_PER_SLICE:
+            time.sleep(0)  # Release the GIL to the event loop.
+        if len(alerts[namespace]) > _MAX_LISTED or not grant.allows(namespace):
+            continue
+        skip = next((outcome for outcome in history.recent if outcome.kind in SKIP_CAUSES), None)
+        if skip is None or skip.at_us < since_us:
+            continue
+        if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
+            alert = create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
+            alerts[namespace].append(alert)
+    return filter(None, chain.from_iterable(zip_longest(*alerts.values())))

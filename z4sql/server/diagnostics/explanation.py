@@ -1,0 +1,148 @@
+"""Explains a task in a few lines, for `z4t task explain`, the console and SQL.
+
+Each line has one topic, and is omitted if it has nothing to say. That limits the length to `MAX_LINES`.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import Final, NamedTuple
+
+from z4sql.proto.hooks import HOOK_SUFFIX
+from z4sql.server.diagnostics.alerts import suggest_resuming_key
+from z4sql.server.diagnostics.attempts import (
+    describe_snooze,
+    describe_steps,
+    describe_uncounted_run,
+    explain_error,
+    explain_same_cause,
+    explain_timeout,
+    find_sleep,
+    was_interrupted,
+)
+from z4sql.server.diagnostics.frameworks import find_failed_try, is_celery, is_continued, is_django
+from z4sql.server.diagnostics.history import (
+    explain_changes,
+    explain_delay,
+    explain_limit,
+    explain_pause,
+    find_replacement,
+    is_superseded,
+)
+from z4sql.server.diagnostics.related import explain_blocker, explain_origin, name_task
+from z4sql.server.diagnostics.states import Situation, explain_end, explain_state
+from z4sql.server.diagnostics.wording import format_time, to_line
+
+MAX_LINES: Final = 7
+_INTERRUPTED: Final = "An attempt was interrupted, so its work may already have had its effect. "
+_RENAMED: Final = " If a typed function was renamed, list its old name in `aliases`."
+_NO_LEADER: Final = "This peer cannot reach a leader, so its data may be out of date. See the table alerts."
+
+
+class Explanation(NamedTuple):
+    """The lines of an explanation, which start with the conclusion. Their times are in RFC 3339 format."""
+
+    lines: list[str]
+    remedy: str = ""
+    """A line that suggests what to do, or "" if there is none."""
+
+    def warn_of_missing_leader(self, *, is_cause: bool) -> Explanation:
+        """Return the explanation with a line about the missing leader. It may displace the last line."""
+        lines = self.lines[: MAX_LINES - 1 - bool(self.remedy)]
+        return self._replace(lines=[_NO_LEADER, *lines] if is_cause else [*lines, _NO_LEADER])
+
+
+def explain(case: Situation) -> Explanation:
+    """Explain a task's current state, and suggest a remedy if there is one."""
+    task, evidence = case.task, case.evidence
+    origin = explain_origin(
+        task, evidence.parent, is_replaced=find_replacement(task, case.history) is not None
+    )
+    obstacle = _explain_obstacle(case)
+    lines = (
+        explain_state(case),
+        explain_error(task if task.state == "done" else find_failed_try(task, evidence.parent)),
+        obstacle,
+        explain_changes(task, case.history),
+        explain_same_cause(task, evidence.same_cause),
+        to_line(origin, describe_steps(task), describe_uncounted_run(task, obstacle)),
+    )
+    return Explanation([to_line(line) for line in lines if line], to_line(_suggest_remedy(case)))
+
+
+def _explain_obstacle(case: Situation) -> str:
+    """Return the line about what blocks the task, what can end its attempt, or what has delayed it."""
+    task, history, now = case.task, case.history, case.now
+    if task.state == "leased":
+        return _explain_lease(case)
+    if task.state != "scheduled":
+        is_relevant = task.state == "done" or task.last_attempt_at is None
+        return explain_delay(task, history, now) if is_relevant else ""
+    if case.is_paused:
+        return explain_pause(history)
+    if case.due_at <= now and task.blocked_by:
+        return to_line(explain_limit(task, history), explain_blocker(task, case.evidence, now))
+    for last in task.events[-1:]:
+        if last.kind == "snoozed" and not find_sleep(task):
+            return describe_snooze(last)
+    if case.due_at <= now:
+        return explain_delay(task, history, now)
+    if task.blocked_by:
+        return f"At present, {task.blocked_by}."
+    return f"No consumer of {task.namespace!r} is connected." if case.is_unserved else ""
+
+
+def _explain_lease(case: Situation) -> str:
+    task, lease, consumers = case.task, case.evidence.lease, case.consumers
+    if task.lease_until is not None and task.lease_until <= case.now:
+        return ""
+    if (
+        consumers is not None
+        and not lease.is_polled
+        and all(one.name != task.lease_owner for one in consumers)
+    ):
+        until = format_time(task.lease_until)
+        return (
+            "Its worker is not connected, so it may have crashed. Unless it reconnects, the task is released "
+            f"within a minute, or when the lease expires at {until} if that is sooner."
+        )
+    if lease.is_buffered:
+        return ""
+    text = explain_timeout(task, lease, case.now)
+    if task.progress and not is_celery(task):
+        text += f" Its last reported progress is: {task.progress}"
+    return text
+
+
+def _suggest_remedy(case: Situation) -> str:
+    task, name = case.task, shlex.quote(case.task.namespace)
+    needs_resume = case.is_paused and case.paused_until is None
+    if task.state == "scheduled" and not explain_end(case):
+        if needs_resume:
+            return f"To resume delivery, run `z4t namespace resume {name}`"
+        if case.evidence.is_key_paused:
+            return suggest_resuming_key(task.namespace, task.limit_key)
+        if case.is_unserved and case.due_at <= case.now and not (case.is_paused or task.blocked_by):
+            may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
+            if may_be_typed and not task.namespace.endswith(HOOK_SUFFIX):
+                return f"Start a worker.{_RENAMED}"
+            return "Start a worker."
+    if task.state not in ("dead", "canceled", "expired") or is_continued(task):
+        return ""
+    holder = case.evidence.key_holder
+    if is_superseded(task):
+        return f"The latest task with its unique key is {name_task(holder)}." if holder else ""
+    if holder and holder.finished_at is None:
+        return (
+            f"It cannot be redriven while its unique key is held by {name_task(holder)}. "
+            "Let that task do the work, or cancel it first."
+        )
+    purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
+    if task.state != "dead" and task.deliver_at > case.now:
+        purpose += " when it is due"
+    group = "dead" if task.state == "dead" else "task"
+    steps = f"run `z4t {group} redrive {name} {task.id}`"
+    if needs_resume:
+        steps = f"resume the namespace and {steps}"
+    warning = _INTERRUPTED if was_interrupted(task) else ""
+    return f"{warning}{purpose}, {steps}"

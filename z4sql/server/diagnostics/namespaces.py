@@ -1,0 +1,174 @@
+"""Reads the task counts and the overdue tasks of each namespace from this peer's state."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from random import random
+from typing import Any, Final, NamedTuple
+
+from raftcore import StorageError
+from z4sql.access.users import Grant
+from z4sql.server.diagnostics.alerts import OverdueNamespace
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables.namespaces import NamespaceSettings
+
+MAX_EXAMINED: Final = 200
+"""Maximum number of namespaces that one check or one SQL statement examines."""
+_LATE_US: Final = 1_000_000
+_DUE_TTL_US: Final = 300_000_000
+"""Average lifetime of a cache entry for a namespace's earliest due time, in microseconds.
+
+An entry is discarded sooner if the namespace's task counts change.
+"""
+_MAX_SINGLE_READS: Final = 500
+"""Maximum number of namespaces whose earliest due times are read one by one.
+
+If more cache entries are outdated, a single scan of all namespaces is faster.
+"""
+_LATE: Final = timedelta(microseconds=_LATE_US)
+"""How long a task must have been due before the overview reports it as overdue."""
+_MAX_OVERDUE: Final = 100_000
+"""Maximum number of overdue tasks that are counted, across all namespaces."""
+
+Consumers = Mapping[str, Sequence[Mapping[str, Any]]]
+"""The rows of the SQL table ``consumers``, by namespace."""
+
+
+@dataclass(slots=True, frozen=True)
+class NamespaceStatus:
+    """The task counts and the settings of a namespace."""
+
+    name: str
+    paused: bool
+    tasks: Mapping[State, int]
+    due_since: datetime | None
+    """The due time of the oldest overdue task, or None if there is none or the namespace is paused."""
+    settings: NamespaceSettings
+
+    @property
+    def size(self) -> int:
+        """The number of scheduled, leased and dead tasks."""
+        return self.tasks[State.SCHEDULED] + self.tasks[State.LEASED] + self.tasks[State.DEAD]
+
+
+class _FirstDue(NamedTuple):
+    due_us: int | None
+    tasks: Mapping[State, int]
+    read_us: int
+    until_us: int
+
+    def is_valid(self, tasks: Mapping[State, int], now_us: int) -> bool:
+        """Return True if this cache entry can still be used.
+
+        The entry becomes invalid in either of these cases:
+
+        - The namespace's current task counts, `tasks`, differ from the counts at the time of caching.
+        - The cached due time was in the future when it was read, and `now_us` has since reached it. The task
+          may have been postponed in the meantime, so the time must be read again.
+        """
+        became_due = self.due_us is not None and self.read_us < self.due_us <= now_us
+        return self.tasks == tasks and not became_due
+
+
+class FirstDueCache:
+    """A cache of the earliest due time among the tasks of each namespace.
+
+    Without the cache, each request for the console's overview would read this time from the store for every
+    namespace, and there can be thousands. Each lookup evicts the expired entries, so the entries of deleted
+    namespaces do not accumulate.
+    """
+
+    def __init__(self) -> None:
+        self._entries: dict[str, _FirstDue] = {}
+
+    def since(
+        self, reader: TaskReader, waiting: Mapping[str, Mapping[State, int]], now_us: int
+    ) -> dict[str, int]:
+        """Return the due time of the oldest due task that is not leased, for each namespace that has one.
+
+        Args:
+            reader: Reads the due times that are not cached.
+            waiting: The namespaces to check, each with its current task counts by state.
+            now_us: The time at which a task must be due, in microseconds since the epoch.
+        """
+        # Several threads can run this method, so it builds a new dictionary and never changes the shared one.
+        entries = {name: entry for name, entry in self._entries.items() if now_us <= entry.until_us}
+        outdated = [
+            name
+            for name, tasks in waiting.items()
+            if name not in entries or not entries[name].is_valid(tasks, now_us)
+        ]
+        all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
+        for name in outdated:
+            due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
+            # Add jitter so that the entries do not all expire at the same time.
+            until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
+            entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
+        self._entries = entries
+        firsts = {name: entries[name].due_us for name in waiting}
+        return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
+
+
+def read_namespaces(
+    reader: TaskReader, grant: Grant, now: datetime, dues: FirstDueCache
+) -> list[NamespaceStatus]:
+    """Read the task statistics of the namespaces that `grant` allows, and return them largest first.
+
+    This function blocks on disk reads, so run it in a thread.
+    """
+    now_us = int(now.timestamp() * 1e6)
+    counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
+    settings = {
+        name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
+    }
+    paused = {name: one.is_paused(now_us) for name, one in settings.items()}
+    tasks = {name: counts.get(name, no_tasks) for name in paused}
+    waiting = {name: items for name, items in tasks.items() if items[State.SCHEDULED] and not paused[name]}
+    since = dues.since(reader, waiting, now_us - _LATE_US)
+    found = [
+        NamespaceStatus(
+            name,
+            paused[name],
+            items,
+            datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
+            settings[name],
+        )
+        for name, items in tasks.items()
+    ]
+    return sorted(found, key=lambda entry: (-entry.size, entry.name))
+
+
+def find_overdue(
+    reader: TaskReader,
+    namespaces: Sequence[NamespaceStatus],
+    consumers: Consumers | None,
+    now: datetime,
+) -> list[OverdueNamespace]:
+    """Return up to `MAX_EXAMINED` namespaces with overdue tasks, longest wait first. Run this in a thread."""
+    since = {entry.name: entry.due_since for entry in namespaces if entry.due_since is not None}
+    entries = {entry.name: entry for entry in namespaces}
+    names = sorted(since, key=since.__getitem__)[:MAX_EXAMINED]
+    late_us = int((now - _LATE).timestamp() * 1e6)
+    found = []
+    for name in names:
+        limit = _MAX_OVERDUE // len(names)
+        try:
+            tasks = reader.count_due(name, late_us, limit)
+        except StorageError:
+            tasks = 0  # The state is being replaced.
+        connected = None if consumers is None else consumers.get(name, ())
+        credit = sum(0 if entry["draining"] else entry["credit"] for entry in connected or ())
+        consumer_count = None if connected is None else len(connected)
+        found.append(
+            OverdueNamespace(
+                *(name, max(1, tasks), since[name], consumer_count, credit),
+                is_counted=tasks < limit,
+                running=entries[name].tasks[State.LEASED],
+                max_concurrency=entries[name].settings.max_concurrency,
+                rate_limit=entries[name].settings.rate_limit,
+            )
+        )
+    return found

@@ -1,0 +1,459 @@
+"""Decodes API requests, and encodes stored tasks and namespaces as protobuf messages.
+
+Deliveries are encoded directly from the stored records, because intermediate objects accounted for most of
+the leader's cost per delivery. Fields are written in the order of their numbers. See the Protocol Buffers
+manual, "Encoding".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache, lru_cache
+from itertools import compress
+from json import JSONDecoder
+from operator import attrgetter
+from typing import Any, Final, TypeVar
+
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import SETTINGS, TASK_FIELDS, Extra, FieldType
+from z4sql.server.delivery.consumers.consumer import Delivery
+from z4sql.server.rpc.errors import CallError, invalid, malformed
+from z4sql.server.rpc.limits import check_limits
+from z4sql.tasks._pb.command_pb2 import RevokedLease
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
+from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
+from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.formats.model import EMPTY_TIME_US, INVALID_NANOS_US, BatchResult, Task
+from z4sql.tasks.formats.record import (
+    FLAG_EXTRAS,
+    HEADER_BYTES,
+    NONE,
+    STATE_NAMES,
+    Header,
+    Record,
+    etag,
+    read_header,
+)
+from z4sql.tasks.formats.steps import Step, read_steps
+from z4sql.tasks.tables.namespaces import NamespaceSettings
+from z4sql.times import format_rate
+
+M = TypeVar("M", bound=Message)
+_STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
+_MAX_FIELDS: Final = 100_000
+"""Maximum number of encoded protobuf fields in one request, including nested fields.
+
+The largest valid batch has about 80,000.
+"""
+_MAX_UNCOUNTED_BYTES: Final = 1 << 20
+"""Requests up to this size skip the `_MAX_FIELDS` check, because they always decode within milliseconds."""
+_MAX_FLAT_BYTES: Final = 8
+"""A nested message up to this size is counted as a single field for the `_MAX_FIELDS` check."""
+_FIXED_BYTES: Final = {1: 8, 5: 4}
+"""Size of a fixed-width field in bytes, by protobuf wire type."""
+_SMALL: Final = tuple(bytes((number,)) for number in range(128))
+_LOW_BITS: Final = 21
+_LOW_MASK: Final = (1 << _LOW_BITS) - 1
+_HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES, Extra.DERIVED)
+"""The optional fields that deliveries omit."""
+_FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in (*_HISTORY, Extra.STEPS))
+_DERIVED_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra is Extra.DERIVED)
+_read_fields: Final = attrgetter(*_FIELD_NAMES)
+_read = JSONDecoder().raw_decode
+
+
+def set_timestamp(stamp: Timestamp, timestamp_us: int) -> None:
+    """Set `stamp` to `timestamp_us`, which is in microseconds since the epoch."""
+    stamp.seconds, microseconds = divmod(timestamp_us, 1_000_000)
+    stamp.nanos = microseconds * 1000
+
+
+def timestamp_us(at: Timestamp, *, allow_empty: bool = False) -> int:
+    """Convert a protobuf timestamp to microseconds since the epoch, rounding up.
+
+    If the nanoseconds are out of range, return `INVALID_NANOS_US`, which timestamp validation later rejects.
+    It also rejects `EMPTY_TIME_US`, the result for an empty timestamp unless `allow_empty` is True. Some
+    libraries encode a value of the wrong type as an empty message, and a task would then be due in 1970.
+    """
+    nanos = at.nanos
+    if nanos < 0 or nanos > 999_999_999:
+        return INVALID_NANOS_US
+    if not (at.seconds or nanos or allow_empty):
+        return EMPTY_TIME_US
+    return at.seconds * 1_000_000 + -(-nanos // 1000)
+
+
+def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
+    """Convert a task to its API message. If `with_events` is False, omit its events and failures."""
+    optional = {name: getattr(task, name) for name in compress(_FIELD_NAMES, _read_fields(task))}
+    if with_events:
+        optional |= {name: value for name in _DERIVED_NAMES if (value := getattr(task, name))}
+    if task.batch_result:
+        optional["batch_result"] = task.batch_result._asdict()
+    message = pb.Task(
+        id=task.id,
+        namespace=task.namespace,
+        metadata=task.metadata,
+        payload=task.payload,
+        state=STATE_NAMES[task.state],
+        attempts=task.attempts,
+        lease_owner=task.lease_owner,
+        last_error=task.last_error,
+        etag=task.etag,
+        request_id=task.request_id,
+        blocked_by=task.blocked_by,
+        blocker_kind=task.blocker_kind,
+        **optional,
+    )
+    set_timestamp(message.deliver_at, task.deliver_at_us)
+    set_timestamp(message.created_at, task.created_at_us)
+    for stamp, time_us in (
+        (message.last_retry, task.last_attempt_at_us),
+        (message.next_attempt_at, task.next_attempt_at_us),
+        (message.lease_until, task.lease_until_us),
+        (message.finished_at, task.finished_at_us),
+        (message.expire_at, task.expire_at_us),
+    ):
+        if time_us is not None:
+            set_timestamp(stamp, time_us)
+    for step in task.steps:
+        message.steps.add(**_convert_item(step))
+    if with_events:
+        message.error_fingerprint = task.error_fingerprint
+        for failure in task.failures:
+            message.failures.add(**_convert_item(failure))
+        for event in task.events:
+            added = message.events.add(
+                kind=EVENT_NAMES[event.kind],
+                attempt=event.attempt,
+                detail=event.detail,
+                user=event.user,
+                reason=event.reason,
+                cause=event.cause,
+            )
+            set_timestamp(added.at, event.at_us)
+    return message
+
+
+def _convert_item(item: Failure | Step) -> dict[str, Any]:
+    """Return the fields of the API message of a failure or a step."""
+    fields = item._asdict()
+    for name in item._fields:
+        if name.endswith("_us") and (at_us := fields.pop(name)) is not None:
+            set_timestamp(fields.setdefault(name.removesuffix("_us"), Timestamp()), at_us)
+    return fields
+
+
+def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps) -> pb.Namespace:
+    """Convert a namespace to its API message. `clock` maps its creation time to wall-clock time."""
+    values = {setting.name: getattr(settings, setting.name) for setting in SETTINGS}
+    values["dead_retention_seconds"] = settings.effective_dead_retention_seconds
+    message = pb.Namespace(
+        id=name,
+        paused=settings.paused,
+        rate_limit_text=format_rate(settings.rate_limit),
+        rate_limit_per_key_text=format_rate(settings.rate_limit_per_key),
+        **values,
+    )
+    if settings.paused_until_us is not None:
+        set_timestamp(message.paused_until, settings.paused_until_us)
+    set_timestamp(message.created_at, clock.to_wall_clock(settings.created_at_us))
+    return message
+
+
+def parse(kind: type[M], data: bytes) -> M:
+    """Decode a request and enforce the limits of its fields.
+
+    Args:
+        kind: The message type.
+        data: The encoded request.
+
+    Returns:
+        The request.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the data is not a message of this type or exceeds a limit of
+            `z4sql.server.rpc.limits`. Fields are counted first, because decoding millions of empty ones would
+            take a second and a gigabyte.
+    """
+    if len(data) > _MAX_UNCOUNTED_BYTES and _count_fields(kind.DESCRIPTOR, data, 0, len(data)) > _MAX_FIELDS:
+        raise malformed(f"the request has more than {_MAX_FIELDS} fields. Split it into smaller requests")
+    try:
+        request = kind.FromString(data)
+    except DecodeError:
+        raise malformed(f"the request is not a valid {kind.DESCRIPTOR.full_name} message") from None
+    check_limits(request)
+    return request
+
+
+def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) -> int:
+    """Count the protobuf fields that are encoded in ``data[at:end]``, and return that count plus `fields`.
+
+    Counting stops early once the total exceeds `_MAX_FIELDS`. The recursion depth is bounded because no
+    request type contains itself. See the Protocol Buffers manual, "Encoding".
+    """
+    nested = _find_nested_types(kind)
+    with suppress(IndexError):  # The decoder rejects truncated or damaged data.
+        while at < end and fields <= _MAX_FIELDS:
+            fields += 1
+            # One-byte numbers are read inline, because a call for each would take ten times as long.
+            tag, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            wire_type = tag & 7
+            if wire_type not in (0, 2):
+                at += _FIXED_BYTES.get(wire_type, 0)
+                continue
+            value, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            if wire_type == 2:
+                if value > _MAX_FLAT_BYTES and tag >> 3 in nested:
+                    fields = _count_fields(nested[tag >> 3], data, at, at + value, fields)
+                at += value
+    return fields
+
+
+@cache
+def _find_nested_types(kind: Descriptor) -> dict[int, Descriptor]:
+    """Return the message types inside ``kind`` that can contain a list or a map, by field number."""
+    types = {field.number: field.message_type for field in kind.fields if field.message_type is not None}
+    return {
+        number: nested
+        for number, nested in types.items()
+        if any(field.is_repeated or field.message_type is not None for field in nested.fields)
+    }
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Decode the varint at offset `at`, and return its value and the offset after it.
+
+    Raises:
+        IndexError: If the varint is truncated or longer than 10 bytes.
+    """
+    value = 0
+    for shift in range(0, 70, 7):
+        value |= (data[at] & 0x7F) << shift
+        at += 1
+        if data[at - 1] <= 0x7F:
+            return value, at
+    raise IndexError
+
+
+def parse_subscription(data: bytes) -> tuple[str, bool]:
+    """Parse the first message of a GetTaskStream call.
+
+    The message is either a StreamTasksRequest or a PullRequest, which are distinguished by the presence of
+    field 2. The same bytes can be invalid as one type and valid as the other. The handler and the permission
+    check must therefore both use this function, so that they see the same namespace.
+
+    Returns:
+        The namespace, and whether the client will send acks.
+
+    Raises:
+        CallError: If the message does not specify a valid namespace in either form.
+    """
+    problem: CallError | None = None
+    try:
+        request = parse(pb.StreamTasksRequest, data)
+        if request.namespace:
+            return request.namespace, False
+    except CallError as error:
+        problem = error
+    try:
+        start = parse(pb.PullRequest, data).start_req
+        if start.namespace:
+            return start.namespace, True
+    except CallError as error:
+        if error.field:
+            raise
+        # A message that is malformed in only one of the two forms merely lacks its namespace.
+        if problem is not None and not problem.field:
+            problem = error
+    if problem is not None:
+        raise problem
+    raise invalid("namespace", "is required in the first message")
+
+
+def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
+    """Encode each delivery as a field of a ConsumeResponse."""
+    parts = []
+    for delivery in deliveries:
+        task = encode_task(delivery)
+        token = encode_large_varint(delivery.token)
+        size = _length(len(task))
+        total = 2 + len(size) + len(task) + len(token)
+        parts.append(b"".join((b"\x0a", _length(total), b"\x0a", size, task, b"\x10", token)))
+    return parts
+
+
+def encode_revocations(leases: Mapping[int, RevokedLease]) -> bytes:
+    """Encode notices of revoked leases as fields of a ConsumeResponse or a LeaseResponse."""
+    revoked = [
+        pb.Revocation(lease_token=token, reason=one.reason, kind=one.kind) for token, one in leases.items()
+    ]
+    return pb.ConsumeResponse(revoked=revoked).SerializeToString()
+
+
+def encode_settlement(settlement: pb.Settlement) -> bytes:
+    """Encode the outcome of an ack, nack or extension, preceded by its length."""
+    data = settlement.SerializeToString()
+    return _length(len(data)) + data
+
+
+def encode_success(token: int) -> bytes:
+    """Return the same bytes as `encode_settlement` for a successful ack of the lease `token`, but faster."""
+    number = encode_large_varint(token)
+    return _SMALL[1 + len(number)] + b"\x08" + number
+
+
+def encode_repeated(field_number: int, messages: Sequence[bytes]) -> bytes:
+    """Encode `messages`, each of which is already preceded by its length, as a repeated field."""
+    return _length(field_number << 3 | 2).join((b"", *messages))
+
+
+def encode_history(data: bytes, clock: ClockSteps) -> bytes:
+    """Encode a record's creator, worker and failures, to be appended to `encode_task`'s result."""
+    record = Record(data)
+    derived: dict[str, Any] = read_derived_fields(record.events)
+    message = pb.Task(error_fingerprint=read_fingerprint(record), **derived)
+    for failure in read_failures(record, clock):
+        message.failures.add(**_convert_item(failure))
+    return message.SerializeToString()
+
+
+def encode_task(delivery: Delivery) -> bytes:
+    """Encode the delivered task as a Task message, without its event history."""
+    record, task_key = delivery.record, delivery.task_key
+    header, at = _read_wall_clock_header(delivery), HEADER_BYTES
+    metadata = record[at : (at := at + header.metadata_length)]
+    owner = record[at : (at := at + header.lease_owner_length)]
+    error = record[at : (at := at + header.last_error_length)]
+    request_id = record[at : at + header.request_id_length]
+    deliver_at_us = int.from_bytes(task_key[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
+    # A task ID is always 26 characters long, and an etag 16.
+    parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(task_key) - 1 - SUFFIX_BYTES)]
+    parts.append(task_key[1:-SUFFIX_BYTES])
+    if len(metadata) > 2:
+        parts += _metadata(metadata.decode())
+    if delivery.payload:
+        parts += (b"\x22", _length(len(delivery.payload)), delivery.payload)
+    parts += (b"\x2a", _encode_timestamp(deliver_at_us))
+    if (at_us := header.last_attempt_at_us) != NONE:
+        parts += (b"\x32", _encode_timestamp(at_us))
+    parts += (b"\x3a", _encode_timestamp(header.created_at_us), _STATES[header.state])
+    if attempts := header.attempts:
+        parts += (b"\x58", varint(attempts))
+    if (at_us := header.next_attempt_at_us) != NONE:
+        parts += (b"\x62", _encode_timestamp(at_us))
+    if owner:
+        parts += (b"\x6a", _length(len(owner)), owner)
+    if (at_us := header.lease_until_us) != NONE:
+        parts += (b"\x72", _encode_timestamp(at_us))
+    if error:
+        parts += (b"\x7a", _length(len(error)), error)
+    if (at_us := header.finished_at_us) != NONE:
+        parts += (b"\x82\x01", _encode_timestamp(at_us))
+    if (at_us := header.expire_at_us) != NONE:
+        parts += (b"\x8a\x01", _encode_timestamp(at_us))
+    parts += (b"\x92\x01\x10", etag(record).hex().encode())
+    if request_id:
+        parts += (b"\x9a\x01", _length(len(request_id)), request_id)
+    if header.flags & FLAG_EXTRAS:
+        parts += _encode_extras(Record(record), delivery.clock)
+    return b"".join(parts)
+
+
+def _read_wall_clock_header(delivery: Delivery) -> Header:
+    """Return the header of a delivered task, with its timestamps converted to wall-clock time."""
+    header = read_header(delivery.record)
+    if clock := delivery.clock:
+        attempt_at_us = header.last_attempt_at_us
+        clock.convert_header(header)
+        if header.lease_until_us != NONE:
+            # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
+            # if the clock was stepped.
+            header.last_attempt_at_us = attempt_at_us + clock.offset_us
+    return header
+
+
+def _encode_extras(record: Record, clock: ClockSteps) -> list[bytes]:
+    """Encode the optional fields of a stored task as fields of a Task message."""
+    parts: list[bytes] = []
+    for extra, value in record.extras.items():
+        if extra in _STRING_TAGS:
+            parts += (_STRING_TAGS[extra], _length(len(value)), value)
+        elif extra in _INTEGER_TAGS:
+            parts += (_INTEGER_TAGS[extra], _length(int.from_bytes(value, "little")))
+        elif extra == Extra.BATCH_RESULT:
+            parts.append(pb.Task(batch_result=BatchResult.decode(value)._asdict()).SerializeToString())
+        elif extra == Extra.STEPS:
+            parts.append(pb.Task(steps=map(_convert_item, read_steps(record, clock))).SerializeToString())
+    return parts
+
+
+def encode_large_varint(number: int) -> bytes:
+    """Encode a large number, such as a lease token, as a varint.
+
+    This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
+    high bits is cached.
+    """
+    low = number & _LOW_MASK
+    if low == number:
+        return varint(number)
+    return bytes((low & 127 | 128, low >> 7 & 127 | 128, low >> 14 | 128)) + varint(number >> _LOW_BITS)
+
+
+def _metadata(text: str) -> list[bytes]:
+    found: dict[str, str] = _read(text)[0]
+    parts: list[bytes] = []
+    for name, value in found.items():
+        key, content = name.encode(), value.encode()
+        # Protobuf allows an empty key or value to be omitted, but does not require it.
+        entry = b"".join((b"\x0a", _length(len(key)), key, b"\x12", _length(len(content)), content))
+        parts += (b"\x1a", _length(len(entry)), entry)
+    return parts
+
+
+def _length(number: int) -> bytes:
+    return _SMALL[number] if number < 128 else varint(number)
+
+
+@lru_cache(4096)
+def _encode_timestamp(timestamp_us: int) -> bytes:
+    """Encode a length-prefixed Timestamp. The result is cached because many tasks share timestamps."""
+    seconds, microseconds = divmod(timestamp_us, 1_000_000)
+    message = b""
+    if seconds:
+        message += b"\x08" + varint(seconds)
+    if microseconds:
+        message += b"\x10" + varint(microseconds * 1000)
+    return _SMALL[len(message)] + message
+
+
+@lru_cache(4096)
+def varint(number: int) -> bytes:
+    """Encode `number` as a protobuf varint. A negative number is encoded as 64-bit two's complement."""
+    number &= (1 << 64) - 1
+    digits = bytearray()
+    while number > 127:
+        digits.append(number & 127 | 128)
+        number >>= 7
+    digits.append(number)
+    return bytes(digits)
+
+
+def _build_tags(wire_type: int, *types: FieldType) -> dict[int, bytes]:
+    """Return the protobuf tags in a Task message of the optional fields of `types`, by `Extra` number."""
+    fields = pb.Task.DESCRIPTOR.fields_by_name
+    return {
+        row.extra: varint(fields[row.name].number << 3 | wire_type)
+        for row in TASK_FIELDS
+        if row.type in types and row.extra not in _HISTORY
+    }
+
+
+_INTEGER_TAGS: Final = _build_tags(0, FieldType.INTEGER)
+_STRING_TAGS: Final = _build_tags(2, FieldType.NAME, FieldType.TEXT, FieldType.BYTES)

@@ -1,0 +1,219 @@
+"""Reads the facts that an explanation needs in addition to its task, with a bounded amount of work.
+
+Every search skips the namespaces that the reader may not read before it applies a bound, so such a namespace
+can neither appear in an explanation nor displace a task from it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from z4sql.access.users import Grant
+from z4sql.model import Task
+from z4sql.patterns import matches_pattern
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import Extra
+from z4sql.server.diagnostics.evidence import Evidence, OpenLease, SameCause
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.messages import task_message
+from z4sql.server.services.read_tasks import find_group_head, read_task
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.formats.failures import read_failures
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.formats.record import FINISHED, STATE_AT, Record, State, has_in_extras
+from z4sql.tasks.ordering.lanes import limit_key_lane
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.tables import grants
+from z4sql.tasks.transitions.table import decode_task_id
+from z4sql.times import to_datetime, to_epoch_us
+
+_SMALL_NAMESPACE_TASKS: Final = 5_000
+"""The size up to which all tasks of a namespace are examined."""
+_NEIGHBORS: Final = 200
+"""The number of tasks that are examined on each side of a task in a larger namespace."""
+_MAX_SEARCHED: Final = 1_000
+"""The number of leases, or of tasks on each side of a callback, that are searched for a blocker."""
+_MAX_NAMESPACES: Final = 128
+_START_DELAY_US: Final = 500_000
+"""The time within which the leader replicates the start of an attempt."""
+
+_Row = tuple[bytes, bytes]
+"""The key of a task and its encoded record."""
+
+
+class EvidenceReader:
+    """Collects evidence for the tasks of one request. Its methods block, so call them in a thread."""
+
+    def __init__(
+        self, reader: TaskReader, leases: Mapping[int, grants.Grant], grant: Grant, now_us: int
+    ) -> None:
+        """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
+        self.reader, self.clock, self.now = reader, reader.clock(), to_datetime(now_us)
+        self._leases = leases
+        self._grant = grant
+        self._now_us = now_us
+        self._small_namespace: tuple[str, list[_Row]] = "", []
+        """The last namespace that was read completely. A request's tasks are ordered by namespace."""
+        self._first_failures_us: dict[bytes, dict[str, int]] = {}
+        """The time of the first failure with each fingerprint, by task key."""
+        self._blockers: dict[tuple[str, ...], Task | None] = {}
+
+    def read(self, namespace: str, task_id: str) -> Task | None:
+        """Return a task, or None if it does not exist or the user may not read it."""
+        if not self._grant.allows(namespace):
+            return None
+        request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
+        try:
+            found = read_task(self.reader, request, self._now_us, self._grant.allows)
+        except (CallError, InvalidTask):
+            return None
+        return Task._from_message(task_message(found))
+
+    def collect(self, task: Task) -> Evidence:
+        """Return the evidence about a task."""
+        blocker = None
+        if task.blocker_kind:
+            # All tasks that wait in one lane have the same blocker.
+            lane = task.namespace, task.blocker_kind, task.scope, task.group, task.limit_key, task.after_batch
+            if lane not in self._blockers:
+                self._blockers[lane] = self._find_blocker(task)
+            blocker = self._blockers[lane]
+        holder_id = task.unique_key and self.reader.find_id(task.namespace, task.unique_key)
+        parent_id = task.metadata.get("parent_id")
+        return Evidence(
+            lease=(task.state == "leased" and self._read_lease(task)) or OpenLease(),
+            same_cause=self._count_same_cause(task) if task.error_fingerprint else None,
+            blocker=blocker,
+            blocker_lease=self._read_lease(blocker) if blocker else None,
+            parent=self.read(task.metadata.get("parent_namespace", ""), parent_id) if parent_id else None,
+            key_holder=self.read(task.namespace, holder_id) if holder_id and holder_id != task.id else None,
+            is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
+        )
+
+    def _is_key_paused(self, task: Task) -> bool:
+        lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))
+        return lane.limits(self.reader.settings(task.namespace)).max_concurrency == 0
+
+    @cached_property
+    def _tokens(self) -> Mapping[bytes, Mapping[bytes, int]]:
+        """The token of each open lease by namespace prefix and task key, oldest first."""
+        found: dict[bytes, dict[bytes, int]] = defaultdict(dict)
+        for token, grant in self._leases.items():
+            found[grant.message.ns_prefix][grant.get_task_key(token)] = token
+        return found
+
+    @cached_property
+    def _namespaces(self) -> list[str]:
+        counts = self.reader.counts_of_namespaces()
+        return [name for name in counts if self._grant.allows(name) and any(counts[name].values())]
+
+    def _read_lease(self, task: Task) -> OpenLease | None:
+        key = _to_key(task.namespace, task)
+        token, (data,) = self._tokens[key[:-SUFFIX_BYTES]].get(key), self.reader.records_at([key])
+        if token is None or data is None:
+            return None
+        terms, settings = self._leases[token].terms, self.reader.settings(task.namespace)
+        limits_ms = terms.timeout_ms, settings.attempt_timeout_ms if settings else 0
+        started_by_us = self._now_us - self.clock.offset_us - _START_DELAY_US
+        is_unstarted = Record(data).last_attempt_at_us == terms.granted_us < started_by_us
+        return OpenLease(
+            is_buffered=task.state == "leased" and terms.report_start and is_unstarted,
+            is_polled=terms.is_unary,
+            timeout=min((timedelta(milliseconds=one) for one in limits_ms if one), default=None),
+        )
+
+    def _count_same_cause(self, task: Task) -> SameCause | None:
+        own, fingerprint = _to_key(task.namespace, task), task.error_fingerprint
+        (name, rows), is_complete, wanted = self._small_namespace, True, fingerprint.encode()
+        if name != task.namespace:
+            total = sum(self.reader.counts(task.namespace).values())
+            rows = self.reader.records_around(own, total if total <= _SMALL_NAMESPACE_TASKS else _NEIGHBORS)
+            if is_complete := len(rows) >= total:
+                self._small_namespace = task.namespace, rows
+        times_us = []
+        for key, data in rows:
+            if key != own and has_in_extras(data, wanted):
+                if key not in self._first_failures_us:
+                    failures = read_failures(Record(data), self.clock)
+                    self._first_failures_us[key] = {one.fingerprint: one.first_at_us for one in failures}
+                if at_us := self._first_failures_us[key].get(fingerprint):
+                    times_us.append(at_us)
+        return SameCause(len(times_us), to_datetime(min(times_us)), is_complete) if times_us else None
+
+    def _find_blocker(self, task: Task) -> Task | None:
+        for key, data in self._list_blockers(task)[:1]:
+            blocker = self.read(key[1:-SUFFIX_BYTES].decode(), decode_task_id(key, data))
+            settings = blocker and self.reader.settings(blocker.namespace)
+            if blocker and settings and settings.is_paused(self._now_us):
+                return replace(blocker, blocked_by="its namespace is paused")
+            return blocker
+        return None
+
+    def _list_blockers(self, task: Task) -> list[_Row]:
+        """Return the tasks that block a scheduled task, starting with the most relevant one."""
+        stored = self.reader.get(task.namespace, task.id, with_payload=False)
+        lane, settings = stored and self.reader.read_lane(stored), self.reader.settings(task.namespace)
+        # A running task blocks no others through a rate limit, or through a concurrency limit of 0.
+        match task.blocker_kind:
+            case "batch":
+                return self._list_unfinished_members(task)
+            case "group" if lane and (head := find_group_head(self.reader, lane)):
+                return self._read_rows([head])
+            case "group":
+                return _select(task, self._read_leased(self._list_scope(task)), Extra.GROUP, task.group)
+            case "limit_key" if lane and 0 < lane.limits(settings).max_concurrency <= lane.running:
+                return _select(task, self._read_leased([task.namespace]), Extra.LIMIT_KEY, task.limit_key)
+            case "namespace" if settings and settings.max_concurrency:
+                is_full = settings.max_concurrency <= self.reader.counts(task.namespace)[State.LEASED]
+                return self._read_leased([task.namespace]) if is_full else []
+        return []
+
+    def _list_unfinished_members(self, callback: Task) -> list[_Row]:
+        """Search around a callback for the members of its batch. Those that have failed come first."""
+        names = self._list_scope(callback)
+        rows = [
+            (key, data)
+            for name in names
+            for key, data in self.reader.records_around(_to_key(name, callback), _MAX_SEARCHED // len(names))
+            if data[STATE_AT] not in FINISHED
+        ]
+        members = _select(callback, rows, Extra.BATCH, callback.after_batch)
+        return sorted(members, key=lambda row: not Record(row[1]).last_error)
+
+    def _list_scope(self, task: Task) -> list[str]:
+        """Return the readable namespaces that share the task's group and batches, starting with its own."""
+        shared = (
+            (name for name in self._namespaces if matches_pattern(name, task.scope)) if task.scope else ()
+        )
+        return list(dict.fromkeys([task.namespace, *shared]))[:_MAX_NAMESPACES]
+
+    def _read_leased(self, names: Sequence[str]) -> list[_Row]:
+        keys = (key for name in names for key in self._tokens[namespace_prefix(name.encode())])
+        return self._read_rows(list(islice(keys, _MAX_SEARCHED)))
+
+    def _read_rows(self, keys: Sequence[bytes]) -> list[_Row]:
+        return [(key, data) for key, data in zip(keys, self.reader.records_at(keys), strict=True) if data]
+
+
+def _select(task: Task, rows: Sequence[_Row], field: Extra, name: str) -> list[_Row]:
+    """Return the rows that share the group, the batch or the limit key ``name`` with ``task``."""
+    selected = []
+    for key, data in rows:
+        if has_in_extras(data, name.encode()) and (record := Record(data)).extras.get(field) == name.encode():
+            # Within one namespace, only batches are separated by their scopes.
+            is_local = field is not Extra.BATCH and key[1:-SUFFIX_BYTES] == task.namespace.encode()
+            if is_local or record.scope == task.scope.encode():
+                selected.append((key, data))
+    return selected
+
+
+def _to_key(namespace: str, task: Task) -> bytes:
+    """Return the key that a task has, or would have, in a namespace."""
+    suffix = encode_suffix(to_epoch_us(task.deliver_at), parse_id(task.id)[1])
+    return namespace_prefix(namespace.encode()) + suffix

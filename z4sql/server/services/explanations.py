@@ -1,0 +1,180 @@
+"""Explains a task for ``GET /v1/explain``, ``z4t task explain`` and SQL."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable, Iterator, Sequence, Set
+from contextlib import suppress
+from itertools import chain, groupby
+from typing import Final
+
+from z4sql.access.users import Grant
+from z4sql.model import ConnectedConsumer, Namespace, Task
+from z4sql.patterns import WILDCARD
+from z4sql.server.diagnostics.explanation import Explanation, explain
+from z4sql.server.diagnostics.history import Change, explain_missing
+from z4sql.server.diagnostics.states import Situation
+from z4sql.server.diagnostics.wording import to_line
+from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.messages import namespace_message
+from z4sql.server.rpc.methods import LocalCall, require_open
+from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.evidence import EvidenceReader
+from z4sql.server.services.live_tables import LiveRows, LiveTables
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.formats.clock_steps import ClockSteps
+from z4sql.tasks.formats.keys import SEQUENCE_BITS, encode_suffix, parse_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US
+from z4sql.tasks.reading.history_reader import StoredChange, select_related
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.times import to_datetime
+
+_CATCH_UP_TIMEOUT_S: Final = 2.0
+_SLICE_S: Final = 0.004
+"""How long explanations may hold the GIL. On a busy peer, regaining it costs more than an explanation."""
+
+_Explained = tuple[Task | None, Explanation]
+
+
+class Explainer:
+    """Explains the state and the history of tasks."""
+
+    def __init__(self, context: ServiceContext, live: LiveTables) -> None:
+        self._host = context.host
+        self._state = context.state
+        self._clock = context.clock
+        self._forwarding = context.forwarding
+        self._live = live
+        self._thread = asyncio.Lock()
+        """Admits one thread at a time, because each competes with the event loop for the GIL."""
+
+    async def list_rows(self, tasks: Sequence[tuple[str, str]], grant: Grant, read_index: int) -> LiveRows:
+        """Return the rows of ``task_explanations`` for pairs of a namespace and a task ID.
+
+        Args:
+            tasks: The tasks to explain.
+            grant: The namespaces whose tasks the rows may cite.
+            read_index: The log index at which the caller has read the tasks. The rows are at least as recent.
+                If it is 0, they reflect all acknowledged writes.
+
+        Raises:
+            CallError: If this peer has no task data.
+            RaftError: If a snapshot is replacing the data.
+        """
+        rows, ordered = [], sorted(tasks)
+        explained = await self.explain(ordered, grant, read_index)
+        for (namespace, task_id), (task, (lines, remedy)) in zip(ordered, explained, strict=True):
+            key = {"namespace": namespace, "task_id": task_id, "state": task and task.state}
+            numbered = enumerate(filter(None, [*lines, remedy]), 1)
+            rows += [{**key, "line": number, "explanation": text} for number, text in numbered]
+        return LiveRows(rows)
+
+    async def _catch_up(self, read_index: int) -> bool:
+        """Wait until this peer is recent enough for `list_rows`. Return False if it cannot reach a leader."""
+        has_applied = 0 < read_index <= self._state.applied_index()
+        if has_applied and self._host.contact_gap_us() == 0 and not self._host.stall:
+            return True
+        try:
+            await self._forwarding.catch_up(LocalCall((), _CATCH_UP_TIMEOUT_S))
+        except CallError:
+            return False
+        return True
+
+    async def explain(
+        self, tasks: Sequence[tuple[str, str]], grant: Grant, read_index: int = 0
+    ) -> list[_Explained]:
+        """Return each task, or None if it does not exist, and its explanation. See `list_rows`."""
+        has_leader = await self._catch_up(read_index)
+        found = await self._live.rows("consumers", list(dict(tasks))) if has_leader else None
+        async with self._thread:
+            leases = machine.tables.grants.by_token.copy() if (machine := self._state.machine) else {}
+            source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
+            pending = chain.from_iterable(
+                _explain_all(source, name, [key[1] for key in keys], found)
+                for name, keys in groupby(tasks, lambda task: task[0])
+            )
+            explained: list[_Explained] = []
+            while len(explained) < len(tasks):
+                explained += await asyncio.to_thread(_take_slice, pending)
+        if found is not None:
+            return explained
+        return [
+            (task, text.warn_of_missing_leader(is_cause=task is not None and task.state == "scheduled"))
+            for task, text in explained
+        ]
+
+
+def _take_slice(pending: Iterator[_Explained]) -> list[_Explained]:
+    """Compute the next explanations for about `_SLICE_S` seconds of CPU time."""
+    explained, until_s = [], time.thread_time() + _SLICE_S
+    for one in pending:
+        explained.append(one)
+        if time.thread_time() >= until_s:
+            break
+    return explained
+
+
+def _explain_all(
+    source: EvidenceReader, name: str, task_ids: Sequence[str], connected: LiveRows | None
+) -> Iterator[_Explained]:
+    """Explain tasks of one namespace. This function blocks, so run it in a thread."""
+    suffixes = set()
+    for task_id in task_ids:
+        with suppress(InvalidTask):
+            suffixes.add(encode_suffix(*parse_id(task_id)))
+    try:
+        namespace, stored = _read_namespace(source.reader, name, suffixes)
+    except InvalidTask as problem:
+        yield from [(None, Explanation([to_line(f"The namespace {problem.problem}.")])) for _ in task_ids]
+        return
+    clock, now, consumers = source.clock, source.now, None
+    if connected and not connected.is_truncated:
+        rows = (row for row in connected.rows if row["namespace"] == name)
+        consumers = [
+            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"]) for row in rows
+        ]
+    for task_id in task_ids:
+        try:
+            due_us, sequence = parse_id(task_id)
+        except InvalidTask as problem:
+            yield None, Explanation([to_line(f"This is not the ID of a z4 task: an ID {problem.problem}.")])
+            continue
+        related = list(select_related(stored, due_us, sequence))
+        if (task := source.read(name, task_id)) is None:
+            due_at = to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
+            history = _convert((one for one in related if one.row.index >= sequence >> SEQUENCE_BITS), clock)
+            lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
+            yield None, Explanation(lines)
+        else:
+            case = Situation(task, namespace, now, consumers, _convert(related, clock), source.collect(task))
+            yield task, explain(case)
+
+
+def _read_namespace(
+    reader: TaskReader, name: str, suffixes: Set[bytes]
+) -> tuple[Namespace | None, list[StoredChange]]:
+    """Return the settings of a namespace, and the changes that may concern `suffixes`, oldest first."""
+    history, settings = reader.history(), reader.settings(name)
+    changes, namespace = [*history.read(""), *history.read(name, suffixes)], None
+    if settings is not None:
+        message = namespace_message(name, settings, reader.clock())
+        message.archive = archive.location if (archive := reader.archive(name)) else ""
+        namespace = Namespace._from_message(message)
+        # A new namespace inherits the pause and the limits of the longest matching pattern.
+        patterns = (name[:end] + WILDCARD for end in range(len(name), -1, -1))
+        for pattern in patterns:
+            if len(pattern.encode()) <= MAX_NAMESPACE_BYTES and reader.settings(pattern):
+                changes += (
+                    change
+                    for change in history.read(pattern)
+                    if change.row.at_us < settings.created_at_us
+                    and change.kind in ("paused", "resumed", "limit_changed")
+                )
+                break
+    return namespace, sorted(changes, key=lambda change: (change.row.at_us, change.row.index))
+
+
+def _convert(changes: Iterable[StoredChange], clock: ClockSteps) -> list[Change]:
+    rows = (change.to_columns(clock) for change in changes)
+    return [Change(**{**row, "at": to_datetime(row["at"])}) for row in rows]

@@ -1,0 +1,237 @@
+"""The Lease and Settle RPCs, which let polling workers consume tasks with unary calls.
+
+They use the same dispatcher, leases and sessions as `ConsumeStream`. A lease outlives the call that granted
+it, and lasts until it is settled or expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from contextlib import suppress
+from typing import Final
+
+from grpc import StatusCode
+
+from z4sql.fairness.time_slices import TimeSliced
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.delivery.consumers.consumer import NO_SESSION, Consumer, SessionClaim
+from z4sql.server.delivery.dispatcher import Dispatcher
+from z4sql.server.rpc.errors import OUTCOME_UNKNOWN, CallError, invalid
+from z4sql.server.rpc.forwarding import TIMEOUT_S, broken_stream, time_left_s
+from z4sql.server.rpc.messages import encode_deliveries, encode_revocations, parse
+from z4sql.server.rpc.methods import Context, Methods
+from z4sql.server.services.consume import (
+    MAX_DELIVERIES_PER_MESSAGE,
+    MESSAGE_BYTES,
+    StreamEnd,
+    check_session,
+    register_consumer,
+)
+from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.read_tasks import MAX_WAIT_MS, RESPONSE_MARGIN_S
+from z4sql.server.services.settler import Settler
+
+MAX_TASKS: Final = 1_000
+_POLL_S: Final = 0.1
+"""Minimum time that a Lease call waits for tasks, in seconds, so that the dispatcher has time to find
+some.
+"""
+
+
+class Leasing:
+    """The handlers of Lease and Settle."""
+
+    def __init__(self, context: ServiceContext, dispatcher: Dispatcher) -> None:
+        self._forwarding = context.forwarding
+        self._metrics = context.metrics
+        self._dispatcher = dispatcher
+
+    def register(self, methods: Methods) -> None:
+        methods.unary(Rpc.LEASE, self.lease)
+        methods.unary(Rpc.SETTLE, self.settle)
+
+    async def lease(self, data: bytes, context: Context) -> bytes:
+        """Handle a Lease call by leasing up to ``max_tasks`` due tasks to the caller.
+
+        If no task is due, wait up to ``wait_ms`` milliseconds for one. The request may also contain acks and
+        nacks for tasks that the caller leased earlier. These are applied before the wait begins.
+        """
+        request = parse(pb.LeaseRequest, data)
+        self._check_lease(request)
+        count = request.max_tasks if request.HasField("max_tasks") else 1
+        wait_s = request.wait_ms / 1000
+        left_s = context.time_remaining()
+        if left_s is not None:
+            wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
+        try:
+            forwarded_response = await self._forwarding.unary(Rpc.LEASE, data, context, wait_s + TIMEOUT_S)
+        except CallError as problem:
+            raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
+        if forwarded_response is not None:
+            return forwarded_response.data
+        await self._dispatcher.wait_for_claim_capacity(request.namespaces, len(request.held))
+        if request.session:
+            await self._dispatcher.wait_for_session_recovery()
+        start = pb.ConsumeStart(
+            namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
+        )
+        # Count the leases that this request acks or nacks as held. Otherwise, the session would release them
+        # before they are settled.
+        settling = [ack.lease_token for ack in request.acks] + [nack.lease_token for nack in request.nacks]
+        claim = SessionClaim(
+            request.session,
+            request.session_call,
+            frozenset((*request.held, *settling)),
+            is_unary=True,
+            report_start=request.report_start,
+            timeout_ms=request.timeout_ms,
+            process_id=request.process_id,
+        )
+        end = StreamEnd()
+        consumer = register_consumer(self._dispatcher, start, claim, end, "")
+        del claim  # Its set of tokens is ten times the size of the request, and the call may wait for long.
+        until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
+        settled = b""
+        try:
+            await end.wait_until_resumed(consumer)
+            consumer.add_credit(count)
+            if settling:
+                # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
+                # share one Raft log entry.
+                settled = await apply_settlements(consumer, end, request, time_left_s(context))
+            # A worker without a free slot can still wait for revocations.
+            should_wait = count or (request.held and request.wait_ms)
+            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else []
+        finally:
+            consumer.leave()
+        revoked = encode_revocations(consumer.take_revocations())
+        return b"".join([*deliveries, settled, revoked])
+
+    def _check_lease(self, request: pb.LeaseRequest) -> None:
+        """Validate a Lease request.
+
+        Raises:
+            CallError: If a field is invalid.
+        """
+        if request.wait_ms > MAX_WAIT_MS:
+            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
+        if request.max_tasks > MAX_TASKS:
+            raise invalid("max_tasks", f"must not exceed {MAX_TASKS}")
+        check_session(request.session, "session")
+        if request.session and not request.session_call:
+            raise invalid(
+                "session_call", "must be at least 1, and must increase with each call of the session"
+            )
+
+    async def _wait_for_deliveries(self, consumer: Consumer, end: StreamEnd, until_s: float) -> list[bytes]:
+        """Wait until the dispatcher has leased tasks to `consumer`, and return them encoded.
+
+        Return an empty list if there are none by `until_s`, which is a time on the event loop's clock, or
+        as soon as one of the consumer's existing leases is revoked. In both cases, if a new lease for the
+        consumer is still being committed to the Raft log, wait for that commit first.
+
+        Raises:
+            CallError: If the dispatcher closes the consumer.
+        """
+        loop = asyncio.get_running_loop()
+        while True:
+            end.wake.clear()
+            end.check_open()
+            if consumer.has_ready:
+                # Both steps can yield to the dispatcher, whose new leases would miss the response.
+                consumer.drain()
+                if consumer.leasing:
+                    await _wait_for_leases_in_flight(consumer, end)
+                if deliveries := await self._take_ready(consumer):
+                    return deliveries
+                consumer.resume()
+            left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
+            if left_s <= 0 and not consumer.leasing:
+                return []
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(left_s, _POLL_S)):
+                    await end.wake.wait()
+
+    async def _take_ready(self, consumer: Consumer) -> list[bytes]:
+        """Encode the tasks that are ready in steps, until they fill a response."""
+        parts, left_bytes = list[bytes](), MESSAGE_BYTES
+        async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
+            deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
+            parts += (encoded := encode_deliveries(deliveries))
+            left_bytes -= sum(map(len, encoded))
+            for namespace, count in Counter([item.namespace for item in deliveries]).items():
+                self._metrics.record_streamed("Lease", namespace, count)
+            if left_bytes <= 0:
+                break
+        return parts
+
+    async def settle(self, data: bytes, context: Context) -> bytes:
+        """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""
+        request = parse(pb.SettleRequest, data)
+        try:
+            forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
+        except CallError as problem:
+            raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+        if forwarded_response is not None:
+            return forwarded_response.data
+        start, end = pb.ConsumeStart(namespaces=request.namespaces), StreamEnd()
+        consumer = register_consumer(self._dispatcher, start, NO_SESSION, end, "")
+        try:
+            return await apply_settlements(consumer, end, request, time_left_s(context))
+        finally:
+            consumer.leave()
+
+
+async def _wait_for_leases_in_flight(consumer: Consumer, end: StreamEnd) -> None:
+    """Wait for up to `_POLL_S` until the lease commands of `consumer` are applied.
+
+    A task that misses the response must be released and leased again, which takes two more commits.
+
+    Raises:
+        CallError: If the dispatcher closes the consumer.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_POLL_S):
+            while consumer.leasing and not consumer.closed:
+                await end.wake.wait()
+                end.wake.clear()
+    end.check_open()
+
+
+async def apply_settlements(
+    consumer: Consumer, end: StreamEnd, request: pb.LeaseRequest | pb.SettleRequest, timeout_s: float
+) -> bytes:
+    """Apply the acks, nacks and extensions in `request`, and return the `settled` field of its response.
+
+    Raises:
+        CallError: If the request has too many items, or if it is unknown whether they were applied.
+    """
+    settler = Settler(consumer, end.wake)
+    is_settle = isinstance(request, pb.SettleRequest)
+    try:
+        async with asyncio.timeout(timeout_s):
+            await settler.submit(request.acks, request.nacks, getattr(request, "extensions", ()))
+            while consumer.closed or len(settler.outcomes) < settler.pending:
+                end.wake.clear()
+                end.check_open()
+                await end.wake.wait()
+    except TimeoutError:
+        raise _settlement_outcome_unknown() from None
+    except CallError as problem:
+        raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+    response = pb.SettleResponse if is_settle else pb.LeaseResponse
+    return settler.take(response.SETTLED_FIELD_NUMBER, settler.pending)
+
+
+_POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
+
+
+def _settlement_outcome_unknown() -> CallError:
+    return CallError(
+        StatusCode.DEADLINE_EXCEEDED,
+        "the outcome of the settlement is unknown. It is safe to retry: an ack that was already applied "
+        "succeeds again",
+        reason=OUTCOME_UNKNOWN,
+    )

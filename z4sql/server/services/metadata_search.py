@@ -1,0 +1,39 @@
+"""Looks up tasks by their metadata in the search index, for ListTasks and ChangeTasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Final
+
+from z4sql.fairness.bulk_turns import BulkTurns
+from z4sql.server.rpc.methods import require_open
+from z4sql.server.services.context import ServiceContext
+from z4sql.tasks.reading.reader import Candidates
+
+_MIN_TASKS: Final = 1_000
+"""The size of a namespace below which a scan is cheaper than a lookup."""
+_MAX_CANDIDATES: Final = 20_000
+"""The number of candidates above which a call scans instead, because each page repeats the lookup."""
+
+
+class MetadataSearch:
+    """Runs lookups in a thread, one at a time, so that many calls cannot starve the event loop."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._turns = BulkTurns()
+
+    async def find_candidates(self, namespace: str, metadata: Mapping[str, str]) -> Candidates | None:
+        """Return a superset of the tasks that have all these pairs, or None if the caller must scan.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        if not metadata or sum(require_open(self._state.reader()).counts(namespace).values()) < _MIN_TASKS:
+            return None
+        async with self._turns.take(namespace):
+            if (lookup := require_open(self._state.reader()).search_metadata(namespace, metadata)) is None:
+                return None
+            task_keys = await asyncio.to_thread(lookup.find_keys, _MAX_CANDIDATES)
+        return None if task_keys is None else Candidates(lookup.snapshot, task_keys)

@@ -1,0 +1,170 @@
+"""The Admin RPCs for quotas.
+
+The API presents one quota for each name. Its limits on tasks and records are stored with the tasks, and its
+limits on keys are stored in the default key-value store, so that each state machine enforces its own.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from raftcore import RaftError
+from raftcore.cluster.bus import Bus
+from raftcore.kv._pb import kv_pb2 as kv
+from z4sql.patterns import WILDCARD, is_pattern, matches_pattern
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.cluster.kv_stores import KvStores
+from z4sql.server.cluster.shards import KEYS
+from z4sql.server.rpc.authors import read_author
+from z4sql.server.rpc.errors import CallError, invalid
+from z4sql.server.rpc.forwarding import time_left_s
+from z4sql.server.rpc.methods import Context, Methods, can_access, require_open
+from z4sql.server.rpc.paging import build_page, page_limit
+from z4sql.server.services.context import ServiceContext
+from z4sql.tasks.formats.model import validate_namespace, validate_new_namespace
+from z4sql.tasks.formats.results import QUOTA_MEASURING
+from z4sql.tasks.tables.history import compare
+from z4sql.tasks.tables.quotas import NO_LIMIT, Quota
+
+_MEASURING_S: Final = 1.0
+"""How long SetQuota spends computing the current usage of a new quota, in seconds.
+
+If the computation takes longer, a background job on the leader completes it.
+"""
+_TASK_LIMITS: Final = ("max_tasks", "max_bytes", "max_records")
+_KEY_LIMITS: Final = ("max_keys", "max_key_bytes")
+
+
+class Quotas:
+    """The handlers of the Admin RPCs for quotas."""
+
+    def __init__(self, context: ServiceContext, stores: KvStores, bus: Bus) -> None:
+        self._host = context.host
+        self._state = context.state
+        self._builder = context.builder
+        self._forwarding = context.forwarding
+        self._stores = stores
+        self._bus = bus
+
+    def register(self, methods: Methods) -> None:
+        methods.add(Rpc.SET_QUOTA, self.set)
+        methods.add(Rpc.LIST_QUOTAS, self.list)
+
+    def read_all(self) -> Mapping[str, pb.Quota]:
+        """Return all quotas from the local replicas, in the order of their names.
+
+        Raises:
+            CallError: If this peer has no task data yet.
+            RaftError: If a snapshot is replacing one of the replicas.
+        """
+        found: dict[str, pb.Quota] = {}
+        for quota in require_open(self._state.reader()).quotas():
+            name = quota.name.decode()
+            found[name] = pb.Quota(namespace=name, measuring=quota.is_measuring)
+            _copy_limits(quota, found[name], _TASK_LIMITS)
+        for keys in self._stores.of(KEYS).state().quotas if self._stores.has_replica(KEYS) else ():
+            name = keys.prefix.decode(errors="replace") + WILDCARD
+            message = found.setdefault(name, pb.Quota(namespace=name))
+            message.measuring |= bool(keys.cursor)
+            _copy_limits(keys, message, _KEY_LIMITS)
+        return dict(sorted(found.items()))
+
+    async def set(self, request: pb.SetQuotaRequest, context: Context) -> pb.Quota:
+        """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
+        name = request.namespace
+        validate_new_namespace(name, may_be_pattern=True)
+        task_limits, key_limits = _read_limits(request, _TASK_LIMITS), _read_limits(request, _KEY_LIMITS)
+        if not (task_limits or key_limits):
+            raise invalid("max_tasks", "is required unless another limit is set")
+        for field, limit in key_limits.items():
+            if limit != NO_LIMIT and not is_pattern(name):
+                raise invalid(
+                    field, f"applies to a prefix of keys; use a pattern such as {name + WILDCARD!r}"
+                )
+        deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
+        if key_limits and is_pattern(name):
+            await self._set_key_limits(name, key_limits, context, deadline_s)
+        if task_limits:
+            await self._set_task_limits(name, task_limits, context, deadline_s)
+        return self.read_all().get(name) or pb.Quota(namespace=name)
+
+    async def _set_task_limits(
+        self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
+    ) -> None:
+        execute = self._forwarding.execute
+        result = await self._forwarding.execute_change(
+            lambda: self._builder.set_quota(name, **limits), context
+        )
+        # The limits are in force now, so a failure to measure must not be reported as "not executed".
+        with suppress(CallError):
+            while result == QUOTA_MEASURING and time.monotonic() < deadline_s:
+                result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))
+
+    async def _set_key_limits(
+        self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
+    ) -> None:
+        async def execute(**changed: int) -> bool:
+            command = kv.Command(
+                set_quota=kv.SetQuota(prefix=name.removesuffix(WILDCARD).encode(), **changed)
+            )
+            result = await self._bus.propose(KEYS, command.SerializeToString(), time_left_s(context))
+            return kv.WriteResult.FromString(result).done
+
+        read_author(context)  # An invalid reason must be rejected before anything is changed.
+        before = {field.name: n for field, n in self.read_all().get(name, pb.Quota()).ListFields()}
+        is_measured = await execute(**limits)
+        changed = compare(before, {field: None if n == NO_LIMIT else n for field, n in limits.items()})
+        if changed:
+            # These limits are in another shard than the history, so the two writes cannot be atomic.
+            rows = [(name, "quota_changed", changed)]
+            with suppress(CallError):
+                await self._forwarding.execute_change(lambda: self._builder.record_changes(rows), context)
+        with suppress(RaftError):
+            while not is_measured and time.monotonic() < deadline_s:
+                is_measured = await execute()
+        # The response is read from this peer, which need not be the leader of the key-value store.
+        await self._host.barrier(time_left_s(context), KEYS)
+
+    async def list(self, request: pb.ListQuotasRequest, context: Context) -> pb.ListQuotasResponse:
+        """Handle ListQuotas.
+
+        If the request names a namespace, return the quotas that apply to that namespace, the most general one
+        first. Otherwise, return one page of the quotas that the caller may read.
+        """
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
+            await self._host.barrier(time_left_s(context), KEYS)
+        quotas, limit = self.read_all(), page_limit(request.page_size)
+        if wanted := request.namespace:
+            validate_namespace(wanted)
+            # The name of a quota does not show whether it also covers the namespace of a hook.
+            covering = {
+                one.name.decode() for one in require_open(self._state.reader()).quotas_covering(wanted)
+            }
+            names = [name for name in quotas if name in covering or matches_pattern(wanted, name)]
+            names.sort(key=lambda name: (not is_pattern(name), len(name)))
+            return pb.ListQuotasResponse(quotas=[quotas[name] for name in names])
+        names = [name for name in quotas if name > request.page_token and can_access(context, name)]
+        page, token = await build_page(names, limit, quotas.get, str)
+        return pb.ListQuotasResponse(quotas=page, next_page_token=token)
+
+
+def _read_limits(request: pb.SetQuotaRequest, fields: tuple[str, ...]) -> dict[str, int]:
+    limits: dict[str, int] = {one.name: value for one, value in request.ListFields() if one.name in fields}
+    for field, limit in limits.items():
+        if limit < NO_LIMIT:
+            raise invalid(field, f"must be at least 0, or {NO_LIMIT} to remove the limit, got {limit}")
+    return limits
+
+
+def _copy_limits(quota: Quota | kv.Quota, message: pb.Quota, fields: tuple[str, ...]) -> None:
+    """Copy the limits named in `fields`, and the usage of each, to `message`."""
+    for field in fields:
+        usage = field.replace("max_", "used_")
+        setattr(message, usage, getattr(quota, usage))
+        if (limit := getattr(quota, field)) != NO_LIMIT:
+            setattr(message, field, limit)

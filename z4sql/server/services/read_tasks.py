@@ -1,0 +1,339 @@
+"""The RPCs that read tasks: GetTask, WaitTask and ListTasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from grpc import StatusCode
+
+from z4sql.fairness.time_slices import TimeSliced
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.failures import FINGERPRINT
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.diagnostics.wording import format_time
+from z4sql.server.rpc.errors import (
+    CallError,
+    invalid,
+    no_leader,
+)
+from z4sql.server.rpc.messages import task_message, timestamp_us
+from z4sql.server.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
+from z4sql.server.rpc.paging import page_limit
+from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.metadata_search import MetadataSearch
+from z4sql.tasks.errors import InvalidTask
+from z4sql.tasks.formats.model import (
+    MAX_DELIVER_AT_US,
+    MIN_DELIVER_AT_US,
+    Task,
+    out_of_range,
+)
+from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, State
+from z4sql.tasks.ordering.lanes import Lane
+from z4sql.tasks.reading.reader import TaskFilter, TaskReader
+from z4sql.tasks.tables.namespaces import NamespaceSettings
+from z4sql.times import format_rate, to_datetime
+
+MAX_PAYLOADS_PER_PAGE: Final = 64
+_LEADERLESS_WAIT_S: Final = 1.0
+"""How long WaitTask waits without a leader. A partitioned peer would never see the task finish."""
+MAX_WAIT_MS: Final = 60_000
+"""Maximum duration of a long poll, in milliseconds. Proxies tend to close calls that take longer."""
+RESPONSE_MARGIN_S: Final = 0.25
+"""How long before the caller's deadline a long poll returns, in seconds, so that the response is in time."""
+_MIN_POLL_S: Final = 0.01
+_MAX_POLL_S: Final = 1.0
+_WAIT_SHARE: Final = 0.1
+"""The polling interval of WaitTask, as a fraction of the time that the call has waited so far."""
+_POLLS_PER_SECOND: Final = 2_000
+"""The maximum polling rate of all WaitTask calls together. One poll takes about 50 microseconds."""
+_STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)}
+
+
+class TaskReads:
+    """The handlers of GetTask, WaitTask and ListTasks, which read this peer's replica."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._host = context.host
+        self._clock = context.clock
+        self._forwarding = context.forwarding
+        self._search = MetadataSearch(context)
+        self._waiting = 0
+
+    def register(self, methods: Methods) -> None:
+        methods.add(Rpc.GET_TASK, self.get_task)
+        methods.add(Rpc.WAIT_TASK, self.wait_task)
+        methods.add(Rpc.LIST_TASKS, self.list_tasks)
+
+    async def get_task(self, request: pb.GetTaskRequest, context: Context) -> pb.Task:
+        return task_message(await self.find(request, context))
+
+    async def find(self, request: pb.GetTaskRequest, context: Context) -> Task:
+        """Return the requested task. A linearizable request first waits for this peer to catch up.
+
+        Raises:
+            InvalidTask: If the namespace or ID is invalid.
+            CallError: If the task does not exist, or if this peer cannot confirm that it is up to date.
+        """
+
+        def read() -> Task:
+            reader = require_open(self._state.reader())
+            return read_task(reader, request, self._clock.now_us(), partial(can_access, context))
+
+        # On a replica that lags, a unique key may still refer to an earlier task.
+        linearizable = request.linearizable or bool(request.unique_key)
+        return await self._forwarding.find(read, context, linearizable=linearizable)
+
+    async def wait_task(self, request: pb.WaitTaskRequest, context: Context) -> pb.Task:
+        """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
+        if request.wait_ms > MAX_WAIT_MS:
+            raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
+        left_s = context.time_remaining()
+        wait_s = (request.wait_ms or MAX_WAIT_MS) / 1000
+        if left_s is not None:
+            wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        wanted = pb.GetTaskRequest(
+            namespace=request.namespace, task_id=request.task_id, unique_key=request.unique_key
+        )
+        found = await self.find(wanted, context)
+        if found.state in FINISHED:
+            return task_message(found)
+        wanted = pb.GetTaskRequest(namespace=found.namespace, task_id=found.id)
+        self._waiting += 1
+        try:
+            while (waited_s := loop.time() - started_s) < wait_s:
+                await asyncio.sleep(min(poll_interval_s(waited_s, self._waiting), wait_s - waited_s))
+                task = require_open(self._state.reader()).get(found.namespace, found.id, with_payload=False)
+                if task is None or task.state in FINISHED:
+                    break
+                if waited_s > _LEADERLESS_WAIT_S and self._host.leader() is None:
+                    raise no_leader()
+                if waited_s > _LEADERLESS_WAIT_S and self._host.stall:
+                    break  # The client repeats the call, which a stalled follower rejects.
+        finally:
+            self._waiting -= 1
+        return task_message(await self.find(wanted, context))
+
+    async def list_tasks(self, request: pb.ListTasksRequest, context: Context) -> pb.ListTasksResponse:
+        from_us, to_us = time_range(request)
+        limit = page_limit(request.page_size)
+        if request.linearizable:
+            await self._forwarding.catch_up(context)
+        reject_pattern(request.namespace)
+        wanted = parse_filter(request)
+        candidates = await self._search.find_candidates(request.namespace, wanted.metadata)
+        try:
+            page = require_open(self._state.reader()).page(
+                request.namespace,
+                from_us,
+                to_us,
+                limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
+                after=request.page_token or None,
+                states=parse_states(request.states) or frozenset(State),
+                wanted=wanted,
+                candidates=candidates,
+                with_payload=request.with_payload,
+                order_sensitive=request.order_sensitive,
+            )
+        except InvalidTask as problem:
+            field = "page_token" if problem.field == "task_id" else problem.field
+            raise invalid(field, problem.problem) from None
+        tasks = (
+            replace(task, failures=(), steps=())
+            if (task.failures or task.steps) and not request.with_payload
+            else task
+            for task in page.tasks
+        )
+        messages = [task_message(task) async for task in TimeSliced(tasks)]
+        return pb.ListTasksResponse(tasks=messages, next_page_token=page.after or "")
+
+
+def poll_interval_s(waited_s: float, waiting: int) -> float:
+    """Return how many seconds a WaitTask call sleeps before it checks its task again.
+
+    The interval grows with `waited_s`, the time that the call has already waited, and with `waiting`, the
+    number of open WaitTask calls.
+    """
+    return max(min(max(waited_s * _WAIT_SHARE, _MIN_POLL_S), _MAX_POLL_S), waiting / _POLLS_PER_SECOND)
+
+
+def read_task(
+    reader: TaskReader, request: pb.GetTaskRequest, clock_us: int, can_read: Callable[[str], bool]
+) -> Task:
+    """Read a task from the local replica. For a scheduled task, also report the limit that blocks it.
+
+    Args:
+        reader: The reader of the local replica.
+        request: The namespace of the task, and its ID or unique key.
+        clock_us: The wall-clock time of the cluster.
+        can_read: Tests whether a blocking task of a namespace may be named.
+
+    Raises:
+        InvalidTask: If the namespace or ID is invalid.
+        CallError: NOT_FOUND if the task does not exist.
+    """
+    task = lookup_task(reader, request)
+    if task is None:
+        raise task_not_found(request)
+    if task.state is not State.SCHEDULED:
+        return task
+    kind, text = _find_blocker(reader, task, clock_us - reader.clock().offset_us, can_read)
+    return replace(task, blocker_kind=kind, blocked_by=text)
+
+
+def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> Task | None:
+    """Return the task that a request selects by ID or by unique key, or None if it does not exist.
+
+    Raises:
+        InvalidTask: If a field is invalid, or if the request has both an ID and a key.
+    """
+    reject_id_with_key(request)
+    if not request.unique_key:
+        return reader.get(request.namespace, request.task_id)
+    task_id = reader.find_id(request.namespace, request.unique_key)
+    return None if task_id is None else reader.get(request.namespace, task_id)
+
+
+def reject_id_with_key(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> None:
+    """Raise `InvalidTask` if a request has both a task ID and a unique key."""
+    if request.task_id and request.unique_key:
+        raise InvalidTask("unique_key", "cannot be combined with task_id; specify only one of them")
+
+
+def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallError:
+    """Return the error for a request whose task does not exist."""
+    task = request.task_id or f"unique key {request.unique_key!r}"
+    return CallError(
+        StatusCode.NOT_FOUND,
+        f"task not found: {task} in namespace {request.namespace!r}",
+        reason="TASK_NOT_FOUND",
+    )
+
+
+def _find_blocker(
+    reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]
+) -> tuple[str, str]:
+    """Return the kind and the description of the limit that blocks a due task, or two empty strings.
+
+    `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
+    task.
+    """
+    settings = reader.settings(task.namespace) or NamespaceSettings()
+    if (lane := reader.read_lane(task)) is not None:
+        home = reader.lane(task.scope, lane.name) if lane.is_gate else lane
+        name = f"{lane.text!r} of {task.scope}" if lane.is_gate else repr(lane.text)
+        if (progress := home.progress) is not None and progress.unfinished:
+            members = progress.unfinished + sum(progress.result)
+            return "batch", f"batch {name} has unfinished members ({progress.unfinished} of {members})"
+        kind, label = ("group", f"group {name}") if lane.is_group else ("limit_key", f"limit key {name}")
+        if lane.is_group and (blocker := _describe_group(reader, task, lane, label, can_read)):
+            return "group", blocker
+        if lane.is_closed:
+            return "batch", f"batch {name} has finished, and its callbacks are being released"
+        limits = lane.limits(settings)
+        if not limits.max_concurrency:
+            return kind, f"{label} is paused because its concurrency limit is 0"
+        if limits.max_concurrency <= lane.running:
+            return kind, (
+                f"{label} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
+                "running)"
+            )
+        if lane.starts_from_us(now_us, limits, now_us) > now_us:
+            rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
+            return kind, f"{label} has reached its rate limit of {rate}"
+    running = reader.counts(task.namespace)[State.LEASED]
+    if settings.max_concurrency == 0:
+        return "namespace", "the namespace is paused because its concurrency limit is 0"
+    if settings.max_concurrency is not None and running >= settings.max_concurrency:
+        return "namespace", (
+            f"the namespace has reached its concurrency limit of {settings.max_concurrency} ({running} "
+            "running)"
+        )
+    namespace_lane = reader.lane(task.namespace)
+    limits = namespace_lane.limits(settings)
+    if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
+        return "namespace", f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
+    return "", ""
+
+
+def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:
+    """Return the key of a group's next task, None if a task is running, or empty bytes if none waits."""
+    lanes = reader.read_competing_lanes(group)
+    if any(lane.running for lane in lanes):
+        return None
+    suffix, ns_prefix = min(
+        ((one.heads[0].suffix, one.ns_prefix) for one in lanes if one.heads), default=(b"", b"")
+    )
+    return ns_prefix + suffix
+
+
+def _describe_group(
+    reader: TaskReader, task: Task, group: Lane, label: str, can_read: Callable[[str], bool]
+) -> str:
+    """Describe the task that delays `task` in its group."""
+    if (head := find_group_head(reader, group)) is None:
+        return f"another task in {label} is running, and a group runs one task at a time"
+    first = reader.task_at(head, with_payload=False)
+    if first is None or first.task_key == task.task_key or first.next_attempt_at_us is None:
+        return ""
+    if not can_read(first.namespace):
+        return f"another task comes first in {label}"
+    at = format_time(to_datetime(first.next_attempt_at_us))
+    namespace = "" if first.namespace == task.namespace else f" of {first.namespace}"
+    return f"task {first.id}{namespace}, which is due at {at}, comes first in {label}"
+
+
+def parse_states(names: object) -> frozenset[State]:
+    """Convert state names to states.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if a name is unknown.
+    """
+    found = set()
+    for name in names:  # type: ignore[attr-defined]  # protobuf's containers carry no common type
+        if name not in _STATES:
+            raise invalid("states", f"unknown state {name!r} (expected one of {', '.join(STATE_NAMES)})")
+        found.add(_STATES[name])
+    return frozenset(found)
+
+
+def parse_filter(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> TaskFilter:
+    """Return the fingerprint, the task name and the metadata that a request selects.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if the fingerprint is malformed.
+    """
+    fingerprint = request.error_fingerprint.lower()
+    if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
+        raise invalid(
+            "error_fingerprint", "must be 16 hexadecimal digits. Run `z4t dead groups` to list them"
+        )
+    return TaskFilter(fingerprint, request.task_name, dict(request.metadata))
+
+
+def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[int, int]:
+    """Return the half-open range of delivery times that a request selects, in microseconds.
+
+    Raises:
+        CallError: INVALID_ARGUMENT if a bound is out of range, if ``to`` is before ``from``, or if a bound
+            of a change is empty.
+    """
+    from_us, to_us = MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1
+    is_read = isinstance(request, pb.ListTasksRequest)
+    if request.HasField("from"):
+        from_us = timestamp_us(getattr(request, "from"), allow_empty=is_read)
+    if request.HasField("to"):
+        to_us = timestamp_us(request.to, allow_empty=is_read)
+    for field, timestamp in (("from", from_us), ("to", to_us)):
+        if not MIN_DELIVER_AT_US <= timestamp <= MAX_DELIVER_AT_US + 1:
+            raise invalid(field, out_of_range(field, timestamp).problem)
+    if from_us > to_us:
+        raise invalid("to", "must not be earlier than the start of the range (from)")
+    return from_us, to_us

@@ -1,0 +1,243 @@
+"""Serves ``GET /v1/cluster/history``, this peer's in-memory record of the cluster over the last day.
+
+The response contains one data point per minute for each peer, the current status of each peer, and events
+such as leader changes and peers becoming unreachable or recovering. All times come from this peer's clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import grpc
+import structlog
+from google.protobuf.json_format import MessageToDict
+from starlette.requests import Request
+from starlette.responses import Response
+
+from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.rpcs import Rpc
+from z4sql.server.cluster.shards import known_shards
+from z4sql.server.diagnostics.alerts import Alert, PeerHealth, check_leaderless_shards, check_peers
+from z4sql.server.rpc.auth import HISTORY, Guard
+from z4sql.server.rpc.methods import LocalCall
+from z4sql.server.rpc.redaction import clear_disk_figures
+from z4sql.server.services.admin import Admin
+from z4sql.server.services.context import ServiceContext
+from z4sql.server.web.gateway import CONTENT_TYPE
+from z4sql.times import format_timestamp
+
+_POLL_S: Final = 5.0
+_POLL_TIMEOUT_S: Final = 3.0
+"""Timeout after which a polled peer is considered unreachable, in seconds."""
+_POINT_INTERVAL: Final = timedelta(minutes=1)
+_MAX_POINTS: Final = 24 * 60
+_MAX_EVENTS: Final = 200
+
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class _Peer:
+    """The last known status of one peer.
+
+    `info` is None if the peer did not respond to the latest poll. `since` is the time at which it last became
+    reachable or unreachable.
+    """
+
+    info: pb.ClusterInfo | None
+    since: datetime
+    has_responded: bool = False
+    """True if the peer has responded at least once since this process started."""
+    version: str = ""
+    lag_entries: int | None = None
+    """The number of log entries by which the peer lags behind, as reported by the leader.
+
+    The `version` and `report` attributes also come from the leader.
+    """
+    report: pb.MemberReport | None = None
+
+
+class ClusterHistory:
+    """Records the state of the members over time. `run` polls them, and `respond` is the HTTP endpoint."""
+
+    def __init__(self, context: ServiceContext, admin: Admin, guard: Guard | None) -> None:
+        self._name = context.name
+        self._host = context.host
+        self._state = context.state
+        self._leadership = context.leadership
+        self._registry = context.registry
+        self._admin = admin
+        self._guard = guard
+        self._leader = ""
+        self._leader_since: datetime | None = None
+        self._peers: dict[str, _Peer] = {}
+        self._points: deque[tuple[datetime, Mapping[str, int]]] = deque(maxlen=_MAX_POINTS)
+        """For each minute, the 99th percentile of each peer's log fsync time, in microseconds."""
+        self._events: deque[tuple[datetime, str]] = deque(maxlen=_MAX_EVENTS)
+        self._response_cache: dict[tuple[bool, bool], bytes] = {}
+        """The encoded responses, cached until the next poll. The key is the arguments of
+        `_encode_response`.
+        """
+
+    async def run(self) -> None:
+        """Poll the members periodically until cancelled."""
+        while True:
+            try:
+                await self._poll(datetime.now(UTC))
+            except Exception as error:
+                # A snapshot may be replacing the state. No error may stop this loop.
+                _log.debug("member_poll_failed", reason=f"{type(error).__name__}: {error}")
+            self._response_cache.clear()
+            await asyncio.sleep(_POLL_S)
+
+    def list_alerts(self) -> Sequence[Alert]:
+        """Return the alerts for leaderless shards and unhealthy peers."""
+        status = self._host.status()
+        if status is None:
+            return ()
+        voters = {entry.name for entry in status.membership.members if entry.id in status.membership.voters}
+        shards = [
+            shard.name for shard in known_shards(self._host, self._registry) if not shard.placement.leader
+        ]
+        peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
+        return [*check_leaderless_shards(shards), *check_peers(peers, voters, datetime.now(UTC))]
+
+    async def respond(self, request: Request) -> Response:
+        admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
+        brief = request.query_params.get("points") == "0"
+        restricted = admitted is not None and admitted.user.restricted
+        response = self._response_cache.get((brief, restricted))
+        if response is None:
+            response = self._response_cache[brief, restricted] = self._encode_response(
+                brief=brief, restricted=restricted
+            )
+        return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
+
+    def _encode_response(self, *, brief: bool, restricted: bool) -> bytes:
+        """Encode the JSON response of the cluster history endpoint.
+
+        Args:
+            brief: Omit the per-minute history.
+            restricted: Omit the history and the load and disk statistics, because the caller may not read
+                them.
+        """
+        points = () if brief or restricted else tuple(self._points)
+        content = {
+            "leader": self._leader,
+            "leader_since": self._leader_since and format_timestamp(self._leader_since),
+            "peers": {
+                name: {
+                    "unreachable_since": format_timestamp(peer.since) if peer.info is None else None,
+                    "version": peer.version,
+                    "lag_entries": peer.lag_entries,
+                    "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
+                    "report": None
+                    if peer.report is None
+                    else _encode_report(peer.report, restricted=restricted),
+                    "fsync_p99_us": [fsync_p99_us.get(name) for _, fsync_p99_us in points],
+                }
+                for name, peer in sorted(self._peers.items())
+            },
+            "points": [format_timestamp(at) for at, _ in points],
+            "events": []
+            if brief
+            else [{"at": format_timestamp(at), "text": text} for at, text in reversed(self._events)],
+        }
+        return json.dumps(content).encode()
+
+    async def _poll(self, now: datetime) -> None:
+        status, reader = self._host.status(), self._state.reader()
+        if status is None or reader is None:
+            return
+        members = {member.name: reader.member(member.name) for member in status.membership.members}
+        leader = "" if status.leader_member is None else status.leader_member.name
+        if leader != self._leader:
+            self._leader, self._leader_since = leader, now
+            self._events.append(
+                (now, f"{leader} became the leader" if leader else "the cluster has no leader")
+            )
+        for name in self._peers.keys() - members.keys():
+            del self._peers[name]
+            self._events.append((now, f"{name} was removed from the cluster"))
+        addresses = {name: entry.service_address for name, entry in members.items() if entry is not None}
+        responses = await asyncio.gather(
+            *(self._fetch_info(name, addresses.get(name, "")) for name in members)
+        )
+        for name, response in zip(members, responses, strict=True):
+            self._record_status(name, response, now)
+        for response in responses:
+            if response is not None and response.leader_id == response.server_id:
+                for member in response.members:
+                    if (peer := self._peers.get(member.id)) is not None:
+                        peer.version, peer.report = member.version, member.report
+                        peer.lag_entries = member.lag_entries
+        if not self._points or now - self._points[-1][0] >= _POINT_INTERVAL:
+            fsync_p99_us = {
+                name: entry.info.host.log_fsync_p99_us for name, entry in self._peers.items() if entry.info
+            }
+            self._points.append((now, fsync_p99_us))
+
+    def _record_status(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
+        peer = self._peers.setdefault(name, _Peer(info, now))
+        if (peer.info is None) != (info is None):
+            peer.since = now
+            change = (
+                "is unreachable" if info is None else "recovered" if peer.has_responded else "is reachable"
+            )
+            self._events.append((now, f"{name} {change}"))
+        peer.info = info
+        peer.has_responded |= info is not None
+
+    async def _fetch_info(self, name: str, address: str) -> pb.ClusterInfo | None:
+        if name == self._name:
+            return await self._admin.get_cluster_info(
+                pb.GetClusterInfoRequest(), LocalCall((), _POLL_TIMEOUT_S)
+            )
+        if not address:
+            return None
+        call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
+        try:
+            response: bytes = await call(b"", timeout=_POLL_TIMEOUT_S)
+        except grpc.aio.AioRpcError:
+            return None
+        return pb.ClusterInfo.FromString(response)
+
+
+def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, object]:
+    if restricted:
+        report = deepcopy(report)
+        clear_disk_figures(report)
+    return MessageToDict(report)
+
+
+def _to_peer_status(name: str, peer: _Peer) -> PeerHealth:
+    if peer.info is None:
+        return PeerHealth(name, unreachable_since=peer.since)
+    report, faults = peer.report, peer.info.faults
+    ahead_ms = sum(member.clock_ahead_ms for member in peer.info.members if member.id == name)
+    clock_ahead = timedelta(milliseconds=ahead_ms)
+    if report is None:
+        return PeerHealth(name, clock_ahead=clock_ahead, faults=faults)
+    expires_at = (
+        report.certificate_expires_at.ToDatetime(UTC) if report.HasField("certificate_expires_at") else None
+    )
+    free_bytes, is_low, disk_error = report.disk_free_bytes, report.disk_low, report.disk_error
+    return PeerHealth(
+        name,
+        None,
+        free_bytes,
+        is_low,
+        expires_at,
+        clock_ahead,
+        faults,
+        disk_error,
+        report.state_damage,
+        report.stall,
+    )

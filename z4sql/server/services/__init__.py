@@ -4,6 +4,6 @@ A service validates a request, forwards it to the leader if necessary, proposes 
 state, and encodes the response. `Creator` combines task creation requests into log commands and is the hot
 path for writes. Services receive the components that they share as one `ServiceContext`.
 
-This package may import `z4sql.server.cluster`, `z4sql.server.rpc`, `z4sql.runtime`,
+This package may import `z4sql.server.cluster`, `z4sql.server.rpc`, `z4sql.runtime`, `z4sql.archive`,
 `z4sql.server.diagnostics` and the lower layers that they depend on.
 """

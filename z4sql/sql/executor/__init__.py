@@ -6,5 +6,6 @@ binds, plans and lowers a query, and `task_lowering` translates z4's own views a
 `query_run.QueryRun` produces the batches in a thread. Queries that only select columns bypass the engine
 (`projection`).
 
-This package may import the front end, `catalog`, `planner`, `scan`, the store, and `z4sql.tasks`.
+This package may import the front end, `catalog`, `planner`, `scan`, the store, `z4sql.tasks` and
+`z4sql.archive`.
 """

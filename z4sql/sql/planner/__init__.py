@@ -5,5 +5,5 @@
 `predicates` and `enclosure` derive bounds from conditions, and `unbounded` explains which bound is missing.
 `optimizer` finds shortcuts, and `explain` describes the plan.
 
-This package may import `binder`, the layers that `binder` may import, `catalog` and `z4sql.tasks`.
+This package may import `z4sql.mysql.binder`, the layers below it, `catalog` and `z4sql.tasks`.
 """

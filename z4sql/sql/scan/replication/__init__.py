@@ -1,1 +1,1 @@
-"""Keeps the SQL replica up to date, and fills its caches in the background."""
+"""Keeps the SQL replica up to date."""

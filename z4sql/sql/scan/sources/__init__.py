@@ -1,1 +1,1 @@
-"""Reads the rows of each table from the store, its indexes, the caches or the archive."""
+"""Reads the rows of each table from the store, its indexes, the column cache or the archive."""

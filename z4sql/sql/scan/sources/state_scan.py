@@ -81,6 +81,7 @@ class StateSource(TaskSource):
             task_keys = self._open_index(bounds, clock) if bounds else iter(())
             index, cursor = IndexState.read(self._store), self._store.cursor()
         # No counter shows how many tasks have failed, but each of them has a summary in a complete index.
+        # The exception is a task whose only failure had no message and predates release 0.4.0.
         is_complete = self._view.failed and index is not None and not index.missing
         items = self._read_tasks(task_keys, bounds, counts, snapshot, cursor, is_complete=is_complete)
         return self.with_translated_errors(self._to_parts(request, items, clock, snapshot)), clock

@@ -110,3 +110,13 @@ async def test_host_gets_no_claim_when_the_caller_expects_no_name() -> None:
         one.flush()
         await until(lambda: here.lost)
         assert not remote.claims
+
+
+async def test_host_is_not_claimed_by_a_namesake_that_used_its_address() -> None:
+    """Every ``z4 dev`` has the same name, and one can take the ports of another that is stopped."""
+    async with station("c", "peer1") as (moved, here, _), station("d", "peer1") as (_, remote, address):
+        here.names[address] = "peer1"
+        moved.send(address, heartbeat(1))
+        moved.flush()
+        await until(lambda: here.lost)
+        assert not remote.claims

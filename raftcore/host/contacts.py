@@ -123,11 +123,11 @@ class Contacts:
             runner, [member for member in raft.membership.members if member.id != runner.node]
         )
         is_proven_removed = any(host.proves_removal(runner.node) for host in (self._context.hello(), *found))
-        if (is_proven_removed or raft.is_removed) and self._context.runners.get(FIRST_SHARD) is runner:
+        if is_proven_removed or raft.is_removed:
             if raft.node in raft.membership.learners and self._context.is_joining:
                 return
             if not runner.replica.has_pending_entries():
-                await self._replicas.leave()
+                await self._replicas.leave(runner)
 
     async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> list[HostInfo]:
         """Probe every possible address of the ``missing`` members, and update the routes to them.

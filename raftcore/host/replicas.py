@@ -11,7 +11,7 @@ import asyncio
 import errno
 import random
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 
 import structlog
@@ -74,7 +74,8 @@ MachineFactory = Callable[[ShardId, NodeId], StateMachine]
 class Replicas:
     """The component that starts, replaces and stops this host's replicas.
 
-    It maintains `HostContext.runners` and `HostContext.identity`.
+    It maintains `HostContext.runners` and `HostContext.identity`. A change of both takes several steps, so
+    one that another host has requested runs in its own task. The request's timeout then cannot interrupt it.
     """
 
     def __init__(
@@ -84,7 +85,7 @@ class Replicas:
         self._loop = loop
         self._snapshots = snapshots
         self._machine_factory = machine_factory
-        self._creating: set[asyncio.Task[None]] = set()
+        self._changes: set[asyncio.Task[None]] = set()
         loop.shards_created = self.check_created_shards
 
     async def recover(self) -> None:
@@ -140,6 +141,21 @@ class Replicas:
                 because that replica has a higher ID or does not yet know that it was removed.
         """
         await self._until_removed(invitation)
+        await asyncio.shield(self._start_change(self._accept(invitation), "replica replacement"))
+
+    def _start_change(self, change: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(change, name=name)
+        self._changes.add(task)
+        task.add_done_callback(self._end_change)
+        return task
+
+    def _end_change(self, task: asyncio.Task[None]) -> None:
+        self._changes.discard(task)
+        if not task.cancelled():
+            # The caller may be gone. A fatal error has been recorded, and any other is only a rejection.
+            task.exception()
+
+    async def _accept(self, invitation: Invitation) -> None:
         context, name = self._context, self._context.config.name
         async with context.changing:
             if not context.running:
@@ -208,9 +224,7 @@ class Replicas:
     def check_created_shards(self) -> None:
         """Start a background task that creates this host's replicas of any newly created shards."""
         if self._due() is not None:
-            creating = asyncio.create_task(self._create_all(), name="shard creation")
-            self._creating.add(creating)
-            creating.add_done_callback(self._creating.discard)
+            self._start_change(self._create_all(), "shard creation")
 
     def _due(self) -> tuple[CreatedShard, ReplicaRunner] | None:
         """Find a newly created shard that still needs a replica on this host.
@@ -296,6 +310,9 @@ class Replicas:
 
     async def delete_replica(self, runner: ReplicaRunner) -> None:
         """Stop and delete a replica that was removed from its shard. The host remains in the cluster."""
+        await asyncio.shield(self._start_change(self._delete(runner), "replica deletion"))
+
+    async def _delete(self, runner: ReplicaRunner) -> None:
         context = self._context
         async with context.changing:
             if not context.is_live or context.runners.get(runner.shard) is not runner:
@@ -316,15 +333,17 @@ class Replicas:
                 context.fail(error)
                 raise
 
-    async def leave(self) -> None:
+    async def leave(self, removed: ReplicaRunner) -> None:
         """Permanently stop all replicas, because this host has been removed from its cluster.
 
-        Their data stays on disk until the host is added again.
+        Their data stays on disk until the host is added again. Nothing happens if that has already occurred,
+        so that ``removed`` is no longer the host's replica of the first shard.
         """
         context = self._context
         async with context.changing:
-            if not context.is_live or context.identity is None:
+            if not context.is_live or context.runners.get(FIRST_SHARD) is not removed:
                 return
+            assert context.identity is not None
             context.identity = replace(context.identity, is_removed=True)
             log.warning("host_removed", name=context.identity.name, cluster=context.cluster_id)
             try:

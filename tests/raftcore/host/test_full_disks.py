@@ -162,6 +162,6 @@ async def test_host_can_leave_its_cluster_when_disk_is_full(tmp_path: Path, disk
     await led(host)
     await add(host, 1)
     disk.failing = {"flush"}
-    await host._replicas.leave()
+    await host._replicas.leave(host._context.runner())
     assert host.is_removed and not host.fatal.done()
     await host.stop()

@@ -18,7 +18,7 @@ from raftcore.transport.grpc_transport import SERVICE
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.led_host import config_of, led
 from tests.raftcore.host.peers import Peer, assert_same_state, form, propose
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, until
 
 pytestmark = pytest.mark.system
 
@@ -107,7 +107,58 @@ async def test_replica_is_replaced_when_it_stops_while_an_invitation_is_pending(
     joining = asyncio.create_task(host._replicas.join(Invitation(host.cluster_id, ShardId(1), node, "peer1")))
     await asyncio.sleep(0.05)
     assert not joining.done(), "a leader is not replaced"
-    await host._replicas.leave()
+    await host._replicas.leave(host._context.runner())
     await joining
     assert host.status().node == node
+    await host.stop()
+
+
+async def start_removed_host(directory: Path) -> tuple[Host, Invitation]:
+    """Start a host whose replica has learned of its removal, and return it with an invitation to rejoin."""
+    host = Host(config_of(directory), lambda shard, node: DictMachine(directory / f"state-{shard}-{node}"))
+    await host.start()
+    await host._replicas.join(Invitation("cluster", ShardId(1), NodeId(5), "peer1"))
+    await host._contacts.stop()
+    host._context.runner().replica.state.is_removed = True
+    return host, Invitation("cluster", ShardId(1), NodeId(9), "peer1")
+
+
+async def test_invitation_that_times_out_while_it_is_accepted_still_starts_the_replica(
+    tmp_path: Path,
+) -> None:
+    """The leader's timeout cancels the handler, and the host ignores the leader's retry as a duplicate."""
+    host, invitation = await start_removed_host(tmp_path)
+    previous = host._context.runner()
+    async with previous._maintenance:
+        joining = asyncio.create_task(host._replicas.join(invitation))
+        await until(lambda: previous.stopped)
+        joining.cancel()
+        await asyncio.wait([joining])
+    await host._replicas.join(invitation)
+    assert host.status().node == invitation.node
+    await host.stop()
+
+
+async def test_deletion_of_a_replica_is_completed_when_its_caller_times_out(tmp_path: Path) -> None:
+    host, _ = await start_removed_host(tmp_path)
+    previous = host._context.runner()
+    closed = []
+    close = previous.machine.close
+    previous.machine.close = lambda: (closed.append(True), close())
+    async with previous._maintenance:
+        deleting = asyncio.create_task(host.end_replica(previous.shard, previous.node))
+        await until(lambda: previous.stopped)
+        deleting.cancel()
+        await asyncio.wait([deleting])
+    await host.stop()
+    assert closed
+
+
+async def test_removal_of_the_old_replica_does_not_stop_the_one_that_has_replaced_it(tmp_path: Path) -> None:
+    host, invitation = await start_removed_host(tmp_path)
+    previous = host._context.runner()
+    await host._replicas.join(invitation)
+    await host._replicas.leave(previous)
+    assert not host.is_removed
+    assert host.status().node == invitation.node
     await host.stop()

@@ -142,8 +142,10 @@ class Settler:
         for extension in extensions:
             yield
             self._extend(extension)
-        for nack in nacks:
-            yield
+        for position, nack in enumerate(nacks):
+            # If a request has both for one task, no other request may overwrite the progress in between.
+            if position or not extensions:
+                yield
             self._nack(nack)
         for at in range(0, len(started_tokens), _TOKENS_PER_STEP):
             yield

@@ -18,7 +18,7 @@ from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.context import ResourceLimits, StatementContext
-from z4sql.mysql.engine.engine import RunningQuery
+from z4sql.mysql.engine.engine import Engine, RunningQuery
 from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService, QuerySettings
@@ -125,6 +125,35 @@ async def test_slow_constant_evaluation_stops_when_the_query_times_out(
             served[0], sql, StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=500))
         )
     assert await asyncio.to_thread(ended.wait, HANG_TIMEOUT_S)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"), [(Engine, "run"), (RunningQuery, "batches"), (RunningQuery, "close")]
+)
+async def test_kill_takes_effect_just_before_and_after_a_constant_is_evaluated(
+    served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch, owner: type, method: str
+) -> None:
+    """The evaluation is quick, and the test counts it, because a missed kill would leave it running."""
+    stage, work, executed, ended = Stage(), getattr(owner, method), [], threading.Event()
+    read, close = RunningQuery._reader, RunningQuery.close
+    monkeypatch.setattr(RunningQuery, "_reader", lambda running: (read(running), executed.append(1))[0])
+    monkeypatch.setattr(RunningQuery, "close", lambda running: (close(running), ended.set()))
+    if method == "close":
+        monkeypatch.setattr(owner, method, lambda running: (close(running), stage.before(ended.set)()))
+    else:
+        monkeypatch.setattr(owner, method, stage.before(work))
+    days = "SELECT SUM(n) FROM (SELECT 1 AS n) t"
+    sql = f"SELECT id FROM tasks WHERE namespace = 'n' AND deliver_at > NOW() - INTERVAL ({days}) DAY"
+    waiting = asyncio.create_task(run_query(served[0], sql))
+    try:
+        await _reached(stage)
+        waiting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await waiting
+    finally:
+        stage.let_go.set()
+    assert await asyncio.to_thread(ended.wait, HANG_TIMEOUT_S)
+    assert bool(executed) == (method == "close")
 
 
 @pytest.mark.parametrize(

@@ -251,17 +251,24 @@ class RunningQuery:
 
     def _reader(self) -> pa.RecordBatchReader:
         try:
-            return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
+            return self._execute()
         except duckdb.BinderException as error:
             if "volatile" not in str(error):
                 raise
         self._cursor.execute(f"set search_path = '{_STABLE_SCHEMA},main'")
-        return self._cursor.sql(self._sql).to_arrow_reader(self._read_rows)
+        return self._execute()
+
+    def _execute(self) -> pa.RecordBatchReader:
+        relation = self._cursor.sql(self._sql)
+        if self._cancelled:  # DuckDB discards an interrupt that precedes the execution.
+            raise Interrupted()
+        return relation.to_arrow_reader(self._read_rows)
 
     def cancel(self) -> None:
         """Interrupt the query; ``batches`` then raises `Interrupted`."""
         self._cancelled = True
-        self._cursor.interrupt()
+        with suppress(duckdb.ConnectionException):  # The query has already been closed.
+            self._cursor.interrupt()
 
     def close(self) -> None:
         self._cursor.close()

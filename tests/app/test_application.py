@@ -59,7 +59,11 @@ async def test_waiting_reports_that_no_worker_serves_the_function(
     waiting.cancel()
 
 
-def test_timeout_of_wait_explains_why_the_task_was_postponed(cluster: TestCluster, client: Client) -> None:
+def test_timeout_of_wait_explains_why_the_task_was_postponed(
+    cluster: TestCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A wait omits the cause if the peer does not respond within the grace period.
+    monkeypatch.setattr(cluster_store, "WAIT_GRACE_S", HANG_TIMEOUT_S)
     app = App("postponed", cluster.address)
     with app.client:
         handle = app.task(name="run")(lambda: None).enqueue()

@@ -81,7 +81,9 @@ def test_worker_acks_when_the_handler_returns_and_nacks_when_it_raises(cluster: 
     assert "verdicts-worker" in {event.detail for event in client.get("verdicts", ids["fine"]).events}
 
 
-def test_wait_returns_the_handler_result(cluster: TestCluster) -> None:
+def test_wait_returns_the_handler_result(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A wait omits the task's state if the peer does not respond within the grace period.
+    monkeypatch.setattr("z4sql.client.async_client.WAIT_GRACE_S", HANG_TIMEOUT_S)
     client = cluster.client
     client.namespaces.set("results", max_attempts=1)
     worker = Worker(cluster.address)

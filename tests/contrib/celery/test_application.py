@@ -147,7 +147,8 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(
     shop = private_shop
     early, late = block.delay(str(tmp_path / "early")), block_late.delay(str(tmp_path / "late"))
     with run_worker(shop.url, tmp_path / "log1", "--concurrency=2"):
-        wait_for(lambda: read_lines(tmp_path / "late") and shop.find_tasks(early)[0].progress, "two starts")
+        wait_for(lambda: read_lines(tmp_path / "early") and read_lines(tmp_path / "late"), "two starts")
+        wait_for(lambda: shop.find_tasks(early)[0].progress, "the report of the start")
         prefetched = add.delay(1, 2)
         shop.wait_for_states(prefetched, "leased")
     private_cluster.clock.advance(minutes=1)

@@ -40,7 +40,10 @@ class Broker:
         for number in range(count):
             self.queue.put(number)
         request = pb.LeaseRequest(
-            namespaces=[self.namespace], max_tasks=count, lease_ms=LEASE // timedelta(milliseconds=1)
+            namespaces=[self.namespace],
+            max_tasks=count,
+            lease_ms=LEASE // timedelta(milliseconds=1),
+            wait_ms=30_000,
         )
         deliveries = self.channel.cluster.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries
         assert len(deliveries) == count

@@ -353,6 +353,8 @@ def test_a_message_settles_a_bounded_number_of_leases(channel: grpc.Channel, nam
 
 
 def lease(channel: grpc.Channel, *namespaces: str, **fields: object) -> list[pb.Delivery]:
+    """Lease tasks, and wait for them by default. The shortest wait can end during a slow commit."""
+    fields.setdefault("wait_ms", 30_000)
     request = pb.LeaseRequest(namespaces=namespaces, **fields)  # type: ignore[arg-type]
     return list(pb.LeaseResponse.FromString(call(channel, "Queue/Lease", request)).deliveries)
 
@@ -411,7 +413,7 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
         assert consumers() == [("caller", 1, 0)]
         if fields:
             again = {**fields, "session_call": 2, "held": [second.lease_token]}
-            assert lease(channel, namespace, consumer="caller", **again) == []
+            assert lease(channel, namespace, consumer="caller", wait_ms=0, **again) == []
             assert consumers() == [("caller", 1, 0)]
         settle(channel, namespace, nacks=[pb.Nack(lease_token=second.lease_token, dead=True)])
         assert consumers() == []
@@ -419,7 +421,7 @@ def test_unary_caller_is_listed_as_consumer_while_it_holds_leases(
 
 def test_lease_call_waits_for_first_due_task(channel: grpc.Channel, namespace: str) -> None:
     create(channel, namespace, tts_seconds=3_600)
-    assert lease(channel, namespace) == []
+    assert lease(channel, namespace, wait_ms=0) == []
     created = create(channel, namespace, tts_ms=2_000)
     create(channel, namespace, tts_seconds=55)  # A call that used its whole wait would lease this task too.
     (delivery,) = lease(channel, namespace, "beside it", max_tasks=5, wait_ms=60_000)

@@ -253,6 +253,13 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
             for at, delivery in enumerate(deliveries):
                 assert (delivery.dead("no route") if at < dead else delivery.ack()) is Outcome.DONE
 
+    def count_finished() -> object:
+        query = f"SELECT COUNT(finished_at) FROM tasks WHERE namespace = 'mail_done' AND {TODAY}"
+        return send_http(port, "/v1/sql", {"query": query}, as_user(READER)).content.get("rows")
+
+    # The overview runs several queries, each of which could see another state of a lagging SQL replica.
+    wait_for(lambda: count_finished() == [[number]], "the SQL replica to catch up")
+
     def fetch_overview() -> dict[str, Any] | None:
         content: dict[str, Any] = send_http(port, "/v1/overview", headers=as_user(READER)).content
         counts = (content["dead"], sum(item["tasks"] for item in content["errors"]))

@@ -206,6 +206,7 @@ def test_slow_reader_applies_backpressure_to_the_engine(served: tuple[int, Fixed
     port, front = served
     connection = py(port)
     connection._execute_command(3, "rows 3000000")  # type: ignore[attr-defined]
+    wait_for(lambda: front.batches_produced, "the first batch")
     seen = -1
     while seen != front.batches_produced:
         seen = front.batches_produced

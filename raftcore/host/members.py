@@ -123,7 +123,7 @@ class Members:
         Raises:
             NotLeader: If this host is not the leader.
             UnknownMember: If there is no member with that name.
-            MembershipError: If the learner is unreachable or a reader.
+            MembershipError: If the learner is unreachable, is a reader or has lost its replica.
             OutcomeUnknown: If the change was not committed within ``timeout_s`` seconds.
         """
         status = self._leader_status()
@@ -131,8 +131,16 @@ class Members:
         if member.id in status.membership.voters:
             return
         address = self._context.runner(self._shard).routes.get(member.id, member.address)
-        if (await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))).is_reader:
+        has_replicated = status.match.get(member.id, 0) > 0
+        found = await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))
+        if found.is_reader:
             raise MembershipError(f"cannot promote {name}: it is a reader, and readers never vote")
+        # A lost replica appears to be up to date for an election timeout, but could never vote.
+        if has_replicated and (self._shard, member.id) not in found.replicas:
+            raise MembershipError(
+                f"cannot promote {name}: it has lost its replica of shard {self._shard}. Remove it, and add "
+                "it again"
+            )
         async with _within(timeout_s, f"promoting {name}"):
             await self._promote(member.id)
         log.info("member_promoted", member=name, node=member.id)

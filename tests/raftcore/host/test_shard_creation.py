@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftcore.core import leader
-from raftcore.core.errors import BadFrame, DiskFull
+from raftcore.core.errors import BadFrame, DiskFull, MembershipError
 from raftcore.core.types import Index, Membership, NodeId, ShardId, Term
 from raftcore.host.host import Host
 from raftcore.host.replicas import force_new_cluster
@@ -31,6 +31,7 @@ from tests.raftcore.host.parent_shard import (
     cluster,
     create,
     create_child,
+    hand_over,
     host_at,
     join,
     total,
@@ -226,6 +227,24 @@ async def test_host_removed_from_a_shard_does_not_recreate_its_replica(tmp_path:
         await until(lambda: is_leader(hosts[0], CHILD))
         await hosts[0].add_member("peer2", again.config.address, 20, shard=CHILD)
         assert again.status(CHILD).node > NodeId(2)
+
+
+async def test_learner_is_not_promoted_when_its_host_has_just_lost_the_replica(tmp_path: Path) -> None:
+    """The learner still appears to be up to date. As a second voter, it would block the shard permanently.
+
+    A removed host that is added again may discard its new replica when it learns of the earlier removal.
+    """
+    async with cluster(tmp_path, 2) as hosts:
+        voter, learner = hosts
+        await create(hosts)
+        await hand_over(hosts, voter, CHILD)
+        await add_up_to(1, hosts, CHILD)
+        await voter.demote_member("peer2", HANG_TIMEOUT_S, CHILD)
+        assert await total(learner, CHILD) == b"1"
+        await learner.end_replica(CHILD, learner.status(CHILD).node)
+        with pytest.raises(MembershipError, match="peer2: it has lost its replica"):
+            await voter.promote_member("peer2", HANG_TIMEOUT_S, CHILD)
+        assert await voter.apply(b"1", HANG_TIMEOUT_S, CHILD) == b"2"
 
 
 def test_created_shard_decode_raises_bad_frame_when_the_record_is_truncated() -> None:

@@ -322,7 +322,7 @@ class Reconciler:
             MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
         """
         loop = asyncio.get_running_loop()
-        led_by_s = min(deadline_s, loop.time() + TRANSFER_TIMEOUT_S)
+        led_by_s = min(deadline_s, loop.time() + self._leader_wait_s)
         while True:
             await self._observe_partial_shards()
             desired, observed = self._desired_state(), self._observe()
@@ -545,10 +545,15 @@ class Reconciler:
 
     # -- leadership
 
+    @property
+    def _leader_wait_s(self) -> float:
+        """How long a removal waits for a shard's leader. An election starts within two election timeouts."""
+        return TRANSFER_TIMEOUT_S + 2 * self._host.config.latency_allowance_s
+
     async def _acquire_leadership(self, shard: ShardId, deadline_s: float) -> bool:
         """Request the leadership of ``shard`` for this host, and return True if it was obtained in time."""
         loop = asyncio.get_running_loop()
-        deadline_s = min(deadline_s, loop.time() + TRANSFER_TIMEOUT_S)
+        deadline_s = min(deadline_s, loop.time() + self._leader_wait_s)
         while not self._is_leader(shard) and loop.time() < deadline_s:
             await self._request_leadership(shard)
             await asyncio.sleep(_PAUSE_S)

@@ -39,7 +39,7 @@ from tests.raftcore.host.parent_shard import (
     join,
     total,
 )
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 pytestmark = pytest.mark.system
 
@@ -129,6 +129,20 @@ async def test_removal_changes_no_shard_when_any_shard_would_lose_quorum(tmp_pat
             assert voters(leader, shard) == {"peer1", "peer2", "peer3"}
             await add_up_to(1, live_hosts, shard)
         await let_go(absent, live_hosts, shards)
+
+
+async def test_removal_waits_longer_for_a_shard_leader_when_the_election_timeout_is_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each shard elects its leader separately, so the first shard can be a whole election ahead."""
+    async with cluster(tmp_path, 3) as hosts:
+        await create(hosts)
+        await hand_over(hosts, hosts[1], CHILD)
+        reconciler, *_ = [create_reconciler(host) for host in hosts]
+        monkeypatch.setattr("raftcore.cluster.reconciler.TRANSFER_TIMEOUT_S", 0)
+        monkeypatch.setattr("raftcore.host.config.HostConfig.latency_allowance_s", HANG_TIMEOUT_S)
+        await reconciler.remove_member("peer3", HANG_TIMEOUT_S)
+        assert names(hosts[0], CHILD) == names(hosts[0], FIRST) == {"peer1", "peer2"}
 
 
 async def test_leader_of_the_first_shard_also_leads_the_others(tmp_path: Path) -> None:

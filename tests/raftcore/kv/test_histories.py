@@ -18,7 +18,7 @@ import pytest
 
 from raftcore.kv.client import KvClient
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.raftcore.kv.jepsen.cluster import ISOLATED, Cluster, Network, NodeProcess
+from tests.raftcore.kv.jepsen.cluster import ISOLATED, STABLE_TIMEOUT_MS, Cluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
 from tests.samples import first_seed
@@ -27,6 +27,8 @@ from tests.waiting import HANG_TIMEOUT_S
 pytestmark = pytest.mark.system
 
 CLIENTS = 5
+FAILOVER_TIMEOUT_MS = 300
+"""The election timeout while faults are injected, which lets a short history contain many elections."""
 ROOT = Path(__file__).parents[3]
 
 
@@ -35,8 +37,8 @@ async def kv_cluster(tmp_path: Path):
     """Yield a function that starts clusters, and stop them after the test."""
     ends = []
 
-    async def make(size: int) -> Cluster:
-        cluster = Cluster(tmp_path, size)
+    async def make(size: int, election_timeout_ms: int = FAILOVER_TIMEOUT_MS) -> Cluster:
+        cluster = Cluster(tmp_path, size, election_timeout_ms=election_timeout_ms)
         ends.append(cluster.stop)
         await cluster.start()
         return cluster
@@ -163,7 +165,7 @@ async def inject_partitions(directory: str, size: str, seed: str, replay: str) -
     """Check a history with partitions. This is the program that runs in a network of its own."""
     network = Network(int(size))
     await network.start()
-    cluster = Cluster(Path(directory), network.size, network)
+    cluster = Cluster(Path(directory), network.size, network, election_timeout_ms=FAILOVER_TIMEOUT_MS)
     try:
         await cluster.start()
         await inject_faults(cluster, int(seed), seconds_or(60), replay)
@@ -176,8 +178,8 @@ async def test_checker_flags_stale_follower_reads_but_not_linearizable_ones(kv_c
 
     This validates the checker itself. The follower is paused during a write and is read just as it resumes.
     """
-    cluster = await kv_cluster(3)
-    leader = await cluster.leader()
+    cluster = await kv_cluster(3, STABLE_TIMEOUT_MS)
+    leader = await cluster.wait_for_leader()
     follower = next(node for node in cluster.nodes if node is not leader)
     assert check(await lagging_reads(leader, follower, stale=False, rounds=10)) is None
     violation = check(await lagging_reads(leader, follower, stale=True, rounds=50))

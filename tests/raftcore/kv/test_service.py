@@ -55,7 +55,7 @@ def command(capfd):
 
 
 async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, command) -> None:
-    at = ("--endpoints", ",".join(reversed(cluster.endpoints)))
+    at = ("--endpoints", ",".join(reversed(cluster.endpoints)), "--timeout-s", str(HANG_TIMEOUT_S))
 
     async def expect(code: int, *arguments: str) -> str:
         got, out, problems = await command(*arguments, *at)
@@ -133,7 +133,7 @@ async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -
     async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         first = await client.set(b"k", b"1", request_id=b"the first")
         await client.set(b"k", b"2", request_id=b"the second")
-        await (await cluster.leader()).kill()
+        await (await cluster.wait_for_leader()).kill()
         assert await client.set(b"k", b"1", request_id=b"the first") == first
         assert (await client.get(b"k")).value == b"2"
         with pytest.raises(BadRequest, match="value"):
@@ -176,7 +176,7 @@ async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> No
                     return
 
     watching = asyncio.create_task(watched())
-    async with KvClient(cluster.endpoints) as client:
+    async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         await client.set(b"before", b"v")
         async with asyncio.timeout(HANG_TIMEOUT_S):
             while not seen:
@@ -233,7 +233,7 @@ async def test_node_without_a_cluster_is_unavailable(
 async def test_node_stops_cleanly_on_sigterm_and_reports_an_address_in_use(
     cluster: Cluster, tmp_path: Path
 ) -> None:
-    leader = await cluster.leader()
+    leader = await cluster.wait_for_leader()
     other = NodeProcess("n4", tmp_path / "n4", leader.address, [])
     with pytest.raises(AssertionError, match="did not start"):
         await other.start(bootstrap=True)

@@ -17,12 +17,15 @@ from tests.ports import free_address
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S
 
 ROOT = Path(__file__).resolve().parents[4]
+STABLE_TIMEOUT_MS = 2_000
+"""The default election timeout. A pause of a busy machine must not fail a membership change or a transfer."""
 
 
 class NodeProcess:
     """A server process that can be started, paused and killed. Its data survives restarts."""
 
     def __init__(self, name: str, directory: Path, address: str, prefix: list[str]) -> None:
+        self.election_timeout_ms = STABLE_TIMEOUT_MS
         self.name = name
         self.directory = directory
         self.address = address
@@ -45,7 +48,7 @@ class NodeProcess:
                 *("--name", self.name),
                 *("--address", self.address),
                 *("--data-dir", str(self.directory)),
-                *("--election-timeout-ms", "300"),
+                *("--election-timeout-ms", str(self.election_timeout_ms)),
                 # Compact the log early, so that a new or lagging node needs a snapshot.
                 *("--sync-interval-s", "0.5", "--trailing-entries", "50"),
                 *(["--bootstrap"] if bootstrap else []),
@@ -81,7 +84,14 @@ class NodeProcess:
 class Cluster:
     """A cluster of ``size`` nodes. The first node bootstraps it, and the others are added."""
 
-    def __init__(self, directory: Path, size: int, network: Network | None = None) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        size: int,
+        network: Network | None = None,
+        *,
+        election_timeout_ms: int = STABLE_TIMEOUT_MS,
+    ) -> None:
         self.network = network
         self.nodes = []
         for number in range(1, size + 1):
@@ -91,7 +101,9 @@ class Cluster:
             else:
                 host = network.host(number)
                 address, prefix = f"{host}:7400", network.prefix(number)
-            self.nodes.append(NodeProcess(name, directory / name, address, prefix))
+            node = NodeProcess(name, directory / name, address, prefix)
+            node.election_timeout_ms = election_timeout_ms
+            self.nodes.append(node)
 
     @property
     def endpoints(self) -> list[str]:
@@ -126,6 +138,13 @@ class Cluster:
             if info is not None and info.id and info.id == info.leader_id
         ]
         return self.nodes[max(leaders)[1]] if leaders else None
+
+    async def wait_for_leader(self) -> NodeProcess:
+        """Wait until a node reports itself as the leader, and return it."""
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            while (leader := await self.leader()) is None:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        return leader
 
     async def transfer(self, name: str) -> None:
         async with KvClient(self.endpoints, timeout_s=EXPIRING_TIMEOUT_S) as client:

@@ -25,8 +25,7 @@ def z4t(*arguments: str) -> str:
 
 
 def ids(peer: PeerProcess) -> list[str]:
-    info = info_of(peer)
-    return [member.id for member in info.members] if info else []
+    return [member.id for member in wait_for(lambda: info_of(peer), "a response").members]
 
 
 def test_wiped_bootstrap_peer_accepts_no_writes_and_rejoins_after_remove_and_add(tmp_path: Path) -> None:

@@ -60,8 +60,8 @@ def without_indexes(response: str) -> str:
 
 def list_replicas(cluster: LocalCluster, name: str, among: int = 0) -> list[str]:
     """Return the voting members of shard `name`, as reported by the peer at index `among`."""
-    known = info_of(cluster.peers[among])
-    return [one for shard in known.shards if shard.name == name for one in shard.member_ids] if known else []
+    known = wait_for(lambda: info_of(cluster.peers[among]), "a response")
+    return [one for shard in known.shards if shard.name == name for one in shard.member_ids]
 
 
 def test_documented_shard_commands_work_and_a_lost_replica_is_replaced(cluster: LocalCluster) -> None:

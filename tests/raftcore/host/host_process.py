@@ -25,6 +25,7 @@ with ImportBlocker("rich"):
 
 import uvloop
 
+import raftcore.host.host
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import RaftError
 from raftcore.host.host import Host, HostConfig
@@ -32,6 +33,7 @@ from raftcore.host.members import _CatchUpTracker
 from raftcore.host.snapshots import OutgoingSnapshots
 from tests.raftcore.host.dict_machine import DictMachine
 from tests.raftcore.host.rocks_machine import RocksMachine
+from tests.waiting import HANG_TIMEOUT_S
 
 MACHINES = {"dict": DictMachine, "rocks": RocksMachine}
 
@@ -184,6 +186,8 @@ class Driver:
         return await self.host.barrier(timeout_s)
 
     async def stop(self):
+        # The tests check the successor, so a slow sync must not end the wait for the transfer.
+        raftcore.host.host._HANDOVER_TIMEOUT_S = HANG_TIMEOUT_S
         await self.host.stop()
 
 

@@ -17,8 +17,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from z4sql.versions import RELEASE
-
 _PROBE_TIMEOUT_S = 60
 _STARTED, _PASSED, _FAILED = "started", "passed", "FAILED"
 
@@ -59,7 +57,7 @@ _HELM = Need("Helm", 'make .tools && PATH=".tools:$PATH" helm version')
 _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
 STEPS = (
-    Step("version", f"make check-tag TAG=v{RELEASE}"),
+    Step("version", "make check-version"),
     Step("ci", ".ci/run"),
     Step("docs", "make docs", (_INDEX,)),
     Step("dist", "make dist", (_INDEX,)),

@@ -2,24 +2,28 @@
 name: Release
 
 on:
-  push:
-    tags: ["v*"]
+  workflow_dispatch:
+    inputs:
+      commit:
+        description: The full hash of the release's commit
+        required: true
 
 permissions:
   contents: read
 
 jobs:
-  check-tag:
+  check-version:
     runs-on: ubuntu-latest
     timeout-minutes: 5
     steps:
       - uses: actions/checkout@v4
         with:
+          ref: ${{ inputs.commit }}
           persist-credentials: false
-      - run: make check-tag TAG="$GITHUB_REF_NAME"
+      - run: make check-version
 
   build:
-    needs: check-tag
+    needs: check-version
     runs-on: ubuntu-latest
     timeout-minutes: 30
     strategy:
@@ -34,6 +38,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          ref: ${{ inputs.commit }}
           persist-credentials: false
       # A release uses no cache, because other runs can write to it.
       - uses: actions/setup-python@v5

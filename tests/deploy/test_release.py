@@ -21,7 +21,6 @@ VERSIONS = [
     ("deploy/helm/z4/Chart.yaml", "version: "),
     ("deploy/helm/z4/Chart.yaml", 'appVersion: "'),
     ("clients/typescript/package.json", '  "version": "'),
-    ("docs/how-to/run-a-cluster.md", "git checkout v"),
 ]
 """The file and the start of each line that declares the version."""
 
@@ -32,7 +31,7 @@ def make(directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("outdated", [None, *VERSIONS])
-def test_tag_is_accepted_only_if_every_version_matches(
+def test_version_check_passes_only_if_every_version_matches(
     tmp_path: Path, outdated: tuple[str, str] | None
 ) -> None:
     for name, start in VERSIONS:
@@ -41,7 +40,7 @@ def test_tag_is_accepted_only_if_every_version_matches(
             shutil.copy(ROOT / name, file)
         version = "1.2.30" if (name, start) == outdated else "1.2.3"
         file.write_text(re.sub(rf"(?m)^{start}[\w.]+", start + version, file.read_text()))
-    done = make(tmp_path, "check-tag", "TAG=v1.2.3")
+    done = make(tmp_path, "check-version")
     assert (done.returncode == 0) == (outdated is None), done.stderr
     assert outdated is None or outdated[0] in done.stderr
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from pathlib import Path
 
+from tests.stored_formats import PROMISE
 from tests.tasks.task_log import TaskLog, opened
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.model import MemberAddresses, NewTask, id_key, task_key_range
@@ -101,7 +102,7 @@ def _format(data: bytes) -> str:
 
 
 def test_encoded_commands_and_state_match_recorded_bytes(tmp_path: Path) -> None:
-    assert list(stored(tmp_path / "state")) == STORED.read_text().splitlines()
+    assert list(stored(tmp_path / "state")) == STORED.read_text().splitlines(), PROMISE
 
 
 if __name__ == "__main__":

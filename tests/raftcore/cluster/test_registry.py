@@ -17,6 +17,7 @@ from raftcore.host.host import Host
 from raftcore.kv.machine import KvMachine
 from raftcore.kv.shard import KvShard
 from tests.raftcore.host.led_host import config_of, led
+from tests.stored_formats import PROMISE
 from tests.waiting import HANG_TIMEOUT_S
 
 SHARD = ShardId(1)
@@ -48,6 +49,19 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         await registry.update_records(own, {sessions: placement, ShardId(9): placement})
         assert (registry.shards(), registry.shard("sessions")) == ({sessions: wanted}, sessions)
         assert registry.placements() == {sessions: placement}
+        machine = host.machine()
+        assert isinstance(machine, KvMachine)
+        assert {item.key.decode(): item.value.decode() for item in machine.scan(b"", 100).items} == {
+            f"drain/{name}": "",
+            f"host/{name}": '{"addresses": {"sql": "127.0.0.1:3306"}, "tags": ["zone=a"], "release": "1.0"}',
+            "id/7": "sessions",
+            "place/7": f'{{"leader": "{name}", "voters": ["{name}"], "listeners": ["b"]}}',
+            "placement": '{"voters": 3, "replace_after_us": 7}',
+            "shard/sessions": (
+                f'{{"id": 7, "copies": 2, "spread": "rack", "tags": ["ssd"], "voters": ["{name}"], '
+                '"readers": ["b"], "avoided": []}'
+            ),
+        }, PROMISE
         with pytest.raises(NotAccepted, match="created concurrently"):
             await registry.create_shard(wanted, 5, shard=ShardId(8))
         await registry.update_shard(sessions, wanted, replace(wanted, replica_count=3), 5)
@@ -56,8 +70,6 @@ async def test_registry_stores_desired_state_and_drops_non_members_and_restored_
         await registry.delete_shard(sessions, "sessions", 5)
         assert registry.desired_state().shards == {sessions: DesiredShard("sessions", is_deleted=True)}
         assert registry.placements() == {}
-        machine = host.machine()
-        assert isinstance(machine, KvMachine)
         await host.apply(build_delete_hosts_command(machine), 5)
         assert registry.desired_state() == DesiredState(
             {}, 3, 7, {sessions: DesiredShard("sessions", is_deleted=True)}

@@ -1,4 +1,4 @@
-"""Tests rolling upgrades from the previous release under load, including a partial rollback."""
+"""Tests rolling upgrades from the previous release under load, and their rollback."""
 
 from __future__ import annotations
 
@@ -12,15 +12,17 @@ from pathlib import Path
 import pytest
 
 from tests.system.support.ledger_run import FAULTS, judge
-from tests.system.support.peers import FaultyCluster, FaultyPeer
+from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.system.support.releases import (
     LAST,
     ROOT,
     restart_with,
+    run_command,
     run_source,
     source_of,
     versions_of,
 )
+from tests.system.support.reminders import Reminders
 from tests.system.support.retries import NAMESPACE, Retries
 from tests.system.support.seeds import chosen_seed
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -80,35 +82,57 @@ def test_two_releases_work_together_until_all_members_run_the_new_one(tmp_path: 
 
 
 @pytest.mark.scenario
-def test_rolling_upgrade_under_load_loses_no_tasks_and_keeps_replicas_equal(
+def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    last, seed = source_of(LAST, tmp_path), chosen_seed()
-    forward, back = ("peer2", "peer1"), ("peer1", "peer2")
-    steps = [(name, RELEASE) for name in forward] + [(name, LAST) for name in back]
-    steps += [(name, RELEASE) for name in ("peer3", *forward)]
-    faults = []
-    for number, (name, release) in enumerate(steps, start=1):
-        is_end = number == len(steps)
+    """Each release has its default election timeout, and is killed as the leader in both directions.
 
-        def step(
-            cluster: FaultyCluster, name: str = name, release: str = release, is_end: bool = is_end
-        ) -> None:
-            restart_with(cluster, name, ROOT if release == RELEASE else last)
-            if is_end:
-                wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
-            else:
-                assert versions_of(cluster) <= {0, OLDEST}
-
-        faults.append(f"{number}: {release} on {name}")
-        monkeypatch.setitem(FAULTS, faults[-1], step)
+    Some peers are killed instead of stopped, so that the other release must replay their log.
+    """
+    sources, seed = {release: source_of(release, tmp_path) for release in (LAST, RELEASE)}, chosen_seed()
     replay = f"LEDGER_SEED={seed} pytest {HERE} -m ''"
     print(f"seed {seed}; replay: {replay}")
     with FaultyCluster(tmp_path, sql=True) as cluster:
+        first, second, third = cluster.members
+        releases = dict.fromkeys(cluster.members, LAST)
+
+        def replace(peer: FaultyPeer, release: str, _cluster: FaultyCluster) -> None:
+            releases[peer] = release
+            restart_with(cluster, peer.name, sources[release])
+
+        def kill_as_leader(peer: FaultyPeer, release: str, _cluster: FaultyCluster) -> None:
+            """Kill the peer while it is the leader, and restart it with `release` after the election."""
+            lead_with(cluster, peer)
+            peer.kill()
+            cluster.leader(cluster.others(peer))
+            replace(peer, release, cluster)
+
+        def check_peers() -> None:
+            with reminders.paused():
+                for peer, release in releases.items():
+                    assert wait_for(partial(info_of, peer), f"{peer.name} to respond").version == release
+                    reminders.check_searches(peer, has_search_table=release != "0.8.0")
+                assert check(first.service_address, HANG_TIMEOUT_S) == EQUAL
+                timeout = f"{HANG_TIMEOUT_S}s"
+                run_command(sources[LAST], "z4t", "-t", third.service_address, "--timeout", timeout, "check")
+            if set(releases.values()) == {LAST}:
+                reminders.finish()
+
+        faults = []
+        for release in (RELEASE, LAST):
+            for step, peer in (
+                (replace, second),
+                (kill_as_leader, first),
+                (kill_as_leader, second),
+                (replace, third),
+            ):
+                faults.append(f"{len(faults) + 1}: {step.__name__} {peer.name}, which then runs {release}")
+                monkeypatch.setitem(FAULTS, faults[-1], partial(step, peer, release))
         for peer in cluster.members:
-            run_source(peer, last)
+            run_source(peer, sources[LAST])
         cluster.form()
-        judge(cluster, seed, faults, replay, tmp_path)
+        with Reminders([peer.service_address for peer in cluster.members]) as reminders:
+            judge(cluster, seed, faults, replay, tmp_path, after_fault=check_peers)
 
 
 def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(tmp_path: Path) -> None:

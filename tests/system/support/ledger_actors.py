@@ -60,6 +60,9 @@ class Actors:
         self.consuming = True
         self.finishing = True
         """The flag that keeps the reliable consumers running, which stay connected and ack every task."""
+        self.unpaused = asyncio.Event()
+        """The event that `produce` waits for before each task. Clearing it pauses most writes."""
+        self.unpaused.set()
         self._addresses = list(addresses)
         self._seed = seed
         self._later: list[str] = []
@@ -85,6 +88,7 @@ class Actors:
         number = 0
         async with self.client(generator) as client, self.client(generator) as other:
             while self.producing:
+                await self.unpaused.wait()
                 number += 1
                 requested = self._build_create(generator, f"{name}-{number}")
                 tries = [self._create_until_known(client, requested)]

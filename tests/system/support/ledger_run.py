@@ -170,7 +170,12 @@ PARTITIONS: dict[str, FaultInjector] = {
 
 
 async def run(
-    cluster: FaultyCluster, seed: int, faults: Sequence[str], calm_s: float = 1.0, min_deliveries: int = 60
+    cluster: FaultyCluster,
+    seed: int,
+    faults: Sequence[str],
+    calm_s: float = 1.0,
+    min_deliveries: int = 60,
+    after_fault: Callable[[], None] | None = None,
 ) -> History:
     """Run the producers and consumers while injecting `faults`, and return the recorded history.
 
@@ -178,6 +183,8 @@ async def run(
     continue until at least `min_deliveries` tasks have been delivered in total. The function then stops the
     producers and waits for all tasks to finish. The wait for deliveries and the wait for tasks to finish are
     each limited to `PATIENCE_S` seconds.
+
+    The producers pause while `after_fault` runs, so that the replicas can reach the same applied index.
     """
     addresses = [peer.service_address for peer in cluster.members]
     actors = Actors(addresses, "ledger", MAX_ATTEMPTS, seed)
@@ -203,6 +210,10 @@ async def run(
             for name in faults:
                 await asyncio.sleep(calm_s)
                 await asyncio.to_thread(_inject_fault, cluster, name, history)
+                if after_fault is not None:
+                    actors.unpaused.clear()
+                    await asyncio.to_thread(after_fault)
+                    actors.unpaused.set()
             history.faults_ended_us = now_us()
             await asyncio.sleep(calm_s)
             until_s = time.monotonic() + PATIENCE_S
@@ -365,9 +376,10 @@ def observe(
     faults: Sequence[str],
     calm_s: float = 1.0,
     min_deliveries: int = 60,
+    after_fault: Callable[[], None] | None = None,
 ) -> tuple[History, Ending]:
     """Run the workload, stop the peers, and return the history and the final state."""
-    history = asyncio.run(run(cluster, seed, faults, calm_s, min_deliveries))
+    history = asyncio.run(run(cluster, seed, faults, calm_s, min_deliveries, after_fault))
     found = ending(cluster)
     print(f"seed {seed}: {history.summary()}")
     return history, found
@@ -381,18 +393,20 @@ def judge(
     directory: Path,
     *,
     is_timed: bool = False,
+    after_fault: Callable[[], None] | None = None,
 ) -> History:
     """Run the workload, check its history, and return the history.
 
     Args:
         is_timed: Whether to also report late events, and effects of an election that no fault explains. Only
             scenarios do so, because both occur on a busy machine.
+        after_fault: A check that runs after the cluster has recovered from each fault. See `run`.
 
     Raises:
         AssertionError: If an invariant is violated. The message includes the violations, the path of the
             saved history and the `replay` command.
     """
-    history, end = observe(cluster, seed, faults)
+    history, end = observe(cluster, seed, faults, after_fault=after_fault)
     if is_timed:
         found = violations(history, end, LIMITS)
     else:

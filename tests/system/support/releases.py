@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.git_history import COMMITS, extract_commit
 from tests.system.support.peers import FaultyCluster, info_of
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import PeerProcess
-from z4sql.versions import RELEASES
+from z4sql.versions import RELEASE, RELEASES
 
 ROOT = Path(__file__).resolve().parents[3]
 LAST = RELEASES[-2].name
@@ -19,6 +22,8 @@ LAST = RELEASES[-2].name
 
 def source_of(release: str, directory: Path) -> Path:
     """Extract `release` under `directory` and return its path. Skip the test if Git lacks the commit."""
+    if release == RELEASE:
+        return ROOT
     source_directory = directory / f"z4 {release}"
     if not source_directory.exists():
         try:
@@ -31,6 +36,13 @@ def source_of(release: str, directory: Path) -> Path:
 def run_source(peer: PeerProcess, source: Path) -> None:
     """Make the peer run the code in `source` from its next start, with the installed dependencies."""
     peer.environment |= {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+
+
+def run_command(source: Path, program: str, *arguments: str | Path) -> None:
+    """Run ``z4`` or ``z4t`` with the code in `source`, and check that it succeeds."""
+    environment = os.environ | {"PYTHONPATH": str(source), "PYTHONSAFEPATH": "1"}
+    command = [sys.executable, "-m", f"z4sql.cli.{program}", *arguments]
+    subprocess.run(command, env=environment, timeout=HANG_TIMEOUT_S, check=True)
 
 
 def restart_with(cluster: FaultyCluster, name: str, source: Path) -> None:

@@ -1,4 +1,4 @@
-"""Tests that load, leases and stored features survive a rolling upgrade from the previous release."""
+"""Tests that load, leases and stored features survive a rolling upgrade, a rollback and a restore."""
 
 from __future__ import annotations
 
@@ -18,13 +18,19 @@ from pathlib import Path
 import grpc
 import pytest
 
-from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
 from tests.server.web.sql_queries import query
-from tests.system.support.backups import restored
 from tests.system.support.long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.system.support.peers import FaultyCluster, FaultyPeer
-from tests.system.support.releases import LAST, ROOT, restart_with, run_source, source_of, versions_of
+from tests.system.support.releases import (
+    LAST,
+    ROOT,
+    restart_with,
+    run_command,
+    run_source,
+    source_of,
+    versions_of,
+)
 from tests.system.support.typed_load import TypedLoad
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import EQUAL, check
@@ -49,7 +55,7 @@ pytestmark = pytest.mark.real_reconnect_timeout
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 LARGE_RESULT = bytes(range(256)) * 256
 NAMESPACES = ("hung", "failing", "lost", "imports", "batches", "brief", "limited", "skipping")
-"""The namespaces whose state the previous release creates."""
+"""The namespaces whose state one release creates for the other."""
 
 
 def addresses_of(cluster: FaultyCluster) -> list[str]:
@@ -341,8 +347,22 @@ def use_limits_and_schedules(client: Client, leader: FaultyPeer) -> None:
     assert client.schedules.pause("skipping").skipped["waiting"] > 0
 
 
+def use_reminders_and_keys(client: Client) -> None:
+    """Store a waiting, a moved and a canceled task, an active schedule, and keys of every kind."""
+    due = datetime.now(UTC) + 90 * DAY
+    for key in ("waiting", "moved", "canceled"):
+        client.create("reminders", deliver_at=due, payload=LARGE_RESULT, metadata={"a": key}, unique_key=key)
+    client.reschedule("reminders", deliver_at=due + DAY, unique_key="moved")
+    client.cancel("reminders", unique_key="canceled")
+    client.schedules.set("yearly", cron=f"0 12 1 {due.month} *", time_zone="Europe/Berlin", payload=b"report")
+    client.keys.renew_lease("holder", DAY)
+    client.keys.set("stored/plain", LARGE_RESULT)
+    client.keys.set("stored/expiring", "1", ttl=DAY)
+    client.keys.set("stored/attached", "2", lease="holder")
+
+
 def read_state(cluster: FaultyCluster) -> dict[str, object]:
-    """Return the tasks, settings and schedule history of `NAMESPACES`, once all replicas are equal."""
+    """Return the tasks, settings, schedules and keys, once all replicas are equal."""
     offset = cluster.read_clock_offset()
     assert check(cluster.leader().service_address, HANG_TIMEOUT_S) == EQUAL
     state: dict[str, object] = {}
@@ -360,6 +380,9 @@ def read_state(cluster: FaultyCluster) -> dict[str, object]:
         state["limit"] = client.namespaces.limit("limited", "key")
         schedule = client.schedules.get("skipping")
         state["schedule"] = schedule.skipped, schedule.recent
+        state["active schedule"] = client.schedules.get("yearly")
+        state["reminders"] = [client.get("reminders", task.id) for task in client.list("reminders")]
+        state["keys"] = list(client.keys.list("stored/"))
     return state if cluster.read_clock_offset() == offset else read_state(cluster)
 
 
@@ -372,7 +395,7 @@ def finish_open_batch(cluster: FaultyCluster) -> None:
 
 
 def check_diagnosis_tables(peer: FaultyPeer) -> None:
-    """Check that SQL shows a failure from before the upgrade, and a cancellation from after it."""
+    """Check that SQL shows a failure that one release stored, and a cancellation by the other."""
     wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
     sql = (
         "SELECT error_type FROM task_failures WHERE namespace = 'failing' AND deliver_at >= '1970-01-01' "
@@ -384,21 +407,33 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
 
 @pytest.mark.scenario
 @pytest.mark.failover
-def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: Path) -> None:
-    backup = tmp_path / "backup"
+@pytest.mark.parametrize("releases", [(LAST, RELEASE), (RELEASE, LAST)], ids=["upgrade", "rollback"])
+def test_stored_features_survive_another_release_a_failover_and_a_restore(
+    tmp_path: Path, releases: tuple[str, str]
+) -> None:
+    """The first release creates the cluster. The second one takes it over, and restores a backup of each."""
+    first, second = (source_of(release, tmp_path) for release in releases)
+    clock_offsets: dict[Path, timedelta] = {}
     with FaultyCluster(tmp_path / "original") as cluster:
+
+        def back_up(source: Path, backup: Path) -> None:
+            run_command(source, "z4t", "-t", cluster.leader().service_address, "backup", backup)
+            clock_offsets[backup] = cluster.read_clock_offset()
+
         for peer in cluster.members:
-            run_source(peer, source_of(LAST, tmp_path))
+            run_source(peer, first)
         cluster.form()
         with Client(addresses_of(cluster), rpc_timeout=HANG_TIMEOUT_S) as client:
             use_worker_features(client, addresses_of(cluster))
             lose_worker(client, cluster.leader().service_address)
             use_limits_and_schedules(client, cluster.leader())
+            use_reminders_and_keys(client)
         state = read_state(cluster)
+        back_up(first, tmp_path / "first.backup")
 
         cluster.members[0].environment["Z4_SQL_ENABLED"] = "true"
         for peer in cluster.members:
-            restart_with(cluster, peer.name, ROOT)
+            restart_with(cluster, peer.name, second)
         wait_for(lambda: versions_of(cluster) == {NEWEST}, "the newest cluster version")
         assert read_state(cluster) == state
 
@@ -408,16 +443,17 @@ def test_stored_features_survive_an_upgrade_a_failover_and_a_restore(tmp_path: P
         cluster.revive()
         assert read_state(cluster) == state
 
-        saved = run_cli("z4t", "-t", cluster.leader().service_address, "backup", backup)
-        assert saved.returncode == 0, saved.stderr
-        clock_offset = cluster.read_clock_offset()
+        back_up(second, tmp_path / "second.backup")
         finish_open_batch(cluster)
         check_diagnosis_tables(cluster.members[0])
 
-    with FaultyCluster(tmp_path / "copy", 1) as copy:
-        copy.members[0].bootstrap, copy.restored_clock_offset = False, clock_offset
-        done = restored(backup, copy.members[0])
-        assert done.returncode == 0, done.stderr
-        copy.form()
-        assert read_state(copy) == state
-        finish_open_batch(copy)
+    for backup, clock_offset in clock_offsets.items():
+        with FaultyCluster(tmp_path / backup.stem, 1) as copy:
+            (peer,) = copy.members
+            peer.bootstrap, copy.restored_clock_offset = False, clock_offset
+            directories = ("--db-data-dir", peer.directory / "db", "--peer-data-dir", peer.directory / "peer")
+            run_command(second, "z4", "restore", backup, *directories)
+            run_source(peer, second)
+            copy.form()
+            assert read_state(copy) == state
+            finish_open_batch(copy)

@@ -5,7 +5,7 @@ Each system runs the same phases, one system after the other:
 - load: Four callers create tasks in batches of 1,000. Each task has a unique key, metadata and a payload, and
   is due at a random time within a year.
 - search: The README's statements run on a server that has had no query, and again after background work has
-  ended. They reuse one connection.
+  ended. They reuse one connection. One caller then creates single tasks on the idle cluster.
 - steady: Tasks are created, moved, canceled and finished at random times, while tasks that were loaded
   beforehand fall due, retention deletes the finished ones, and the README's statements run. No operation
   waits for another. If five seconds' worth are in flight, further ones are dropped, and count as infinitely

@@ -40,6 +40,8 @@ _MAX_BACKLOG_S: Final = 5.0
 _MAX_WRITE_MS: Final = 250
 """The time within which 99% of the writes must finish at a rate that a system sustains."""
 _MAX_CAPACITY_STEPS: Final = 12
+_IDLE_CREATES: Final = 50
+_IDLE_PAUSE_S: Final = 0.02
 _LIGHT_PER_SECOND: Final = 10
 _SOON_MS: Final = 1_000
 _SEARCH_PAUSE_S: Final = 5.0
@@ -140,14 +142,19 @@ class Run:
         return {"Tasks per second": self._load_per_second, "CPU per task with the client, us": cpu_us}
 
     async def search(self) -> Figures:
-        """Search immediately after the load, and again when background work such as indexing has ended."""
+        """Search immediately after the load. When background work has ended, search and create singly."""
         first = await self._search_first()
         idle_s = await self._wait_until_idle()
         found_s, day_s = zip(*[await self._search() for _ in range(9)], strict=True)
+        created_s = []
+        for _ in range(_IDLE_CREATES):
+            await asyncio.sleep(_IDLE_PAUSE_S)
+            created_s.append(await _time(self._create_far()))
         return first | {
             "Until idle, ms": idle_s * 1_000,
             f"{_FIND}, ms": statistics.median(found_s) * 1_000,
             f"{_NEXT_DAY}, ms": statistics.median(day_s) * 1_000,
+            "Create, ms": statistics.median(created_s) * 1_000,
         }
 
     async def steady(self) -> Figures:

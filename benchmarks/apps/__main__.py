@@ -1,4 +1,4 @@
-"""Compares typed tasks and Celery on z4 with PgQueuer, Procrastinate, and Celery on RabbitMQ.
+"""Compares typed tasks and Celery on z4 with Awa, PgQueuer, and Celery on RabbitMQ.
 
 Blocking producers enqueue one task at a time, and one worker runs handlers that take 10 ms.
 All servers of one cluster size run for the whole comparison, and each pass measures one system at a time.
@@ -22,14 +22,16 @@ from benchmarks.support.report import Report, alternate, print_environment
 
 TYPED = Application("z4", "z4")
 CELERY = Application("Celery on z4", "celery")
+AWA = Application("Awa", "awa")
+AWA_CANONICAL = Application("Awa, canonical storage", "awa", variant="canonical")
 PGQUEUER = Application("PgQueuer", "pgqueuer")
-PROCRASTINATE = Application("Procrastinate", "procrastinate")
 RABBITMQ = Application("Celery on RabbitMQ", "celery")
 SYSTEMS = {
     "typed": TYPED,
     "celery": CELERY,
+    "awa": AWA,
+    "awa-canonical": AWA_CANONICAL,
     "pgqueuer": PGQUEUER,
-    "procrastinate": PROCRASTINATE,
     "rabbitmq": RABBITMQ,
 }
 LOADS = {
@@ -37,7 +39,7 @@ LOADS = {
     "medium": Load(producers=8, concurrency=10),
     "peak": Load(producers=64, concurrency=200),
 }
-_PROGRAMS = {PGQUEUER: "postgres", PROCRASTINATE: "postgres", RABBITMQ: "rabbitmq-server"}
+_PROGRAMS = {AWA: "postgres", AWA_CANONICAL: "postgres", PGQUEUER: "postgres", RABBITMQ: "rabbitmq-server"}
 """The server of each system that does not run on z4."""
 
 
@@ -62,7 +64,7 @@ def _use_release(application: Application, release: Release) -> Application:
 
 
 def _list_comparisons(releases: list[Release]) -> list[tuple[str, str]]:
-    pairs = [(TYPED, PGQUEUER), (TYPED, PROCRASTINATE), (CELERY, RABBITMQ)]
+    pairs = [(TYPED, AWA), (TYPED, AWA_CANONICAL), (TYPED, PGQUEUER), (CELERY, RABBITMQ)]
     for release in releases:
         for own, rival in ((TYPED, PGQUEUER), (CELERY, RABBITMQ)):
             pairs += [(own, _use_release(own, release)), (_use_release(own, release), rival)]
@@ -70,12 +72,12 @@ def _list_comparisons(releases: list[Release]) -> list[tuple[str, str]]:
 
 
 @contextmanager
-def _start_servers(kind: str | Release, size: int) -> Iterator[Servers]:
+def _start_servers(kind: Application | Release, size: int) -> Iterator[Servers]:
     if isinstance(kind, Release):
         with start_cluster(release=kind, size=size) as cluster:
             yield Servers(cluster.address, [pid for name, pid in cluster.pids.items() if "SQL" not in name])
     else:
-        with (servers.start_postgresql if kind == "postgres" else servers.start_rabbitmq)(size) as running:
+        with (servers.start_rabbitmq if kind == RABBITMQ else servers.start_postgresql)(size) as running:
             yield running
 
 
@@ -91,7 +93,8 @@ def _deploy(clusters: dict[Application, Servers], load: Load) -> Iterator[list[D
 
 
 def _compare(report: Report, applications: list[Application], size: int, options: argparse.Namespace) -> None:
-    kinds = {application: _PROGRAMS.get(application, application.release) for application in applications}
+    # Each rival has separate servers, so that its CPU time excludes the maintenance of the others.
+    kinds = {one: one if one in _PROGRAMS else one.release for one in applications}
     with ExitStack() as stack:
         running = {kind: stack.enter_context(_start_servers(kind, size)) for kind in set(kinds.values())}
         clusters = {application: running[kind] for application, kind in kinds.items()}
@@ -126,9 +129,10 @@ def main() -> None:
     applications = _select_applications(options.systems, options.releases)
     print_environment()
     libraries = sorted({application.library for application in applications} - {"z4"})
+    distributions = ("awa-pg" if library == AWA.library else library for library in libraries)
     packages = (path.name.rsplit("-", 2)[:2] for path in servers.PROGRAMS.parent.glob("conda-meta/*.json"))
     versions = [f"{name} {number}" for name, number in packages if name in ("postgresql", "rabbitmq-server")]
-    print(", ".join([*(f"{library} {version(library)}" for library in libraries), *versions]))
+    print(", ".join([*(f"{name} {version(name)}" for name in distributions), *versions]))
     report = Report()
     try:
         for size in options.servers:

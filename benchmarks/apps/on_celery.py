@@ -22,6 +22,8 @@ if _URL.startswith("amqp://"):
     )
 else:
     app.conf.broker_url = f"z4://{_URL}"
+# Hundreds of producers start at once, which can exceed the default of 4 s.
+app.conf.broker_connection_timeout = 120
 
 
 @app.task(name="job")

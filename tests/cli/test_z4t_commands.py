@@ -318,7 +318,10 @@ def test_schedule_creates_a_task_at_each_occurrence(client: Client) -> None:
 
 def test_namespaces_are_configured_by_pattern_and_deleted_permanently(run: Run, client: Client) -> None:
     client.create("shop.eu", unique_key="k")
-    assert run("namespace", "set", "shop.*", "--max-attempts", "3", "--max-concurrency", "7")[::2] == (0, "")
+    code, _, err = run("namespace", "set", "shop.*", "--max-attempts", "3", "--max-concurrency", "7")
+    assert code == 0
+    assert "the pattern 'shop.*' matches 1 namespace." in err
+    assert "the pattern 'shpo.*' matches 0 namespaces." in run("namespace", "pause", "shpo.*")[2]
     client.create("shop.us")
     client.create("shopping")
     found = {one.name: (one.max_attempts, one.max_concurrency) for one in client.namespaces.list()}

@@ -122,6 +122,17 @@ def test_response_is_awaited_after_each_of_its_bytes(
         runner.run(call())
 
 
+@KINDS
+def test_greeting_of_a_mysql_server_is_reported_as_the_wrong_port(kind: type[HttpTransport]) -> None:
+    greeting = b"L\x00\x00\x00\n8.0.36\x00"
+    with (
+        responding([greeting], closes=True) as address,
+        closing(kind(None)) as transport,
+        pytest.raises(AttemptFailed, match="did not respond with HTTP; use a peer's service port"),
+    ):
+        send(transport, address)
+
+
 def test_line_break_in_a_header_is_never_sent() -> None:
     with pytest.raises(ValueError, match="single line"):
         run_blocking(HttpTransport(None).send("127.0.0.1:1", "/", b"", (("authorization", "a\r\nb: c"),), 1))

@@ -395,8 +395,11 @@ def describe_failure(address: str, error: OSError | HTTPException, *, was_sent: 
     if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
         message = f"{address} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
         return AttemptFailed(Code.UNAVAILABLE, message, was_sent=False)
-    cause = error.with_traceback(None)
-    return AttemptFailed(Code.UNAVAILABLE, f"{address}: {error}", was_sent=was_sent, cause=cause)
+    message = f"{address}: {error}"
+    # The subclass of `BadStatusLine` reports a closed connection instead.
+    if type(error) is BadStatusLine and not str(error).startswith("HTTP/"):
+        message = f"{address} did not respond with HTTP; use a peer's service port, and not its SQL port"
+    return AttemptFailed(Code.UNAVAILABLE, message, was_sent=was_sent, cause=error.with_traceback(None))
 
 
 def decode_failure(reply: HTTPResponse, body: bytes) -> AttemptFailed:

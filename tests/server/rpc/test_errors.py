@@ -12,6 +12,7 @@ from grpc import StatusCode
 from h2rpc.grpc_messages import CallEnded, status_fields
 from raftcore.core.errors import NotLeader, RaftError, ReadFailed, StoreClosed
 from tests.api_errors import raises_api_error
+from z4sql.client.transports.grpc import decode_failure
 from z4sql.server.rpc.auth import token_required
 from z4sql.server.rpc.errors import CallError, invalid
 from z4sql.server.rpc.methods import LocalCall, Methods, removed
@@ -57,6 +58,17 @@ def test_peer_authentication_failure_is_reported_to_client_as_unavailable() -> N
         False,
     )
     assert reported.message.startswith("peer_token: ")
+
+
+async def test_refused_connection_to_a_peer_has_a_remedy_and_counts_as_never_sent() -> None:
+    async with grpc.aio.insecure_channel("127.0.0.1:1", [("grpc.enable_http_proxy", 0)]) as channel:
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await channel.unary_unary("/call")(b"")
+    reported = CallError.from_forwarded(refused.value)
+    assert reported.message.endswith("Retry in a few seconds")
+    assert not reported.is_lost
+    relayed = grpc.aio.AioRpcError(reported.code, grpc.aio.Metadata(), grpc.aio.Metadata(), reported.message)
+    assert not decode_failure(relayed).may_have_executed
 
 
 async def test_invalid_task_in_handler_becomes_invalid_argument() -> None:

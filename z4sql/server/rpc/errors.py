@@ -111,11 +111,13 @@ class CallError(Exception):
             if not detail.Unpack(info):
                 detail.Unpack(bad_request)
         field = bad_request.field_violations[0].field if bad_request.field_violations else ""
-        problem = cls(error.code(), error.details() or error.code().name, reason=info.reason, field=field)
+        message = error.details() or error.code().name
+        was_sent = status is not None or not message.startswith(_NEVER_SENT)
+        if not was_sent:  # Clients also recognize gRPC's words, so the remedy follows them.
+            message += ". This peer cannot reach another one, such as a failed leader. Retry in a few seconds"
+        problem = cls(error.code(), message, reason=info.reason, field=field)
         problem._remote_status = status
-        problem.is_lost = (
-            status is None and problem.code in _LOST and not problem.message.startswith(_NEVER_SENT)
-        )
+        problem.is_lost = status is None and problem.code in _LOST and was_sent
         return problem
 
     @classmethod

@@ -16,7 +16,7 @@ import pytest
 from raftcore import Batch, Store
 from tests.cli.runner import run_cli
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
-from tests.system.support.releases import ROOT, restart_with, run_source, write_patch
+from tests.system.support.releases import restart_with, run_source, write_patch
 from tests.tasks.search_index import audit_search_index
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.cluster.check import DIFFERENT, EQUAL, check
@@ -35,6 +35,15 @@ from z4sql.server.index_keeper import IndexKeeper
 IndexKeeper.run = lambda self: asyncio.Event().wait()
 """
 """Prolongs the moment in which a new cluster accepts tasks, but has not started its index."""
+_ONE_STEP = """
+from pathlib import Path
+from z4sql.server.index_keeper import IndexKeeper, runs
+
+IndexKeeper._has_space = lambda self: (
+    Path({resume!r}).exists() or runs.IndexState.read(self._context.state.store()).missing == {tasks}
+)
+"""
+"""Pauses the backfill after its first step, until the file ``resume`` exists."""
 
 
 def connect(cluster: FaultyCluster) -> Client:
@@ -93,18 +102,21 @@ def stop_and_audit(peer: FaultyPeer) -> closing[Store]:
 @pytest.mark.scenario
 def test_older_tasks_are_indexed_through_a_leader_change(tmp_path: Path) -> None:
     without_index = write_patch(tmp_path / "patch", _WITHOUT_INDEX)
+    resume = tmp_path / "resume"
+    one_step = write_patch(tmp_path / "one step", _ONE_STEP.format(resume=str(resume), tasks=_TASKS))
     with FaultyCluster(tmp_path) as cluster:
         for peer in cluster.members:
             run_source(peer, without_index)
         cluster.form()
         ids = load(cluster, _TASKS)
         for peer in cluster.members:
-            restart_with(cluster, peer.name, ROOT)
+            restart_with(cluster, peer.name, one_step)
         leader = cluster.leader()
         follower, _ = cluster.others(leader)
         wait_for(lambda: count_missing(follower) not in (None, _TASKS), "the backfill to start")
         leader.kill()
         assert count_missing(follower)
+        resume.touch()
         ids += load(cluster, _CUSTOMERS)
         wait_for(lambda: count_missing(follower) == 0, "the new leader to finish the backfill")
         leader.environment["Z4_SQL_ENABLED"] = "true"

@@ -16,7 +16,8 @@ from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import AsyncClient
 
-pytestmark = pytest.mark.system
+# This process can be too busy to reconnect within the tests' short timeout, after which tasks are repeated.
+pytestmark = [pytest.mark.system, pytest.mark.real_reconnect_timeout]
 
 CONSUMERS_PER_CLIENT = 50
 CREDIT = 4

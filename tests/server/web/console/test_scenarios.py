@@ -1442,6 +1442,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     expect(title(page)).to_have_text("welcome_emails")
     open_view(page, "#/cluster")
     lost = peers[served].name
+    expect(page.locator(".footer")).to_contain_text(re.compile(f"leader (?!{lost})peer."))
     row = rows(page).filter(has=page.locator(".peer", has_text=lost))
     row.get_by_role("button", name="Remove").click()
     press(page, f"Remove {lost}")

@@ -26,6 +26,7 @@ with atheris.instrument_imports(include=["z4sql.mysql.binder", "z4sql.sql.planne
     from z4sql.mysql.parser.grammar import parse
     from z4sql.sql.catalog.catalog import Z4Catalog
     from z4sql.sql.executor.task_lowering import TaskLowering
+    from z4sql.sql.planner.evaluator import EngineNeeded
     from z4sql.sql.planner.planner import Planner
 
 _catalog = Z4Catalog()
@@ -47,7 +48,7 @@ def run_input(data: bytes) -> None:
         bound = bind(parse(text), _catalog, context.database)
     except (SqlError, RecursionError):
         return
-    with suppress(SqlError, RecursionError):
+    with suppress(SqlError, RecursionError, EngineNeeded):
         Planner(bound, text, context).plan()
     with suppress(SqlError, RecursionError):
         _check(lower(bound, TaskLowering(context)).sql)

@@ -6,14 +6,14 @@ restarts.
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from collections.abc import Hashable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftcore.core.types import EntryKind
@@ -23,6 +23,7 @@ from z4sql.tasks.commands.creation import Conflict, CreateCommand, CreateResult
 from z4sql.tasks.errors import InvalidTask, RequestIdReused, TaskError
 from z4sql.tasks.formats.keys import AT_TIME, DUE, PAYLOAD, format_id, format_ids, make_sequence, parse_id
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask
+from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import NamespaceSettings, SettingsChange, merge_settings
 from z4sql.tasks.tables.requests import WINDOW_US
@@ -128,10 +129,12 @@ class Model:
     @staticmethod
     def content(task: NewTask) -> object:
         time = ("in", task.tts_seconds) if task.tts_seconds else ("at", task.deliver_at_us)
-        return (task.namespace, dict(task.metadata), task.payload, time)
+        return (task.namespace, dict(task.metadata), task.payload, time, task.request_id)
 
 
 @examples(60)
+# A batch is not a retry if only the request ID of one of its tasks differs.
+@example([[(0, ([NewTask("a")], "B")), (0, ([NewTask("a", request_id="r")], "B"))]], [], 0)
 @given(st.lists(entries, min_size=1, max_size=12), st.lists(st.integers(1, 5)), st.integers(0, 12))
 def test_machine_matches_model_for_any_batching_of_the_log(
     history: list[list[tuple[int, object]] | None], slices: list[int], restart_at: int
@@ -167,15 +170,17 @@ def test_machine_matches_model_for_any_batching_of_the_log(
         log.add(*data)
         created.append(outcomes)
         expected.append(responses)
-    directory = Path(tempfile.mkdtemp())
-    try:
-        _check(directory, log, model, created, expected, slices, restart_at)
-    finally:
-        shutil.rmtree(directory)
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        closing(opened(Path(directory, "a"))) as one_by_one,
+        closing(opened(Path(directory, "b"))) as sliced,
+    ):
+        _check(one_by_one, sliced, log, model, created, expected, slices, restart_at)
 
 
 def _check(
-    directory: Path,
+    one_by_one: TaskMachine,
+    sliced: TaskMachine,
     log: TaskLog,
     model: Model,
     created: list[list[object]],
@@ -183,7 +188,6 @@ def _check(
     slices: list[int],
     restart_at: int,
 ) -> None:
-    one_by_one, sliced = opened(directory / "a"), opened(directory / "b")
     for entry, commands, responses in zip(log.entries, created, expected, strict=True):
         (results,) = one_by_one.apply([entry])
         assert [_decode_result(*pair) for pair in zip(commands, results, strict=True)] == [
@@ -215,8 +219,6 @@ def _check(
     assert len(due) == len(model.tasks)
     large = sum(len(task.payload) > 4096 for task in model.tasks.values())
     assert sum(1 for _ in one_by_one.store.keys(PAYLOAD, b"q")) == large
-    one_by_one.close()
-    sliced.close()
 
 
 def _decode_result(command: object, result: bytes) -> object:

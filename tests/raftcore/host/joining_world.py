@@ -44,7 +44,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         self.now_s = 0.0
         loop = self
 
-        class Selector(selectors.SelectSelector):
+        class Selector(selectors.DefaultSelector):
             def select(self, timeout: float | None = None) -> list[object]:
                 assert timeout is not None, "the loop is deadlocked"
                 loop.now_s += max(timeout, 0.0)

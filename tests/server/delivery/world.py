@@ -53,7 +53,7 @@ LEASE_MS = 3_000
 MAX_COMMAND_BYTES = ReplicaLimits().max_command_bytes
 
 
-class _Selector(selectors.SelectSelector):
+class _Selector(selectors.DefaultSelector):
     """A selector that advances virtual time instead of blocking."""
 
     def __init__(self) -> None:

@@ -17,17 +17,18 @@ _COMPARISONS_PER_STEP: Final = 1 << 20
 class _Segment:
     """A part of a pattern that contains no ``%``, and therefore matches exactly `length` characters."""
 
-    def __init__(self, characters: list[str]) -> None:
+    def __init__(self, characters: list[str], *, is_anchored: bool = True) -> None:
         require_running()
         self.length = len(characters)
-        self.expression = re.compile("".join(characters), re.DOTALL)
+        self._step = 1 if is_anchored else max(1, _COMPARISONS_PER_STEP // self.length)
+        # `Pattern.search` would also try every position at which the segment no longer fits.
+        self.expression = re.compile(f".{{0,{self._step - 1}}}?" + "".join(characters), re.DOTALL)
 
     def search(self, text: str, start: int, end: int) -> re.Match[str] | None:
-        """Return the first match within ``text[start:end]``. The segment must not be empty."""
-        step = max(1, _COMPARISONS_PER_STEP // self.length)
-        for at in range(start, end - self.length + 1, step):
+        """Return a match that ends where the first occurrence within ``text[start:end]`` ends."""
+        for at in range(start, end - self.length + 1, self._step):
             require_running()
-            if found := self.expression.search(text, at, min(end, at + step + self.length - 1)):
+            if found := self.expression.match(text, at, end):
                 return found
         return None
 
@@ -48,7 +49,7 @@ class LikePattern:
             else:
                 parts[-1].append("." if plain == "_" else re.escape(escaped or plain))
         self._prefix = _Segment(parts[0])
-        self._middle = [_Segment(part) for part in parts[1:-1] if part]
+        self._middle = [_Segment(part, is_anchored=False) for part in parts[1:-1] if part]
         self._suffix = _Segment(parts[-1]) if len(parts) > 1 else None
 
     def matches(self, text: str) -> bool:

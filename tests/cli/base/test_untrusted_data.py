@@ -87,6 +87,12 @@ def test_csv_export_quotes_formulas(cluster: TestCluster) -> None:
     assert cells == {*(f"'{text}" for text in formulas), *harmless}
 
 
+def test_csv_export_does_not_hang_on_a_long_cell_that_resembles_a_number(cluster: TestCluster) -> None:
+    text = f"-{'0' * 1_000_000}x"
+    cluster.client.create("digits", payload=text.encode())
+    assert f"'{text}" in run_cli("z4t", "-t", cluster.address, "export", "digits", "--format", "csv").stdout
+
+
 def test_produce_rejects_finished_tasks_unless_they_are_allowed(cluster: TestCluster, tmp_path: Path) -> None:
     states = ("scheduled", "leased", "done", "dead", "canceled", "expired")
     file = tmp_path / "export.jsonl"

@@ -104,6 +104,11 @@ def test_csv_export_escapes_spreadsheet_formulas(module_dir: Path) -> None:
     assert cells == ["cell", *(f"'{each}" for each in formulas), *map(str, harmless)]
 
 
+def test_csv_export_does_not_hang_on_a_long_cell_that_resembles_a_number(module_dir: Path) -> None:
+    script = 'return module.toCsv(["cell"], [[`-${"0".repeat(given)}x`]])'
+    assert f"'-{'0' * 1_000_000}x" in str(run_script(module_dir, "download.js", script, 1_000_000))
+
+
 def test_search_covers_all_namespaces_beyond_one_page(module_dir: Path) -> None:
     """The console's search covers all namespaces, even if listing them takes several queries.
 

@@ -1,7 +1,7 @@
 // CSV export and file downloads.
 
 // Prefix values that a spreadsheet would evaluate as formulas (CSV injection). Negative numbers are left unchanged.
-const escapeFormula = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!\d*\.?\d+$))/.test(text) ? `'${text}` : text);
+const escapeFormula = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!(?:\d*\.)?\d+$))/.test(text) ? `'${text}` : text);
 const quoteCell = (value) => {
   const text =
     value === null || value === undefined ? "" : typeof value === "string" ? escapeFormula(value) : String(value);

@@ -38,7 +38,7 @@ After a longer gap, either the process was paused or its uptime clock jumped. On
 which of the two happened.
 """
 _MAX_DRIFT_US: Final = 10_000
-"""How far a voter's measurement may drift from the majority's before it is restarted, in microseconds."""
+"""The largest error of a voter's measurement that is corrected without a restart, in microseconds."""
 _MAX_SAMPLE_US: Final = 1_000
 """The maximum time that reading both local clocks may take, in microseconds.
 
@@ -98,6 +98,10 @@ class Bounds(NamedTuple):
     def clamp(self, value_us: int) -> int:
         """Return the possible value that is closest to ``value_us``."""
         return min(max(value_us, self.low_us), self.high_us)
+
+    def measure_gap_us(self, other: Bounds) -> int:
+        """Return how far these bounds are above ``other``: negative if below, and 0 if they overlap."""
+        return max(self.low_us - other.high_us, 0) + min(self.high_us - other.low_us, 0)
 
 
 class ClockReading(NamedTuple):
@@ -241,22 +245,20 @@ class ClusterTime:
     def _update_voter_bases(
         self, readings: Mapping[str, ClockReading], votes: Mapping[str, Bounds], agreed: Bounds
     ) -> None:
-        """Start a measurement for each voter that is new or was outvoted, and narrow the others.
+        """Start a measurement for each voter that is new or far off, and correct and narrow the others.
 
-        Restarting the measurement of every voter would copy a part of the leader's error to all of them in
-        each comparison, and these errors would add up.
+        A measurement loses the drift that the majority has proven. If it retained that drift, a later fault
+        of another clock would form a majority with it. Restarting it instead would copy a part of the
+        leader's error to the voter in each comparison, and these errors would add up.
         """
         for name, reading in readings.items():
             apart = reading.to_base(reading.uptime_us)
             measured = Bounds(self._base_us - apart.high_us, self._base_us - apart.low_us)
             base, vote = self._voter_bases.get(name), votes.get(name)
-            if (
-                base is None
-                or vote is None
-                or max(vote.low_us - agreed.high_us, agreed.low_us - vote.high_us) > _MAX_DRIFT_US
-            ):
+            if base is None or vote is None or abs(drift_us := vote.measure_gap_us(agreed)) > _MAX_DRIFT_US:
                 self._voter_bases[name] = measured
             else:
+                base = base.shift(-drift_us)
                 self._voter_bases[name] = Bounds(base.clamp(measured.low_us), base.clamp(measured.high_us))
 
     def _follow_wall_clocks(self, walls: Collection[Bounds], voter_count: int) -> int:

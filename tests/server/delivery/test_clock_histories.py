@@ -647,6 +647,54 @@ async def test_errors_of_a_drifting_clock_do_not_add_up(tmp_path: Path, rate_ppm
         await history.run(201 * SECOND)
 
 
+@pytest.mark.parametrize("fault", ["jump", "drift"])
+@pytest.mark.parametrize("second", [0, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("rate_ppm", [500, -500])
+async def test_past_drift_of_one_clock_has_no_effect_when_another_clock_fails(
+    tmp_path: Path, rate_ppm: int, second: int, fault: str
+) -> None:
+    """Only one clock is wrong at a time, so the two faults must not form a majority."""
+    with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
+        history.jitter_us, history.tolerance_us = 200, 2 * MS
+        await history.lead(history.peers[0])
+        first = history.peers[1]
+        first.set_rate(rate_ppm)
+        await history.run(18 * SECOND)
+        first.set_rate(0)
+        first.error_us = 0
+        await history.run(2 * COMPARED_US)
+        if fault == "jump":
+            history.peers[second].uptime_error_us += rate_ppm * SECOND
+        else:
+            history.peers[second].set_rate(rate_ppm)
+        for _ in range(18):
+            await history.run(SECOND)
+            assert abs(history.clock_us() - history.now_us) <= history.tolerance_us
+
+
+@pytest.mark.parametrize("lag_us", [40 * MS, 400 * MS])
+async def test_catching_up_after_a_lag_shortens_a_delay_by_at_most_the_normal_skew(
+    tmp_path: Path, lag_us: int
+) -> None:
+    """A slow clock prevails while a voter is down. After a later jump, the wall clocks replace that voter."""
+    with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
+        leader, slow, down = history.peers
+        history.jitter_us, history.tolerance_us, history.may_be_late = 200, STEP_US, True
+        await history.lead(leader)
+        down.is_up = False
+        slow.set_rate(-lag_us // 10)
+        await history.run(10 * SECOND)
+        slow.set_rate(0)
+        slow.error_us = 0
+        await history.run(2 * COMPARED_US)
+        await history.create(at_time=False, ahead_us=5 * SECOND)
+        task_id = next(reversed(history.wanted))
+        assert history.now_us - history.machine.clock_us > lag_us // 2
+        leader.uptime_error_us += DAY
+        await history.run(6 * SECOND)
+        assert task_id not in history.wanted, "the task must be delivered, and `judge` checks how early"
+
+
 async def test_new_leader_does_not_shorten_delays_by_correcting_its_lag(tmp_path: Path) -> None:
     with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
         old, lagging, third = history.peers

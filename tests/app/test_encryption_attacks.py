@@ -33,6 +33,7 @@ pytestmark = pytest.mark.system
 KEYS = {"key": os.urandom(32)}
 SECRET = "sk_live_0123456789abcdefghij"
 DAY_S = 86_400
+OUTCOMES = ("acked", "nacked", "dead", "snoozed")
 
 
 class Shop:
@@ -66,7 +67,7 @@ class Shop:
         """Run a worker until it has settled each task once more, and return the tasks."""
 
         def count_outcomes(handle: TaskHandle[Any]) -> int:
-            return sum(event.kind in ("acked", "nacked", "dead", "snoozed") for event in handle.get().events)
+            return sum(event.kind in OUTCOMES for event in handle.get().events)
 
         before = {handle: count_outcomes(handle) for handle in handles}
         worker = asyncio.create_task(self.app.run_worker_async())
@@ -97,8 +98,13 @@ def shop(address: str) -> Iterator[Shop]:  # noqa: F811
 
 
 def is_rejected(task: Task) -> bool:
-    reason = task.last_error or task.events[-1].detail
-    return task.state == "scheduled" and not task.attempts and reason.startswith(INCOMPATIBLE_PREFIX)
+    """Return whether a worker has postponed the task as incompatible, and no attempt has ended it.
+
+    The task is due again after a second, so a stopping worker may have leased and released it since.
+    """
+    outcomes = [event for event in task.events if event.kind in OUTCOMES]
+    is_only_snoozed = {event.kind for event in outcomes} == {"snoozed"}
+    return is_only_snoozed and outcomes[-1].detail.startswith(INCOMPATIBLE_PREFIX)
 
 
 def list_texts(task: Task) -> tuple[object, ...]:

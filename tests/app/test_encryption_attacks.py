@@ -104,7 +104,8 @@ def is_rejected(task: Task) -> bool:
     """
     outcomes = [event for event in task.events if event.kind in OUTCOMES]
     is_only_snoozed = {event.kind for event in outcomes} == {"snoozed"}
-    return is_only_snoozed and outcomes[-1].detail.startswith(INCOMPATIBLE_PREFIX)
+    has_all_attempts = (task.state, task.attempts) in (("scheduled", 0), ("leased", 1))
+    return has_all_attempts and is_only_snoozed and outcomes[-1].detail.startswith(INCOMPATIBLE_PREFIX)
 
 
 def list_texts(task: Task) -> tuple[object, ...]:

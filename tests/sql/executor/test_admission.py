@@ -8,11 +8,11 @@ import pytest
 
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.errors import SqlError, TimedOut
-from z4sql.sql.executor.admission import Admission
+from z4sql.sql.executor.admission import QuerySlots
 
 
 async def test_one_user_cannot_take_all_query_slots() -> None:
-    slots = Admission(max_concurrency=8, max_waiting=8)
+    slots = QuerySlots(max_concurrency=8, max_waiting=8)
     for _ in range(6):
         await slots.take("ann", 1)
     with pytest.raises(TimedOut):
@@ -26,7 +26,7 @@ async def test_one_user_cannot_take_all_query_slots() -> None:
 
 
 async def test_one_user_cannot_fill_the_wait_queue() -> None:
-    slots = Admission(max_concurrency=1, max_waiting=4)
+    slots = QuerySlots(max_concurrency=1, max_waiting=4)
     await slots.take("ann", None)
     waiting = [asyncio.create_task(slots.take("ann", None)) for _ in range(3)]
     await asyncio.sleep(0)
@@ -44,7 +44,7 @@ async def test_one_user_cannot_fill_the_wait_queue() -> None:
 
 
 async def test_slots_are_not_leaked_when_waiters_time_out_or_are_canceled() -> None:
-    slots = Admission(max_concurrency=4, max_waiting=100)
+    slots = QuerySlots(max_concurrency=4, max_waiting=100)
     for user in ("ann", "bob"):
         for _ in range(2):
             await slots.take(user, None)

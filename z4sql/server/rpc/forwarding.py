@@ -72,7 +72,7 @@ class LeaderAddress:
     local: bool
 
 
-class ReplicatedState(Protocol):
+class AppliedState(Protocol):
     """The part of `z4sql.server.cluster.peer_state.PeerState` that `Leadership` reads."""
 
     def applied_index(self) -> int: ...
@@ -84,7 +84,7 @@ class ReplicatedState(Protocol):
 class Leadership:
     """Tracks which peer is the leader, and keeps the channels to the other peers' service ports."""
 
-    def __init__(self, host: Host, state: ReplicatedState, dialer: Dialer) -> None:
+    def __init__(self, host: Host, state: AppliedState, dialer: Dialer) -> None:
         self._host = host
         self._state = state
         self._dialer = dialer

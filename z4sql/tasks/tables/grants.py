@@ -29,7 +29,7 @@ _MASK: Final = b"m"
 """The suffix that turns the key of a grant into the key of its bit mask."""
 
 
-class Grant:
+class LeaseGrant:
     """The leases that one command gave to one consumer in one namespace.
 
     Attributes:
@@ -63,12 +63,12 @@ class Grant:
         return [first + position for position in range(mask.bit_length()) if mask >> position & 1]
 
 
-def grants_in(store: Store) -> Iterator[Grant]:
+def grants_in(store: Store) -> Iterator[LeaseGrant]:
     """Return the stored grants that have open leases, oldest first."""
     return decode_grants(store.scan(GRANT, bytes([GRANT[0] + 1])))
 
 
-def decode_grants(rows: Iterable[Item]) -> Iterator[Grant]:
+def decode_grants(rows: Iterable[Item]) -> Iterator[LeaseGrant]:
     """Yield the grants in ``rows``, which are all rows of the kind `GRANT` in key order."""
     grant = None
     for key, value in rows:
@@ -77,7 +77,7 @@ def decode_grants(rows: Iterable[Item]) -> Iterator[Grant]:
             continue
         if grant is not None:
             yield grant
-        grant = Grant(pb.Grant.FromString(value))
+        grant = LeaseGrant(pb.Grant.FromString(value))
     if grant is not None:
         yield grant
 
@@ -90,7 +90,7 @@ class GrantTable:
     """
 
     def __init__(self, requests: RequestTable) -> None:
-        self.by_token: dict[int, Grant] = {}
+        self.by_token: dict[int, LeaseGrant] = {}
         self._requests = requests
         self._store: Store
         self._batch: Batch
@@ -125,7 +125,7 @@ class GrantTable:
             ns_prefix=ns_prefix,
             suffixes=b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys]),
         )
-        grant = Grant(message)
+        grant = LeaseGrant(message)
         self.by_token.update(zip(tokens, repeat(grant)))
         if self.by_token.pop(0, None):
             grant.open_mask = sum(1 << position for position, token in enumerate(tokens) if token)
@@ -134,7 +134,7 @@ class GrantTable:
 
     def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
         """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
-        ended: dict[Grant | None, list[int]] = defaultdict(list)
+        ended: dict[LeaseGrant | None, list[int]] = defaultdict(list)
         for token in leases:
             ended[self.by_token.pop(token, None)].append(token)
         for grant, tokens in ended.items():
@@ -142,7 +142,7 @@ class GrantTable:
                 for token in tokens:
                     ns_prefix, suffix = leases[token][:-SUFFIX_BYTES], leases[token][-SUFFIX_BYTES:]
                     message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
-                    self._retain(Grant(message), now_us)
+                    self._retain(LeaseGrant(message), now_us)
                 continue
             has_mask = grant.open_mask != grant.full_mask
             if len(tokens) < grant.open_mask.bit_count():
@@ -165,16 +165,16 @@ class GrantTable:
             with closing(self._store.scan(kind + lo, kind + hi)) as scan:
                 item = next(scan, None)
             if item is not None:
-                grant = Grant(pb.Grant.FromString(item[1] if kind is GRANT else decode_result(item[1])))
+                grant = LeaseGrant(pb.Grant.FromString(item[1] if kind is GRANT else decode_result(item[1])))
                 if grant.first_token <= token:
                     return grant.get_task_key(token)
         return None
 
-    def _put_mask(self, grant: Grant) -> None:
+    def _put_mask(self, grant: LeaseGrant) -> None:
         mask = grant.open_mask
         self._batch.put(GRANT + grant.key + _MASK, mask.to_bytes(mask.bit_length() // 8 + 1, "little"))
 
-    def _retain(self, grant: Grant, now_us: int) -> None:
+    def _retain(self, grant: LeaseGrant, now_us: int) -> None:
         """Store a grant whose leases have all ended, until the window of request IDs is over."""
         data = grant.message.SerializeToString()
         self._requests.remember(self._batch, ENDED_GRANT + grant.key, now_us, b"", data)

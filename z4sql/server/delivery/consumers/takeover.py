@@ -14,7 +14,7 @@ from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.server.delivery.leases.leases import LeaseTable
 from z4sql.tasks.formats.weights import ITEM_BYTES
-from z4sql.tasks.tables.grants import Grant
+from z4sql.tasks.tables.grants import LeaseGrant
 
 LEASES_PER_STEP: Final = 50
 """The number of leases that are loaded in one event loop iteration. A heavy task counts as several.
@@ -39,7 +39,7 @@ class Takeover:
         self._grants = dict(context.state.grants().by_token)
         self._revoked = list(context.state.revoked().leases)
         self._unloaded = dict(self._grants)
-        self._by_session: defaultdict[bytes, list[Grant]] = defaultdict(list)
+        self._by_session: defaultdict[bytes, list[LeaseGrant]] = defaultdict(list)
         self._task = asyncio.create_task(self._run(), name="lease takeover")
 
     def stop(self) -> None:
@@ -81,7 +81,7 @@ class Takeover:
             self._leases.on_revoked(self._revoked[start : start + LEASES_PER_STEP])
             await asyncio.sleep(0)
 
-    def _load(self, token: int, grant: Grant) -> int:
+    def _load(self, token: int, grant: LeaseGrant) -> int:
         """Load a lease, and return the number of items that it counts as."""
         if (lease := self._leases.inherit(token)) is None:
             return 1

@@ -22,7 +22,7 @@ from z4sql.server.delivery.consumers.consumer import Consumer
 from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease, choose_timeout_ms
 from z4sql.server.delivery.queues.levels import NEVER_US, Levels
-from z4sql.server.delivery.queues.pools import Pool, Queue
+from z4sql.server.delivery.queues.pools import Pool, PooledQueue
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
     BIAS,
@@ -220,7 +220,7 @@ class DueQueues:
         """Look for due tasks for a consumer that can now accept more."""
         if self.context.ended or consumer.closed:
             return
-        starved: list[Queue] = []
+        starved: list[PooledQueue] = []
         pools = [self._pools[name] for name in consumer.namespaces.matches]
         for pool in pools:
             pool.ready[consumer] = None

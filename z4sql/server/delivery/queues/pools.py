@@ -14,7 +14,7 @@ from typing import Protocol
 from z4sql.server.delivery.consumers.consumer import Consumer
 
 
-class Queue(Protocol):
+class PooledQueue(Protocol):
     """The delivery queue of a namespace. `z4sql.server.delivery.queues.due_queue.DueQueue` implements it."""
 
     latest_round: int
@@ -38,10 +38,10 @@ class Pool:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.queues: dict[str, Queue] = {}
+        self.queues: dict[str, PooledQueue] = {}
         self.consumer_count = 0
         self.ready: OrderedDict[Consumer, None] = OrderedDict()
-        self.starved: OrderedDict[Queue, None] = OrderedDict()
+        self.starved: OrderedDict[PooledQueue, None] = OrderedDict()
         self.expiry: asyncio.TimerHandle | None = None
 
     def has_credit(self) -> bool:

@@ -14,6 +14,8 @@ from z4sql.sql.catalog.z4_tables import DATABASE, SEARCH_ADDITIONS, TASK_FAILURE
 from z4sql.sql.options import DEFAULT_RECENT_HOURS
 from z4sql.tasks.formats.record import STATE_NAMES, State
 
+COMMON_STATES: Final = frozenset({State.SCHEDULED, State.DONE})
+"""The states that most tasks normally have."""
 _FIRST_COLUMNS: Final = (
     *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
 )
@@ -42,7 +44,7 @@ class View(ViewDefinition):
     @property
     def is_sparse(self) -> bool:
         """Whether the view normally has so few tasks that an index is the best way to read them all."""
-        return self.failed or {State.SCHEDULED, State.DONE}.isdisjoint(self.states)
+        return self.failed or COMMON_STATES.isdisjoint(self.states)
 
     @property
     def select(self) -> str:

@@ -9,12 +9,16 @@ A view starts with the tasks that are closest to now, across its namespaces:
 
 The number of tasks that an index contributes is limited. If the query consumes all of them, and the
 namespaces' counters show that there are more, a scan of the tasks finds the others.
+
+A filter on the column ``state`` uses the indexes of ``running`` and ``dead`` too, but keeps the key order.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import replace
 from heapq import merge, nlargest, nsmallest
 from itertools import chain, islice
 from typing import Final
@@ -23,14 +27,14 @@ import pyarrow as pa
 
 from raftcore import Item, StoreCursor, StoreSnapshot
 from z4sql.sql.catalog.views import View
-from z4sql.sql.planner.requests import ScanRequest
+from z4sql.sql.planner.requests import AccessPath, ScanRequest
 from z4sql.sql.scan.cache.column_cache import ReplicaView
 from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.store_scan import MAX_OPEN_RANGES, TaskSource
 from z4sql.tasks.formats import keys
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
 from z4sql.tasks.formats.keys import SUFFIX_BYTES, TASK, TIME_BYTES
-from z4sql.tasks.formats.record import STATE_AT, State
+from z4sql.tasks.formats.record import STATE_AT, STATE_NAMES, State
 from z4sql.tasks.formats.runs import IndexState
 from z4sql.tasks.formats.summaries import FAILURE_COLUMNS, SEPARATOR, TASK_COLUMNS, UNCLASSIFIED
 from z4sql.tasks.ordering.queues import WAITING_VALUE
@@ -51,6 +55,10 @@ _ENTRY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
 _END: Final = b"\xff" * (_ENTRY_BYTES + 1)
 _LAST_AT: Final = slice(len(TASK_COLUMNS) + FAILURE_COLUMNS.index("last_at"), None, len(FAILURE_COLUMNS))
 """The positions of the failures' latest times among the values of a summary."""
+_SUMMARY_STATE_AT: Final = keys.ID_CHARACTERS + len(SEPARATOR)
+_INDEXED_STATES: Final = frozenset({State.LEASED, State.DEAD})
+_ROWS_PER_FETCH: Final = 4
+"""The number of tasks that a scan skips in the time that it takes to fetch one through an index."""
 
 _Bounds = Mapping[bytes, list[tuple[bytes, bytes]]]
 """The ranges ``[lo, hi)`` of task keys that a scan reads, by the key prefix of their namespace."""
@@ -58,7 +66,23 @@ _Ranked = Iterator[tuple[int, bytes]]
 """Pairs of a sort key and a task key. A task key omits the first byte of the task's store key."""
 
 
-class StateSource(TaskSource):
+class _IndexSource(TaskSource):
+    """A source that reads the indexes by state."""
+
+    def _scan_index(self, kind: bytes, spans: list[tuple[bytes, bytes]]) -> Iterator[Item]:
+        """Return the rows in the sorted key ranges ``spans``. If these are many, include the rows between."""
+        if len(spans) > MAX_OPEN_RANGES:
+            spans = [(spans[0][0], spans[-1][1])]
+        rows = chain(*[self._store.scan(kind + lo, kind + hi) for lo, hi in spans])
+
+        def read_chunk() -> list[Item]:
+            self._limits.check(0)
+            return list(islice(rows, _CHUNK_ROWS))
+
+        return chain.from_iterable(iter(read_chunk, []))
+
+
+class StateSource(_IndexSource):
     """A `TableSource` for one view by state. For ``failing``, it may also return other scheduled tasks."""
 
     def __init__(self, view: View, replica: ReplicaView, limits: QueryLimits, now_us: int) -> None:
@@ -146,25 +170,13 @@ class StateSource(TaskSource):
         queued = self._scan_index(keys.WAITING, whole)
         return self._list_scheduled(cursor, queued, bounds, self._now_us - clock.offset_us)
 
-    def _scan_index(self, kind: bytes, spans: list[tuple[bytes, bytes]]) -> Iterator[Item]:
-        """Return the rows in the sorted key ranges ``spans``. If these are many, include the rows between."""
-        if len(spans) > MAX_OPEN_RANGES:
-            spans = [(spans[0][0], spans[-1][1])]
-        rows = chain(*[self._store.scan(kind + lo, kind + hi) for lo, hi in spans])
-
-        def read_chunk() -> list[Item]:
-            self._limits.check(0)
-            return list(islice(rows, _CHUNK_ROWS))
-
-        return chain.from_iterable(iter(read_chunk, []))
-
     def _list_failed(self, summaries: Iterator[Item], bounds: _Bounds) -> Iterator[bytes]:
-        state, state_at = self._view.names[0].encode(), keys.ID_CHARACTERS + len(SEPARATOR)
+        state = self._view.names[0].encode()
         # The times have equally many digits, so they need no conversion.
         ranked = (
             (max(row.split(SEPARATOR)[_LAST_AT] or [b""]), key[1:])
             for key, row in summaries
-            if (row.startswith(state, state_at) or row == UNCLASSIFIED) and key[1:-SUFFIX_BYTES] in bounds
+            if _may_have_state(row, state) and key[1:-SUFFIX_BYTES] in bounds
         )
         yield from (task_key for _, task_key in nlargest(_MAX_INDEXED_ROWS, ranked))
 
@@ -183,6 +195,101 @@ class StateSource(TaskSource):
                 if first_key < now:
                     walks.append(_rank_due(_walk(cursor, level, now, backwards=True), level, now_us))
         yield from (task_key for _, task_key in islice(merge(*walks), NEAREST_ROWS))
+
+
+class StateFilterSource(_IndexSource):
+    """A `TableSource` for the tasks that have one of ``states``, in the order of a scan.
+
+    It skips the namespaces without such tasks. If the indexes are incomplete or slower than a scan, it scans
+    the other namespaces, and decodes only the matching tasks.
+    """
+
+    def __init__(self, states: Set[State], replica: ReplicaView, limits: QueryLimits) -> None:
+        super().__init__(replica.store, limits, replica.segments)
+        self._states = states
+
+    def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
+        with self.translate_errors(), self._block_writes():
+            counts = self._count_tasks({one.namespace for one in request.ranges})
+            request = replace(request, ranges=tuple(one for one in request.ranges if one.namespace in counts))
+            spaces = {keys.namespace_prefix(name.encode()) for name in counts}
+            clock, snapshot = read_clock(self._store), self._store.snapshot()
+            grants = self._scan_index(keys.GRANT, [(b"", _END)])
+            summaries = self._scan_index(keys.SUMMARY, [(one, one + _END) for one in sorted(spaces)])
+            scan = self._open_ranges(request, clock)
+
+        def read_batches() -> Generator[pa.RecordBatch, None, None]:
+            listed = self._list_candidates(request, counts.total(), grants, summaries)
+            candidates = {TASK + key for key in listed if key[:-SUFFIX_BYTES] in spaces}
+            found = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
+            if len(found) == counts.total():
+                for items in self.parts(request, _fetch_in_ranges(request, found, snapshot)):
+                    yield from self._batches(request, None, items, clock, snapshot)
+            else:
+                self._limits.used_paths.add(AccessPath.STORE_SCAN)
+                yield from scan
+
+        return self.with_translated_errors(read_batches()), clock
+
+    def _count_tasks(self, namespaces: Set[str]) -> Counter[str]:
+        """Return the number of matching tasks in each of ``namespaces`` that has any."""
+        counts = Counter[str]()
+        for name, counters in TaskReader(self._store).counts_of_namespaces().items():
+            if name in namespaces:
+                counts[name] = sum(counters[state] for state in self._states)
+        return +counts
+
+    def _list_candidates(
+        self, request: ScanRequest, count: int, grants: Iterator[Item], summaries: Iterator[Item]
+    ) -> Iterator[bytes]:
+        """Yield the task keys of the indexes, but stop if a scan would find the ``count`` tasks sooner."""
+        if count > _MAX_INDEXED_ROWS or not self._states <= _INDEXED_STATES:
+            return
+        # The indexes cover whole namespaces, so their cost is compared with the size of the ranges.
+        in_ranges = chain.from_iterable(
+            self._store.keys(*task_bounds(one.namespace, one.from_us, one.to_us), backwards=True)
+            for one in request.ranges
+        )
+        if next(islice(in_ranges, count * _ROWS_PER_FETCH, None), None) is None:
+            return
+        if State.LEASED in self._states:
+            yield from _list_leased(grants)
+        if State.DEAD in self._states:
+            dead = STATE_NAMES[State.DEAD].encode()
+            for (key, summary), _ in zip(summaries, in_ranges, strict=False):
+                if _may_have_state(summary, dead):
+                    yield key[1:]
+
+    def _has_state(self, key: bytes, snapshot: StoreSnapshot) -> bool:
+        self._limits.check(0)
+        record = snapshot.get(key)
+        return record is not None and record[STATE_AT] in self._states
+
+    def _batches(
+        self,
+        request: ScanRequest,
+        namespace: str | None,
+        found: Sequence[Item],
+        clock: ClockSteps,
+        snapshot: StoreSnapshot,
+    ) -> Generator[pa.RecordBatch, None, None]:
+        matching = [item for item in found if item[1][STATE_AT] in self._states]
+        return super()._batches(request, namespace, matching, clock, snapshot)
+
+
+def _fetch_in_ranges(request: ScanRequest, found: list[bytes], snapshot: StoreSnapshot) -> Iterator[Item]:
+    """Yield the tasks with the sorted store keys ``found`` that a scan would read, in its order."""
+    step = -1 if request.descending else 1
+    for one in request.ranges[::step]:
+        lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
+        for key in found[bisect_left(found, lo) : bisect_left(found, hi)][::step]:
+            record = snapshot.get(key)
+            assert record is not None
+            yield key, record
+
+
+def _may_have_state(summary: bytes, state: bytes) -> bool:
+    return summary.startswith(state, _SUMMARY_STATE_AT) or summary == UNCLASSIFIED
 
 
 def _list_finished(cursor: StoreCursor, spaces: list[bytes]) -> Iterator[bytes]:

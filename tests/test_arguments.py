@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import time
 import timeit
+from collections import OrderedDict
 from datetime import UTC, datetime
 from decimal import Decimal
+from enum import IntEnum, StrEnum
 from uuid import UUID
 
 import pytest
+from django.utils.functional import lazystr
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -71,8 +75,13 @@ def test_call_has_the_same_columns_in_every_format(payload: bytes) -> None:
         (celery_payload([[["pin"]]], argsrepr="()"), "", ""),
         (celery_payload(ORDER, argsrepr="('***',)"), "'***'", ""),
         (celery_payload("Ada", kwargs={"pin": "1"}, kwargsrepr="hidden"), "'Ada', hidden", "Ada"),
+        (celery_payload([[["pin"]]], argsrepr="(...)"), "...", ""),
+        (celery_payload(["pin"], argsrepr="([],)"), "[]", ""),
+        (celery_payload(b"pin", argsrepr="(b'xxx',)"), "b'xxx'", ""),
+        (celery_payload(Decimal(7), argsrepr="(Decimal('0'),)"), "Decimal('0')", ""),
+        (celery_payload(ORDER, argsrepr="(UUID('***'),)"), "UUID('***')", ""),
     ],
-    ids=range(18),
+    ids=range(23),
 )
 def test_columns_show_only_visible_arguments(payload: bytes, shown: str | None, values: str) -> None:
     assert (format_arguments(payload), read_values(payload)) == (shown, values.split())
@@ -90,9 +99,22 @@ def test_body_that_the_transport_compresses_is_searched_and_shortened() -> None:
     assert len(format_arguments(payload) or "") < 300
 
 
+Color = StrEnum("Color", ["RED"])
+Size = IntEnum("Size", ["SMALL"])
+TEXTS = st.text(" a'\".\\,:()[]é😀\n")
 SCALARS = st.one_of(
-    *(st.none(), st.booleans(), st.integers(), st.floats(), st.text(" a'.\\,()é\n"), st.uuids()),
-    st.sampled_from([datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.5"), b"it's", b"\xff"]),
+    *(
+        st.none(),
+        st.booleans(),
+        st.integers(),
+        st.floats(),
+        st.decimals(),
+        st.uuids(),
+        st.dates(),
+        st.times(),
+    ),
+    *(TEXTS, TEXTS.map(str.encode), TEXTS.map(lazystr), st.binary(), st.datetimes(timezones=st.just(UTC))),
+    st.sampled_from([Color.RED, Size.SMALL, [], {}, (), b"\xff" * 1_100, "é".encode() * 600]),
     st.builds(str.__mul__, st.sampled_from(["x", "a b", "'"]), st.integers(100, 1_100)),
     st.integers(100, 400).map(lambda count: list(range(count))),
 )
@@ -102,27 +124,43 @@ VALUES = st.recursive(
         st.lists(inner, max_size=4)
         | st.tuples(inner)
         | st.dictionaries(st.text("k'", max_size=3) | st.integers(), inner, max_size=3)
+        | st.dictionaries(st.none() | st.booleans() | st.floats() | TEXTS, inner, max_size=1).map(OrderedDict)
     ),
     max_leaves=8,
 )
 
 
 @settings(max_examples=150, deadline=None)
-@given(st.lists(VALUES, max_size=4))
-def test_values_that_celery_truncates_from_its_default_repr_are_found(args: list[object]) -> None:
+@given(st.lists(VALUES, max_size=4), st.just(0) | st.integers(900, 1_000))
+def test_every_value_of_a_call_with_the_default_repr_is_found(others: list[object], padding: int) -> None:
     """Protocol 1 has no repr, so it shows every value."""
-    values = read_values(celery_payload(*args, "last"))
-    assert values and values == read_values(celery_payload(*args, "last", protocol=1))
+    args = [[[["deep"]]], "x" * padding, *others]
+    kwargs = {f"k{at}": value for at, value in enumerate(args)}
+    expected = read_values(celery_payload(*args, protocol=1))
+    assert "deep" in expected
+    assert read_values(celery_payload(*args)) == read_values(celery_payload(kwargs=kwargs)) == expected
 
 
 @pytest.mark.parametrize(
     "value",
-    [UUID(int=7), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.5"), b"it's", b"\xff", {"k'": 1.5}, [[[1]]]],
+    [
+        *(UUID(int=7), datetime(2026, 1, 2, tzinfo=UTC), Decimal("1.5"), b"'a', 'b'", b"\xff", {"k'": 1.5}),
+        *([[[1]]], {"cc": [], "bcc": {}}, {False: 1, math.inf: 2}, lazystr("it's a\n")),
+    ],
     ids=repr,
 )
-def test_later_values_are_found_wherever_celery_truncates_its_repr(value: object) -> None:
-    for length in range(940, 1_024):
-        assert "last" in read_values(celery_payload("x" * length, value, "last")), length
+def test_values_are_found_wherever_celery_truncates_its_repr(value: object) -> None:
+    for length in range(925, 1_012):
+        for later in ((), ("last",)):
+            assert "deep" in read_values(celery_payload([[["deep"]]], "x" * length, value, *later)), length
+
+
+def test_call_with_an_application_class_has_only_the_values_that_its_repr_shows() -> None:
+    class Card:
+        def __json__(self) -> str:
+            return "pin"
+
+    assert read_values(celery_payload("Ada", Card(), kwargs={"k": [[["deep"]]]})) == ["Ada", "deep"]
 
 
 @settings(max_examples=50, deadline=None)

@@ -1,4 +1,4 @@
-"""Tests of the warnings about conditions that treat JSON as plain text."""
+"""Tests of the warnings about conditions that cannot match as intended."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Iterator[QueryService]:
 
 async def run_condition(service: QueryService, condition: str) -> tuple[int, list[str]]:
     """Return the number of tasks that satisfy ``condition``, and the warnings."""
-    source = "tasks"
+    source = "search" if condition.startswith("value ") else "tasks"
     if re.search(r"\bderived\b", condition):
         source = "(SELECT namespace, deliver_at, metadata->'$.user' AS derived FROM tasks) t"
     sql = f"SELECT 1 FROM {source} WHERE namespace = 'a' AND deliver_at > '1970-01-01' AND {condition}"
@@ -82,6 +82,7 @@ async def test_json_as_text_matches_nothing_and_warns(
     "condition",
     [
         "JSON_EXTRACT(metadata, '$.user') = 'ada@example.com'",
+        "value IN ('ada@example.com', +0123, -1.5)",
         "derived IN ('ada@example.com')",
         "metadata->>'$.user' LIKE 'ada%'",
         "LOWER(JSON_VALUE(metadata, '$.user')) = 'ada@example.com'",
@@ -105,3 +106,9 @@ async def test_json_as_text_matches_nothing_and_warns(
 )
 async def test_working_condition_has_no_warning(service: QueryService, condition: str) -> None:
     assert await run_condition(service, condition) == (1, [])
+
+
+@pytest.mark.parametrize("typed", ["+1-415-555-0123", "2030/0042", "0x4a42"])
+async def test_search_for_an_unquoted_expression_warns(service: QueryService, typed: str) -> None:
+    _, (warning,) = await run_condition(service, f"value = {typed}")
+    assert warning.endswith(f"write '{typed}'")

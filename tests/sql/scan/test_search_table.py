@@ -21,6 +21,7 @@ from z4sql.access.users import Grant
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import SqlError, Unbounded
 from z4sql.mysql.parser.grammar import parse
+from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.reading.search import count_pending
@@ -61,25 +62,26 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
         ids = [str(row[0]) for row in await run_query(world.plain, "SELECT id FROM all_tasks")]
         spelled = argument.replace("\ud800", "?") if isinstance(argument, str) else json.dumps(argument)
         candidates = (text, spelled, choose.choice(ids), choose.choice(ids), f"key {step // 2}")
-        values = [
-            quote(choose.choice((one, one.upper(), one.lower())))
+        texts = [
+            choose.choice((one, one.upper(), one.lower()))
             for one in choose.sample(candidates, choose.randint(1, 3))
         ]
-        expected = " OR ".join(
-            f"LOWER({one}) MEMBER OF (keywords)"
-            f" OR LOWER({one}) IN (LOWER(id), LOWER(unique_key), LOWER(request_id))"
-            for one in values
-        )
+        values, wanted = list(map(quote, texts)), set(map(normalize_value, texts))
         condition = choose.choice(
             (f"value IN ({', '.join(values)})", " OR ".join(f"{one} = value" for one in values))
         )
         context = StatementContext(world.log.now_us, grant=Grant(choose.choice((("*",), ("a", "c")))))
         outcome = await world.compare(f"SELECT namespace, id, input FROM search WHERE {condition}", context)
         sql = (
-            "SELECT namespace, id, IFNULL(NULLIF(arguments, ''), metadata) FROM all_tasks"
-            f" WHERE {expected} ORDER BY state = 'done', deliver_at, id"
+            "SELECT namespace, id, IFNULL(NULLIF(arguments, ''), metadata), keywords, id, unique_key,"
+            " request_id FROM all_tasks ORDER BY state = 'done', deliver_at, id"
         )
-        assert outcome.rows == await run_query(world.plain, sql, context), condition
+        expected = [
+            row[:3]
+            for row in await run_query(world.plain, sql, context)
+            if wanted & set(map(normalize_value, [*json.loads(str(row[3])), *filter(None, row[4:])]))
+        ]
+        assert outcome.rows == expected, condition
         assert all(context.grant.allows(str(row[0])) for row in outcome.rows)
         found_by_index += outcome.used_index and bool(outcome.rows)
     assert found_by_index >= 12
@@ -103,7 +105,8 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
         "value = 'free' AND value = 'Ana7'",
         "value = 'ana7' AND NOT value = 'r8' AND state = 'scheduled' AND created_at IS NOT NULL",
         "value = 'VISIT'",
-        "value = 'once'",
+        "value = 'ónce'",
+        "value = '{id}\u0301'",
         "value = '{id}'",
         "value = LOWER('{id}') AND value = 'free'",
         "value IN ('{id}', 'ana7') AND namespace = 'b'",
@@ -116,6 +119,45 @@ async def test_search_reads_only_its_task(orders: World, condition: str) -> None
         f"SELECT * FROM search WHERE {condition.format(id=task_id)}"
     )
     assert (len(rows), scanned_rows, used_index) == (1, 1, True)
+
+
+SPELLINGS: dict[str, list[object]] = {
+    "= 07700900123": ["07700900123"],
+    "= +14155550123": ["+14155550123", 14155550123],
+    "= 000123": ["000123", 123],
+    "= 123": [123],
+    "= 25000": [25000, 25000.0],
+    "= 25000.0e0": [25000, 25000.0],
+    "= 49.90": ["49.90", 49.9],
+    "= 49.899999999999999e0": [49.9],
+    "= -.5": ["-.5", -0.5],
+    "= 0.00001": [1e-5],
+    "= 12E3": ["12e3", 12000],
+    "= 0": [0, -0.0],
+    "= 1234567890123456789": [1234567890123456789],
+    "= 1234567890123456788.0": [1234567890123456788],
+    "= 1234567890123456800": [1234567890123456800, 1.2345678901234568e18],
+    "= '25000'": [25000],
+    "= 'goncalves'": ["Gonçalves", "GONCALVES"],
+    "= 'Gonçalves' COLLATE utf8mb4_0900_ai_ci": ["Gonçalves", "GONCALVES"],
+    "= 'strasse'": ["Straße"],
+    "= '😀'": ["😀"],
+    "= '😁'": ["😁"],
+    "LIKE 'gónc_lv%'": ["Gonçalves", "GONCALVES"],
+    "LIKE 000123": ["000123"],
+}
+"""The arguments that each comparison finds among those of all comparisons."""
+
+
+async def test_search_finds_each_spelling_of_a_value(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    prefer_index(monkeypatch)
+    for payload in {json.dumps([value]) for values in SPELLINGS.values() for value in values}:
+        world.create(NewTask("a", payload=payload.encode()))
+    catch_up(world.machine, world.log)
+    for comparison, values in SPELLINGS.items():
+        outcome = await world.compare(f"SELECT input FROM search WHERE value {comparison}")
+        assert set(outcome.rows) == {(repr(value),) for value in values}, comparison
+        assert outcome.used_index == comparison.startswith("=")
 
 
 async def test_search_for_a_user_variable_reads_only_its_task(orders: World) -> None:
@@ -183,7 +225,7 @@ async def test_search_works_in_any_form_of_query(orders: World, sql: str, expect
         "WHERE namespace = 'a' AND state = 'dead'",
         "HAVING value = 'ana7'",
         "WHERE LOWER(value) = 'ana7'",
-        "WHERE value = 'ana7' COLLATE utf8mb4_0900_ai_ci",
+        "WHERE value = 'ana7' COLLATE utf8mb4_bin",
         "WHERE value LIKE 'ana!7' ESCAPE '!'",
         "WHERE value IN (SELECT 'ana7')",
         "WHERE value = 'r7' AND value <> 'ana7'",

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _NO_MATCH_WARNING: Final = """\
 WARNING: NO ROWS MATCH THE CONDITION, SO NOTHING WAS ERASED.
 If you expected matches, check the condition. Comparisons are case-sensitive, and arguments are not metadata.
+Payloads that are not JSON have no arguments. For those, use: --erase "contains(payload::varchar, 'VALUE')"
 To match any argument or metadata value in any case, use: --erase "LOWER('VALUE') MEMBER OF (keywords)\""""
 _DEFAULT_INTERVAL: Final = timedelta(minutes=10)
 

@@ -22,7 +22,7 @@ from sqlglot.tokenizer_core import TokenType as T
 
 from z4sql.mysql.errors import InvalidTemporal, ReadOnly, SqlError, UnknownFunction, mysql_error, unsupported
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.mysql.parser.nodes import HEADERS, SOURCE_SPAN
+from z4sql.mysql.parser.nodes import HAS_PLUS_SIGN, HEADERS, SOURCE_SPAN
 from z4sql.mysql.parser.tokens import CONCAT, NO_MODES, Statement, read_statement, syntax_error
 from z4sql.mysql.values.date_parsing import read_time
 from z4sql.mysql.values.signatures import SIGNATURES, Signature
@@ -803,6 +803,7 @@ class MySQL(mysql.MySQL):
                 case T.BINARY:
                     return exp.Cast(this=this, to=_data_type(exp.DType.BINARY))
                 case _:
+                    this.meta[HAS_PLUS_SIGN] = True
                     return this
 
         def _string(self) -> _Node:

@@ -17,6 +17,8 @@ The range covers the WHERE condition of a SELECT, the ON condition of a join, or
 SELECT without WHERE, it is the empty range at which the clause would be inserted. For ``TABLE name``, it
 covers both words.
 """
+HAS_PLUS_SIGN: Final = "plus"
+"""The ``meta`` key that marks the operand of a unary plus sign, which has no node."""
 IMPLIED: Final = "implied"
 """The ``meta`` key that marks a WHERE condition as TRUE for every row in the scanned key ranges.
 

@@ -63,9 +63,10 @@ SELECT kind, message FROM alerts;
 SEARCHING: Final = HelpTopic(
     SEARCH.name,
     """\
-Find a task by a whole argument or metadata value, ID, unique key or request ID, in any
-letter case, and explain why it failed or waits. Errors and the names of tasks, groups
-and batches are not searched. For those, filter all_tasks, as in the last example.
+Find a task by a whole argument or metadata value, ID, unique key or request ID, ignoring
+case and accents, and explain why it failed or waits. Errors, payloads that are not JSON,
+and the names of tasks, groups and batches are not searched. For those, filter all_tasks,
+as in the last two examples.
 The table covers every namespace that you may read, and has one row for each task.
 Without ORDER BY, completed tasks come last, and the others are ordered by due time.
 """
@@ -78,6 +79,8 @@ SELECT * FROM search WHERE value IN (42, 'order-42') AND state = 'dead';
 SELECT id, value, input FROM search WHERE value LIKE 'ada%' LIMIT 20;
 
 SELECT namespace, id, state FROM all_tasks WHERE last_error LIKE '%timeout%' OR group_name = 'ada';
+
+SELECT namespace, id, state FROM all_tasks WHERE payload LIKE '%ada%' LIMIT 20;
 """,
 )
 

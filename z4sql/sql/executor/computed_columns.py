@@ -13,7 +13,8 @@ from z4sql.mysql.lowering.deferred import fetch_deferred
 from z4sql.mysql.lowering.functions.json_documents import JSON_ALTERNATIVES, canonical, read_json
 from z4sql.mysql.lowering.functions.python_code import in_python
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, sql
-from z4sql.mysql.lowering.typed import Typed, as_text
+from z4sql.mysql.lowering.typed import Typed, as_text, constant_text
+from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.tasks.commands.schedules import decode_timing, format_next_times
 
 EXPENSIVE_COLUMNS: Final = frozenset(
@@ -68,10 +69,18 @@ def list_values(read: Callable[[str], Node]) -> Node:
 
 def compare_value(constants: Sequence[Typed], *, is_pattern: bool) -> Node:
     """Return a condition on ``value_``, which is the parameter of a lambda function over `list_values`."""
-    texts = [sql("lower({}::varchar)", as_text(constant)) for constant in constants]
+    # Most values are ASCII, and need no call of Python.
+    value = "(case when strlen(value_) = length(value_) then value_ else my_normalized_value(value_) end)"
+    texts = list(map(_normalize_constant, constants))
     if is_pattern:
-        return sql("(value_ like my_pattern({0}, {1}) escape {1})", *texts, Constant("\\"))
-    return sql("(value_ in ({}))", comma_list(texts))
+        return sql("({0} like my_pattern({1}, {2}) escape {2})", sql(value), *texts, Constant("\\"))
+    return sql("({} in ({}))", sql(value), comma_list(texts))
+
+
+def _normalize_constant(constant: Typed) -> Node:
+    text = constant_text(constant)
+    lowercase = sql("lower({}::varchar)", as_text(constant))
+    return lowercase if text is not None and text.isascii() else call("my_normalized_value", lowercase)
 
 
 @in_python("my_next_times")
@@ -94,6 +103,7 @@ def payload_json(payload: bytes) -> str | None:
         return None
 
 
+in_python("my_normalized_value")(normalize_value)
 in_python("my_keywords")(format_keywords)
 in_python("my_arguments")(format_arguments)
 in_python("my_argument_values")(format_argument_values)

@@ -17,6 +17,7 @@ from z4sql.mysql.parser.nodes import COMPARISONS, function_name, strip_parenthes
 from z4sql.mysql.values.json_paths import path_legs
 from z4sql.mysql.values.types import Kind, TableDefinition
 from z4sql.mysql.values.warnings import truncate_for_message
+from z4sql.sql.planner.value_matches import format_number, parse_match
 
 _NUMBER_ADVICE: Final = (
     "Metadata values are strings. To compare one with a number, extract it with metadata->>'$.KEY'"
@@ -26,6 +27,8 @@ _MAX_WRAPPERS: Final = 4
 _COMPARISONS: Final[tuple[type[exp.Expression], ...]] = (*COMPARISONS, exp.In, exp.Between, exp.Like)
 _ARRAYS: Final = ("keywords", "argument_values")
 _SEARCHES: Final = ("INSTR", "LOCATE", "JSON_CONTAINS", "JSON_OVERLAPS", "JSON_SEARCH")
+_SEPARATORS: Final[dict[type[exp.Expression], str]] = {exp.Sub: "-", exp.Div: "/"}
+"""The operators that also occur in phone numbers, dates and invoice numbers."""
 _FIRST_PATH: Final = {"JSON_EXTRACT": 1, "JSON_CONTAINS": 2, "JSON_CONTAINS_PATH": 2}
 """The position of the first path among the arguments of each function."""
 
@@ -39,6 +42,26 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
         yield from _check_keyword_case(node)
         yield from _check_json_as_text(node)
         yield from _check_metadata_paths(node)
+        yield from _check_unquoted_values(node)
+
+
+def _check_unquoted_values(node: exp.Expression) -> Iterator[str]:
+    """Warn if ``node`` searches for a value such as 555-0123 or 0x4142, which SQL evaluates first."""
+    match = parse_match(node)
+    for constant in match.constants if match else ():
+        if typed := _format_unquoted(constant):
+            shown = truncate_for_message(typed)
+            yield f"The search uses the result of the expression {shown}. To find this text, write '{shown}'"
+
+
+def _format_unquoted(node: exp.Expression) -> str | None:
+    """Return the text of a hexadecimal literal or of numbers with separators, or None for any other node."""
+    if isinstance(node, exp.HexString):
+        return f"0x{node.name}"
+    if type(node) not in _SEPARATORS:
+        return format_number(node)
+    left, right = _format_unquoted(node.this), _format_unquoted(node.expression)
+    return left + _SEPARATORS[type(node)] + right if left and right else None
 
 
 def _check_enumeration(node: exp.Expression) -> Iterator[str]:

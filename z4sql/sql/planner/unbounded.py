@@ -122,7 +122,7 @@ def invalid_search() -> Unbounded:
     """Create MySQL error 1104 for a query on the table ``search`` without a valid condition on its value."""
     return Unbounded(
         "Query on 'search' requires a filter that compares the column value itself with constants, using =, "
-        f"IN or LIKE without COLLATE or ESCAPE. Letter case is ignored. For example: {_EXAMPLE_SEARCH}. "
+        f"IN or LIKE without COLLATE or ESCAPE. It ignores case and accents. For example: {_EXAMPLE_SEARCH}. "
         "To browse, open the view all_tasks. See HELP 'search'"
     )
 

@@ -1,20 +1,29 @@
 """Recognizes the conditions on the column ``value`` of the table ``search``.
 
 A task has many values, but only one row. A *match* is a condition that is true if any of the task's values
-equals a constant or fits a pattern, ignoring case. Outside a match, the column is the first matching value.
+equals a constant or fits a pattern. Outside a match, the column is the first matching value.
+
+`parse_match` replaces each number with its spellings, and `normalize_value` defines which strings are equal.
 """
 
 from __future__ import annotations
 
+import math
+import unicodedata
 from collections.abc import Sequence
-from typing import NamedTuple
+from decimal import Decimal
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 from sqlglot import exp
 
 from z4sql.mysql.binder.bind import TableReference, get_column, list_item
 from z4sql.mysql.binder.origins import conditions
-from z4sql.mysql.parser.nodes import is_closed, strip_parentheses
+from z4sql.mysql.parser.nodes import HAS_PLUS_SIGN, is_closed, strip_parentheses
 from z4sql.sql.catalog.views import SEARCH, VALUE
+
+_COLLATION: Final = "utf8mb4_0900_ai_ci"
+_BASE_LETTERS: Final = str.maketrans({"ß": "ss", "ø": "o", "ł": "l", "đ": "d", "ς": "\u03c3"})
 
 
 class ValueMatch(NamedTuple):
@@ -23,6 +32,21 @@ class ValueMatch(NamedTuple):
     table: TableReference
     constants: Sequence[exp.Expression]
     is_pattern: bool
+
+
+def normalize_value(text: str) -> str:
+    """Return a value or a pattern without the case and the accents that the column's collation ignores."""
+    if text.isascii():
+        return text.lower()
+    # Decomposing a whole string takes quadratic time if it has many marks. NFC restores Hangul syllables.
+    return unicodedata.normalize("NFC", "".join(map(_normalize_character, text)))
+
+
+@lru_cache(maxsize=8_192)
+def _normalize_character(character: str) -> str:
+    parts = unicodedata.normalize("NFD", character)
+    letters = "".join(part for part in parts if not unicodedata.category(part).startswith("M"))
+    return letters.lower().translate(_BASE_LETTERS)
 
 
 def parse_match(node: exp.Expr) -> ValueMatch | None:
@@ -55,10 +79,22 @@ def has_other_condition(table: TableReference) -> bool:
 def _build_match(
     column: exp.Expression, operands: Sequence[exp.Expression], *, is_pattern: bool = False
 ) -> ValueMatch | None:
-    table = _find_table(strip_parentheses(column))
-    if table is None or not operands or not all(map(_is_plain_constant, operands)):
+    table = _find_table(_strip_own_collation(column))
+    if table is None:
         return None
-    return ValueMatch(table, [_spell_literal(strip_parentheses(one)) for one in operands], is_pattern)
+    constants = list(map(_strip_own_collation, operands))
+    if not constants or not all(map(_is_plain_constant, constants)):
+        return None
+    spellings = [spelling for constant in constants for spelling in _spell_constant(constant)]
+    return ValueMatch(table, spellings[:1] if is_pattern else spellings, is_pattern)
+
+
+def _strip_own_collation(node: exp.Expression) -> exp.Expression:
+    """Return ``node`` without parentheses, and without a COLLATE clause that changes nothing."""
+    node = strip_parentheses(node)
+    if isinstance(node, exp.Collate) and node.expression.name.lower() == _COLLATION:
+        return strip_parentheses(node.this)
+    return node
 
 
 def _find_table(node: exp.Expr) -> TableReference | None:
@@ -72,13 +108,43 @@ def _is_plain_constant(node: exp.Expression) -> bool:
     return is_closed(node) and node.find(exp.Collate) is None
 
 
-def _spell_literal(node: exp.Expression) -> exp.Expression:
-    """Replace a number or a Boolean with the string that the column ``keywords`` has for it."""
+def format_number(node: exp.Expression) -> str | None:
+    """Return a numeric literal as it was typed, with its sign and zeros, or None for any other node."""
+    sign = "+" if node.meta.get(HAS_PLUS_SIGN) else ""
+    if isinstance(node, exp.Neg):
+        sign, node = "-", node.this
+    if not isinstance(node, exp.Literal) or node.is_string:
+        return None
+    return (sign + node.name).removeprefix("--")  # The value of a user variable can be negative itself.
+
+
+def _spell_constant(node: exp.Expression) -> list[exp.Expression]:
+    """Replace a number or a Boolean with the strings that the column ``keywords`` can have for it."""
     if isinstance(node, exp.Boolean):
-        return exp.Literal.string(str(node.this).lower())
-    if not node.is_number:
-        return node
-    if "e" in node.sql().lower():
-        # Some drivers send every number as a double, including an integer.
-        return exp.Literal.string(repr(float(node.to_py())).removesuffix(".0"))
-    return exp.Literal.string(str(node.to_py()) if node.is_int else node.sql())
+        return [exp.Literal.string(str(node.this).lower())]
+    typed = format_number(node)
+    if typed is None:
+        return [node]
+    return [exp.Literal.string(text) for text in dict.fromkeys(_spell_number(typed))]
+
+
+def _spell_number(typed: str) -> list[str]:
+    """Return a numeric literal and the equal integer and float, starting with the likeliest spelling."""
+    nearest = float(typed)
+    if math.isinf(nearest):
+        return [typed]
+    is_double = "e" in typed.lower()
+    equal = []
+    if nearest == 0:
+        equal += ["0", "0.0", "-0.0"]
+    else:
+        # Neighboring IDs of 19 digits have the same nearest float, so the comparisons must be exact.
+        exact = Decimal(typed)
+        if exact == int(exact):
+            equal.append(str(int(exact)))
+        if is_double or exact == Decimal(repr(nearest)):
+            equal.append(repr(nearest))
+    if typed.lstrip("+-").startswith("0."):
+        equal.append(typed.replace("0.", "."))  # The parser may have added the zero.
+    # Some drivers send every number as a double, including an integer.
+    return [*equal, typed] if is_double else [typed, *equal]

@@ -31,6 +31,7 @@ from benchmarks.soak.load import Queries, Writes
 from benchmarks.soak.tasks import RETENTION, Attempt, send_message
 from benchmarks.soak.usage import Usage
 from benchmarks.support.processes import list_children
+from tests.job_failures import find_job_failures
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import AsyncClient
 from z4sql.runtime.budget import MAX_DEFAULT_BUDGET_BYTES
@@ -273,7 +274,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for peer in cluster.peers:
         peer.environment["Z4_FAULT_INJECTION"] = "true"
         peer.environment["Z4_MEMORY_BUDGET"] = str(options.memory_budget or "")
-    problems = asyncio.run(_run(cluster, options))
+    problems = asyncio.run(_run(cluster, options)) + find_job_failures(cluster.peers)
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "passed")
     if not problems:
         for peer in cluster.peers:

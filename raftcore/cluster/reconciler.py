@@ -27,6 +27,7 @@ from raftcore import (
     FIRST_SHARD,
     CreatedShard,
     Host,
+    JobGuard,
     Membership,
     MembershipError,
     NotLeader,
@@ -162,17 +163,15 @@ class Reconciler:
 
         The loop is idle unless this host is the leader of `FIRST_SHARD`.
         """
+        guard = JobGuard("placement")
         while True:
             is_done = True
             # A halted replica of the registry would look like an empty desired state.
             is_halted = any(map(self._host.is_halted, (FIRST_SHARD, *self._global_shards)))
             if self._is_leader(FIRST_SHARD) and not is_halted:
-                try:
+                with guard:
                     async with self._changing:
                         is_done = await self._reconcile_once()
-                except Exception as error:
-                    # Errors are expected when members or leaders change, and must not stop the loop.
-                    log.debug("placement_check_failed", reason=f"{type(error).__name__}: {error}")
             else:
                 # Discard the observations, which become stale while another host is in charge.
                 self._partial_shards, self._placements = PartialShards(), {}

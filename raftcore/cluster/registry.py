@@ -19,9 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
-import structlog
-
-from raftcore import FIRST_SHARD, Host, NotAccepted, NotLeader, ReadFailed, Role, ShardId
+from raftcore import FIRST_SHARD, Host, JobGuard, NotAccepted, NotLeader, ReadFailed, Role, ShardId
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.placement import (
@@ -34,8 +32,6 @@ from raftcore.cluster.placement import (
 )
 from raftcore.kv._pb import kv_pb2 as pb
 from raftcore.kv.machine import KvMachine
-
-log = structlog.get_logger()
 
 _HOST: Final = b"host/"
 _DRAIN: Final = b"drain/"
@@ -259,12 +255,10 @@ class Registry:
         The function ``own`` returns this host's current record. The function ``placements`` returns the
         observed placement of the shards.
         """
+        guard = JobGuard("registry")
         while True:
-            try:
+            with guard:
                 await self.update_records(own(), placements())
-            except Exception as error:
-                # Errors are expected when the leader changes, and must not stop the loop.
-                log.debug("registry_write_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
     async def update_records(self, own: HostRecord, placements: Mapping[ShardId, ShardPlacement]) -> None:

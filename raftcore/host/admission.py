@@ -13,6 +13,7 @@ import structlog
 from raftcore.core.errors import MembershipError, NotLeader, RaftError
 from raftcore.core.types import Member
 from raftcore.host.context import NAME_RESERVATION_US, HostContext
+from raftcore.host.jobs import JobGuard
 from raftcore.host.members import Members
 from raftcore.transport.base import HostInfo, JoinRequest, PeerRejected, Unreachable
 from raftcore.transport.grpc_transport import Reminders
@@ -37,6 +38,7 @@ class HostAdmission:
     def __init__(self, context: HostContext, members: Members) -> None:
         self._context = context
         self._members = members
+        self._guard = JobGuard("admission")
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """The asyncio task for each join request in progress, by the process ID of the joining host."""
         self._name_conflicts: set[str] = set()
@@ -71,8 +73,8 @@ class HostAdmission:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
-            # Retrieve the exception. The task may have no waiter left, and asyncio would log that.
-            task.exception()
+            with self._guard:
+                task.result()
         self._tasks = {process: other for process, other in self._tasks.items() if other is not task}
 
     async def stop(self) -> None:

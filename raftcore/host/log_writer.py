@@ -21,6 +21,7 @@ from raftcore.core.errors import DiskFull, Stalled, StorageError
 from raftcore.core.messages import Message
 from raftcore.core.ready import WriteSet
 from raftcore.core.types import NodeId, ShardId
+from raftcore.host.jobs import JobGuard
 from raftcore.host.runner import ReplicaRunner
 from raftcore.storage.log_store import RocksLogStore
 from raftcore.storage.watermark import Watermarks
@@ -282,6 +283,7 @@ class WatermarkRecorder:
         self._is_dirty = False
         self._is_failing = False
         self._stopping = asyncio.Event()
+        self._guard = JobGuard("watermark sync")
         self._syncing: asyncio.Task[None] | None = None
 
     def record(self, watermarks: Watermarks) -> None:
@@ -312,6 +314,8 @@ class WatermarkRecorder:
                 self._is_failing = False
             except OSError as error:
                 self._report(error)
+            except Exception as error:
+                self._guard.report(error)
             with suppress(TimeoutError):
                 async with asyncio.timeout(_WATERMARK_SYNC_INTERVAL_S):
                     await self._stopping.wait()

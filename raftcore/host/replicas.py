@@ -38,6 +38,7 @@ from raftcore.core.types import (
     Token,
 )
 from raftcore.host.context import FIRST_SHARD, HostContext, now
+from raftcore.host.jobs import JobGuard
 from raftcore.host.loop import HostLoop
 from raftcore.host.machine import NewShardMachine, StateMachine, TableMachine, get_apply_delay_us
 from raftcore.host.runner import ReplicaRunner
@@ -85,6 +86,7 @@ class Replicas:
         self._loop = loop
         self._snapshots = snapshots
         self._machine_factory = machine_factory
+        self._guard = JobGuard("replica changes")
         self._changes: set[asyncio.Task[None]] = set()
         loop.shards_created = self.check_created_shards
 
@@ -152,8 +154,8 @@ class Replicas:
     def _end_change(self, task: asyncio.Task[None]) -> None:
         self._changes.discard(task)
         if not task.cancelled():
-            # The caller may be gone. A fatal error has been recorded, and any other is only a rejection.
-            task.exception()
+            with self._guard:  # The caller may be gone.
+                task.result()
 
     async def _accept(self, invitation: Invitation) -> None:
         context, name = self._context, self._context.config.name

@@ -10,7 +10,6 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager
 from pathlib import Path
 
-import structlog
 from google.protobuf.message import DecodeError
 
 import raftcore as raft
@@ -19,8 +18,6 @@ from raftcore.kv.errors import BadRequest, Full, MembershipRejected, NotTheLeade
 from raftcore.kv.machine import MAX_READ_BYTES, SWEEP_LIMIT, KvMachine
 from raftcore.kv.quotas import NO_LIMIT
 from raftcore.kv.watches import Watches
-
-log = structlog.get_logger()
 
 MAX_KEY_BYTES = 1 << 10
 MAX_VALUE_BYTES = 1 << 20
@@ -133,7 +130,7 @@ class KvShard:
 
     def start(self) -> None:
         """Start the background task that removes expired keys. Call this after the host has started."""
-        self._sweeping = asyncio.create_task(self._sweep(), name=f"expiry sweep of shard {self._shard}")
+        self._sweeping = raft.start_job("key expiry", self._sweep)
 
     async def stop(self) -> None:
         """Stop the background task and close all watches. Call this before the host stops."""
@@ -298,8 +295,9 @@ class KvShard:
         """On the leader, remove expired keys and measure new quotas. Close the watches if there is none."""
         loop = asyncio.get_running_loop()
         last_contact_s = loop.time()
+        guard = raft.JobGuard("key expiry")
         while True:
-            try:
+            with guard:
                 if self._leadership[1]:
                     state = self.state()
                     now_us = self._time.now_us(state.clock_us)
@@ -310,8 +308,6 @@ class KvShard:
                     if unmeasured := [quota.prefix for quota in state.quotas if quota.cursor]:
                         await self._apply(pb.Command(set_quota=pb.SetQuota(prefix=unmeasured[0])), _SWEEP_S)
                         continue
-            except raft.RaftError as error:
-                log.debug("sweep_postponed", shard=self._shard, reason=str(error))
             if self._host.leader(self._shard) is not None:
                 last_contact_s = loop.time()
             elif loop.time() - last_contact_s > _NO_LEADER_TIMEOUT_S:

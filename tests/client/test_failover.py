@@ -147,4 +147,4 @@ async def test_client_abandons_a_hung_leader_before_the_connection_times_out(
 def test_peer_logs_contain_no_tracebacks_or_delivery_failures(cluster: LocalCluster) -> None:
     for peer in cluster.peers:
         text = Path(peer.log).read_text(errors="replace")
-        assert "Traceback" not in text and "delivery_failed" not in text, f"see {peer.log}"
+        assert "Traceback" not in text and "background_job_failed" not in text, f"see {peer.log}"

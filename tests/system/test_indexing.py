@@ -93,7 +93,7 @@ def restore(backup: Path, cluster: FaultyCluster) -> FaultyPeer:
 def stop_and_audit(peer: FaultyPeer) -> closing[Store]:
     """Stop a peer, check its log and its index, and return its task store."""
     peer.stop()
-    assert "indexing_failed" not in peer.log_text()
+    assert "background_job_failed" not in peer.log_text()
     store = Store.open(next((peer.directory / "db").glob("state-1-*")), wal=False, read_only=True)
     assert not [*audit_search_index(store)]
     return closing(store)

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.job_failures import find_job_failures
 from tests.system.support.peers import FaultyCluster
 from tests.system.support.step_jobs import SLEEP_S, Event, build_app
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -135,6 +136,7 @@ def test_stored_steps_never_run_again_and_lost_leases_store_none(tmp_path: Path)
     with FaultyCluster(tmp_path) as cluster:
         cluster.form()
         assert observe(cluster, tmp_path) == []
+        assert find_job_failures(cluster.peers) == []
 
 
 @pytest.mark.scenario

@@ -214,6 +214,10 @@ class Metrics:
             "Unix time at which the process started its last complete sample of its gauges",
             ["process"],
         )
+        self._job_failures = Counter(
+            "z4_background_job_failures_total",
+            "unexpected errors in the background jobs of this peer and its SQL process",
+        )
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
@@ -369,6 +373,10 @@ class Metrics:
     def record_sample_time(self, process: str, started_at_s: float) -> None:
         """Record that the process ``peer`` or ``sql`` completed the sample that started at a Unix time."""
         self._sampled.labels(process).set(started_at_s)
+
+    def record_job_failure(self) -> None:
+        """Count an unexpected error of a background job. See `raftcore.host.jobs`."""
+        self._job_failures.inc()
 
     def record_memory(self, process: str, uses: Mapping[str, int]) -> None:
         """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose."""

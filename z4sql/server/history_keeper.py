@@ -11,11 +11,11 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-import structlog
-
+from raftcore import JobGuard
 from z4sql.fairness.time_slices import TimeSliced
 from z4sql.server.delivery.dispatcher import Dispatcher
 from z4sql.server.diagnostics.alerts import describe_cause
+from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import require_open
 from z4sql.server.services.context import ServiceContext
 from z4sql.tasks.formats.record import State
@@ -38,7 +38,6 @@ _ROWS_PER_COMMAND: Final = 200
 _COMMIT_TIMEOUT_S: Final = 5.0
 
 _Row = tuple[str, str, Mapping[str, object]]
-_log = structlog.get_logger()
 
 
 class _Delay(NamedTuple):
@@ -63,8 +62,9 @@ class HistoryKeeper:
         """Record delays whenever this peer is the leader, until canceled."""
         context = self._context
         led_at_us, is_restart = 0, True
+        guard = JobGuard("change history", CallError)
         while True:
-            try:
+            with guard:
                 if context.forwarding.is_ready_leader:
                     if is_restart:
                         # It is only known that the cluster still worked at its last write. After a crash,
@@ -80,9 +80,6 @@ class HistoryKeeper:
                 elif context.host.leader() and not context.leadership.is_elected:
                     gap_us = context.host.contact_gap_us() or 0
                     led_at_us, is_restart = context.builder.monotonic_us() - gap_us, False
-            except Exception as error:
-                # The leader can change, and a snapshot can replace the state. No error may stop this loop.
-                _log.debug("history_not_recorded", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
     async def _lead(self) -> None:

@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from functools import partial
 from ssl import SSLError
 from typing import Any
 
@@ -14,13 +15,14 @@ import structlog
 import uvloop
 
 from h2rpc.sockets import raise_open_file_limit
-from raftcore import FORMATION_WAIT_S, HostClocks, StorageError
+from raftcore import FORMATION_WAIT_S, HostClocks, JobGuard, StorageError
 from z4sql.access.users import AccessFileError
 from z4sql.runtime.logging import configure_logging, set_log_level
 from z4sql.runtime.tuning import tune_memory
 from z4sql.server.backup.restore import describe_remedy
 from z4sql.server.config import ConfigError, Settings, unknown_variables
 from z4sql.server.peer import Peer, UnusableSettingError
+from z4sql.server.rpc.errors import CallError
 
 _log = structlog.get_logger()
 
@@ -66,7 +68,7 @@ async def _serve(
     formation_wait_s: float,
 ) -> int:
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(_on_fault)
+    loop.set_exception_handler(partial(_on_fault, JobGuard("event loop", CallError, OSError)))
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         loop.add_signal_handler(number, stopping.set)
@@ -98,7 +100,7 @@ async def _serve(
     return 1
 
 
-def _on_fault(loop: asyncio.AbstractEventLoop, fault: dict[str, Any]) -> None:
+def _on_fault(guard: JobGuard, loop: asyncio.AbstractEventLoop, fault: dict[str, Any]) -> None:
     """Log an unhandled exception, unless it comes from a TLS handshake that was already abandoned."""
     if not ("never retrieved" in fault.get("message", "") and isinstance(fault.get("exception"), SSLError)):
-        loop.default_exception_handler(fault)
+        guard.on_loop_error(loop, fault)

@@ -11,7 +11,7 @@ from typing import Final
 
 import structlog
 
-from raftcore import RaftError, StorageError, directory_bytes
+from raftcore import JobGuard, RaftError, StorageError, directory_bytes
 from raftcore.kv.machine import KvMachine
 from z4sql.runtime.memory import RELEASE_INTERVAL_S, measure_memory, release_unused_memory
 from z4sql.server.backup.record import RECORD_KEY, parse_record
@@ -47,10 +47,11 @@ class MetricsPublisher:
         the certificate do not report why.
         """
         had_state = False
+        guard = JobGuard("metrics")
         for second in count():
             started_at_s = time.time()
             has_state = self._state.store() is not None
-            try:
+            with guard:
                 if second % _DISK_INTERVAL_S == 0 or has_state > had_state:
                     await asyncio.to_thread(self._measure_disk)
                 if second % RELEASE_INTERVAL_S == 0:
@@ -64,9 +65,6 @@ class MetricsPublisher:
                 ):
                     _log.error("certificate_rejected", own=True, reason=problem)
                 self._metrics.record_sample_time("peer", started_at_s)
-            except Exception as error:
-                # The store and its directory are briefly unavailable while a snapshot replaces them.
-                _log.warning("metrics_update_failed", reason=f"{type(error).__name__}: {error}")
             had_state = has_state
             await asyncio.sleep(_POLL_S)
 

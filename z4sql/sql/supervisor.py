@@ -14,6 +14,7 @@ from typing import Any, Final
 import structlog
 
 from h2rpc.sockets import CannotListen
+from raftcore import JobGuard, start_job
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.sql.port import SqlPort
 
@@ -95,7 +96,7 @@ class SqlSupervisor:
             self._port.open()
         except CannotListen as error:
             _log.error("sql_listen_failed", reason=str(error))
-        self._task = asyncio.create_task(self._run(), name="sql supervisor")
+        self._task = start_job("SQL supervisor", self._run)
 
     async def wait_ready(self, timeout_s: float) -> int:
         """Wait until the process is ready to serve clients, and return its port.
@@ -169,8 +170,10 @@ class SqlSupervisor:
             pass_fds=options.listener_fds,
         )
         assert process.stdout is not None
+        guard = JobGuard("SQL supervisor")
         while line := await process.stdout.readline():
-            self._on_output(line)
+            with guard:
+                self._on_output(line)
         return await process.wait()
 
     def _on_output(self, line: bytes) -> None:
@@ -184,5 +187,7 @@ class SqlSupervisor:
             self._port.stop_rejecting()
             self._ready.set()
             _log.info("sql_process_ready", port=self.port)
+        elif event == "sql_job_failed":
+            JobGuard.on_failure()
         elif event == "sql_counts" and self._on_counts is not None:
             self._on_counts(message)

@@ -133,6 +133,13 @@ groups:
           summary: "{{ or $labels.pod $labels.instance }} found its state damaged and restored it from another peer"
           action: "Check the disk with `dmesg` and `smartctl`, and replace it if it is failing."
 
+      - alert: Z4BackgroundJobFailed
+        expr: increase(z4_background_job_failures_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A background job of {{ or $labels.pod $labels.instance }} failed with an unexpected error"
+          action: "Search the peer's log for background_job_failed. Unless the disk or a resource limit caused the error, report it as a bug. Restart the peer if it continues."
+
       - alert: Z4DiskSlow
         expr: histogram_quantile(0.99, sum by (job, instance, pod, le) (rate(z4_raft_log_fsync_duration_seconds_bucket[5m]))) > 0.15
         for: 10m

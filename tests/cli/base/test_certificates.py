@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import datetime
 import ssl
+from functools import partial
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
 from h2rpc.listener import ALPN
+from raftcore import JobGuard
 from tests.cli.runner import run_cli
 from tests.raftcore.transport.endpoints import heartbeat, station
 from tests.waiting import until
@@ -70,10 +72,13 @@ def test_loop_exception_handler_suppresses_only_unretrieved_tls_errors() -> None
             logged.append(context.get("exception"))
 
     loop, fault = Loop(), ValueError("a defect")
-    loop.set_exception_handler(_on_fault)
-    for problem in (ssl.SSLError("certificate has expired"), fault):
-        future = loop.create_future()
-        future.set_exception(problem)
-        del future
+    loop.set_exception_handler(partial(_on_fault, JobGuard("event loop", OSError)))
+    reset = ConnectionResetError()
+    with capture_logs() as events:
+        for problem in (ssl.SSLError("certificate has expired"), reset, fault):
+            future = loop.create_future()
+            future.set_exception(problem)
+            del future
     loop.close()
-    assert logged == [fault]
+    assert logged == [reset]
+    assert [event["exc_info"] for event in events] == [fault]

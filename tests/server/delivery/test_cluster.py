@@ -31,7 +31,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         yield formed
         for peer in formed.peers:
             log = peer.log.read_text()
-            assert "call_failed" not in log and "delivery_failed" not in log, peer.log
+            assert "call_failed" not in log and "background_job_failed" not in log, peer.log
 
 
 @pytest.fixture

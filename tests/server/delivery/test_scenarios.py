@@ -37,7 +37,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
         (only,) = cluster.peers
         yield only
         log = only.log.read_text()
-        assert "call_failed" not in log and "delivery_failed" not in log, only.log
+        assert "call_failed" not in log and "background_job_failed" not in log, only.log
 
 
 @pytest.fixture

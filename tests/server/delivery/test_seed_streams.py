@@ -34,7 +34,7 @@ def channel(tmp_path_factory: pytest.TempPathFactory) -> Iterator[grpc.Channel]:
         with grpc.insecure_channel(cluster.peers[0].service_address) as opened:
             yield opened
         log = cluster.peers[0].log.read_text()
-        assert "call_failed" not in log and "delivery_failed" not in log
+        assert "call_failed" not in log and "background_job_failed" not in log
 
 
 @pytest.fixture

@@ -21,6 +21,7 @@ import grpc
 import pymysql
 
 from raftcore.host.context import FIRST_SHARD
+from tests.job_failures import find_job_failures
 from tests.system.support.ledger import (
     MAX_RUNNING_PER_KEY,
     OCCURRENCE_US,
@@ -403,8 +404,8 @@ def judge(
         after_fault: A check that runs after the cluster has recovered from each fault. See `run`.
 
     Raises:
-        AssertionError: If an invariant is violated. The message includes the violations, the path of the
-            saved history and the `replay` command.
+        AssertionError: If an invariant is violated or a background job has failed. The message includes the
+            violations, the path of the saved history and the `replay` command.
     """
     history, end = observe(cluster, seed, faults, after_fault=after_fault)
     if is_timed:
@@ -412,6 +413,7 @@ def judge(
     else:
         disturbed = replace(history, faults=[*history.faults, Fault("unplanned elections", 0, end.ended_us)])
         found = violations(disturbed, end, replace(LIMITS, order_us=LIMITS.patience_us))
+    found = [*find_job_failures(cluster.peers), *found]
     if found:
         saved = directory / f"history-{seed}.json"
         history.save(saved, end)

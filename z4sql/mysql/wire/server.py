@@ -100,7 +100,11 @@ class WireServer:
                 log.warning("accept_failed", error=type(error).__name__, errno=error.errno)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
-            self._admit(accepted, str(address[0]), int(address[1]))
+            try:
+                self._admit(accepted, str(address[0]), int(address[1]))
+            except Exception as error:
+                accepted.close()
+                loop.call_exception_handler({"message": "cannot admit a connection", "exception": error})
 
     def _admit(self, accepted: socket.socket, address: str, port: int) -> None:
         accepted.setblocking(False)

@@ -19,7 +19,7 @@ from typing import Final
 
 import structlog
 
-from raftcore import STEP_US, ClockReading, Host, RaftError
+from raftcore import STEP_US, ClockReading, Host, JobGuard, RaftError
 from z4sql.server.cluster.peer_state import PeerState
 from z4sql.server.rpc.forwarding import Leadership
 from z4sql.tasks.commands.builder import CommandBuilder
@@ -93,14 +93,15 @@ class ClockSynchronizer:
         The loop continues after any error, because a new leader accepts no writes until it knows the cluster
         time.
         """
+        guard = JobGuard("clock")
         async with asyncio.TaskGroup() as group:
             group.create_task(self._tick_forever())
             while True:
                 await self._wake.wait()
-                try:
+                with guard:
                     await self.step()
-                except Exception:
-                    _log.exception("clock_comparison_failed")
+                    continue
+                await asyncio.sleep(TICK_S)  # A recurring error must not block the event loop.
 
     async def _tick_forever(self) -> None:
         while True:

@@ -23,7 +23,7 @@ from typing import Final, Protocol
 import structlog
 from grpc import StatusCode
 
-from raftcore import Host, RaftError, ReplicaStatus, Role, ShardId
+from raftcore import Host, JobGuard, RaftError, ReplicaStatus, Role, ShardId
 from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.registry import Registry
 from z4sql.proto import z4_pb2 as pb
@@ -219,19 +219,15 @@ class MemberReports:
 
     async def run(self) -> None:
         """Periodically check the disks, react to low space and report to the leader, until cancelled."""
+        guard = JobGuard("member reports", CallError)
         while True:
             pause_s = _POLL_S
-            try:
+            with guard:
                 space = await asyncio.to_thread(self._poll)
                 self._handle_disk_space(space)
                 await self._report(space)
                 if space.free_bytes < 2 * space.reserve_bytes:
                     pause_s = _POLL_FAST_S
-            except OSError as error:
-                _log.error("disk_check_failed", error=str(error))
-            except Exception:
-                # Membership and the local state can change at any time. No error may stop the reports.
-                _log.exception("member_report_failed")
             await asyncio.sleep(pause_s)
 
     @property

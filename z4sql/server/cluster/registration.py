@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Final, Protocol
 
-import structlog
 from google.protobuf.empty_pb2 import Empty
 
+from raftcore import JobGuard
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.peer_state import PeerState
+from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.forwarding import Forwarding
 from z4sql.server.rpc.methods import Context, LocalCall
 from z4sql.tasks.formats.model import MemberAddresses
@@ -20,8 +21,6 @@ REGISTER_PAUSE_S: Final = 0.1
 REGISTERED_POLL_S: Final = 1.0
 """Interval at which a peer checks that its published addresses are still correct, in seconds."""
 _TIMEOUT_S: Final = 2.0
-
-_log = structlog.get_logger()
 
 
 class Registrar(Protocol):
@@ -50,16 +49,15 @@ class Registration:
         The loop continues after any error, because other peers cannot reach this peer without its addresses.
         Errors are expected while there is no leader and while a snapshot replaces the state.
         """
+        guard = JobGuard("registration", CallError)
         while True:
             pause_s = REGISTER_PAUSE_S
-            try:
+            with guard:
                 reader = self._state.reader()
                 if reader is not None and reader.member(self._own.name) == self._own:
                     pause_s = REGISTERED_POLL_S
                 else:
                     await self._register()
-            except Exception as error:
-                _log.debug("registration_failed", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(pause_s)
 
     async def _register(self) -> None:

@@ -15,9 +15,10 @@ from typing import Final
 import grpc
 import structlog
 
-from raftcore import Host
+from raftcore import Host, JobGuard
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
+from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.forwarding import Forwarding, Leadership
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.versions import NEWEST, RELEASE
@@ -55,15 +56,13 @@ class Upgrade:
 
     async def run(self) -> None:
         """Poll the members and raise the cluster version when possible, until cancelled."""
+        guard = JobGuard("upgrade", CallError)
         while True:
-            try:
+            with guard:
                 if self._builder.cluster_version() < NEWEST and self._forwarding.is_ready_leader:
                     await self._poll()
                 else:
                     self.releases, self._members = {}, frozenset()
-            except Exception as error:
-                # Members and leaders can change at any time. No error may stop this loop.
-                _log.debug("cluster_version_not_raised", reason=f"{type(error).__name__}: {error}")
             await asyncio.sleep(_POLL_S)
 
     async def _poll(self) -> None:

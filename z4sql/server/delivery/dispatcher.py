@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 
 import structlog
 
-from raftcore import Entry
+from raftcore import Entry, JobGuard
 from z4sql.fairness.fair_queue import get_application
 from z4sql.server.delivery.consumers.consumer import (
     NO_SESSION,
@@ -112,6 +112,7 @@ class Dispatcher:
         self._leadership: _Leadership | None = None
         self._restart: asyncio.TimerHandle | None = None
         self._closed = False
+        self._guard = JobGuard("delivery")
 
     @property
     def consumers(self) -> list[Consumer]:
@@ -288,7 +289,7 @@ class Dispatcher:
         A bug in delivery must not stop the peer. The replicated state has everything that is needed to
         restart.
         """
-        _log.exception("delivery_failed", exc_info=error)
+        self._guard.report(error)
         self._stop_leadership(CloseReason.MOVED)
         self._restart = asyncio.get_running_loop().call_later(_RESTART_S, self._start_if_leader)
 

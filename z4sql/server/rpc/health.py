@@ -15,7 +15,7 @@ from grpc import StatusCode
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
-from raftcore import FIRST_SHARD, Host, RaftError, ReplicaStatus, ShardId
+from raftcore import FIRST_SHARD, Host, JobGuard, RaftError, ReplicaStatus, ShardId
 from raftcore.cluster.partial_shards import describe_placement
 from raftcore.cluster.registry import Registry
 from z4sql.server.rpc.errors import CallError, truncate
@@ -179,6 +179,7 @@ class Health:
         self._log_due_s = 0.0
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
+        self._guard = JobGuard("readiness")
         host.on_role_change(self._on_role_change)
 
     def mark_started(self) -> None:
@@ -194,10 +195,8 @@ class Health:
     async def run(self) -> None:
         """Update the readiness every second and after each role change, until cancelled."""
         while True:
-            try:
+            with self._guard:
                 await self.check_ready()
-            except Exception:
-                _log.exception("readiness_report_failed")
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S):
                     await self._changed.wait()
@@ -209,11 +208,11 @@ class Health:
         Returns:
             A string of the form ``STATE: REASON. REMEDY``, or an empty string if the peer is ready.
         """
-        try:
+        found = None
+        with self._guard:
             found = self._phase or await self._check_readiness()
-        except Exception as error:
+        if found is None:
             # A snapshot may be replacing the registry, which does not change the readiness.
-            _log.debug("readiness_check_failed", reason=f"{type(error).__name__}: {error}")
             found = self.state, "this peer cannot read its state"
         # The peer may have started to stop during the check.
         state, reason = self._phase or found

@@ -16,16 +16,17 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 import grpc
-import structlog
 from google.protobuf.json_format import MessageToDict
 from starlette.requests import Request
 from starlette.responses import Response
 
+from raftcore import JobGuard
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.shards import known_shards
 from z4sql.server.diagnostics.alerts import Alert, PeerHealth, check_leaderless_shards, check_peers
 from z4sql.server.rpc.auth import HISTORY, Guard
+from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.rpc.redaction import clear_disk_figures
 from z4sql.server.services.admin import Admin
@@ -39,8 +40,6 @@ _POLL_TIMEOUT_S: Final = 3.0
 _POINT_INTERVAL: Final = timedelta(minutes=1)
 _MAX_POINTS: Final = 24 * 60
 _MAX_EVENTS: Final = 200
-
-_log = structlog.get_logger()
 
 
 @dataclass(slots=True)
@@ -88,12 +87,10 @@ class ClusterHistory:
 
     async def run(self) -> None:
         """Poll the members periodically until cancelled."""
+        guard = JobGuard("cluster history", CallError)
         while True:
-            try:
+            with guard:
                 await self._poll(datetime.now(UTC))
-            except Exception as error:
-                # A snapshot may be replacing the state. No error may stop this loop.
-                _log.debug("member_poll_failed", reason=f"{type(error).__name__}: {error}")
             self._response_cache.clear()
             await asyncio.sleep(_POLL_S)
 

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftcore import require
+from raftcore import JobGuard, require
 from z4sql.patterns import WILDCARD, matches_pattern
 from z4sql.server.delivery.consumers.consumer import Consumer
 from z4sql.server.delivery.context import DeliveryContext, decode_namespace
@@ -235,12 +235,14 @@ class Sessions:
     async def _sweep(self) -> None:
         """Delete the inherited sessions of unary callers that do not call again, once their leases end."""
         waiting, swept_index = self._inherited, 0
+        guard = JobGuard("session sweep")
         while waiting:
             await asyncio.sleep(_SWEEP_S)
-            if swept_index == (swept_index := self._context.state.applied_index()):
-                continue
-            for _ in range(min(len(waiting), _SESSIONS_PER_SWEEP)):
-                name, scope, session = entry = waiting.popleft()
-                if self._sessions.get(name, {}).get(scope) is session:
-                    self._expire(*entry)
-                    waiting.append(entry)
+            with guard:
+                if swept_index == (swept_index := self._context.state.applied_index()):
+                    continue
+                for _ in range(min(len(waiting), _SESSIONS_PER_SWEEP)):
+                    name, scope, session = entry = waiting.popleft()
+                    if self._sessions.get(name, {}).get(scope) is session:
+                        self._expire(*entry)
+                        waiting.append(entry)

@@ -68,6 +68,7 @@ nav:
           - how-to/run-celery-on-z4.md
           - how-to/use-django-or-flask.md
           - how-to/connect-from-python.md
+          - how-to/write-tasks-over-grpc.md
           - how-to/use-other-languages.md
           - how-to/use-the-key-value-store.md
       - Control how tasks run:

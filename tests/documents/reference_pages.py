@@ -36,9 +36,11 @@ from google.protobuf.descriptor_pb2 import (
     FieldDescriptorProto,
     FileDescriptorProto,
     FileDescriptorSet,
+    MethodDescriptorProto,
 )
 
 MARKER = "<!-- `make reference` generates the rest of this page from the code. Do not edit it. -->"
+_COMPATIBILITY_MARK = "For compatibility. "
 _RESENDING = {
     Idempotency.READ_ONLY: "yes (read-only)",
     Idempotency.IDEMPOTENT: "yes (idempotent)",
@@ -150,23 +152,37 @@ def _render_rpcs() -> Iterator[str]:
         tuple(location.path): _escape(f"{location.leading_comments} {location.trailing_comments}")
         for location in file.source_code_info.location
     }
+    for_compatibility: list[str] = []
     for number, service in enumerate(file.service):
         path = (file.SERVICE_FIELD_NUMBER, number)
         yield f"## {service.name} service"
         yield comments[path]
         for index, method in enumerate(service.method):
-            declaration = Rpc(f"/{file.package}.{service.name}/{method.name}").declaration
-            yield f"### {service.name}/{method.name}"
-            yield comments[(*path, service.METHOD_FIELD_NUMBER, index)]
-            row = (
-                "stream of " * method.client_streaming + _link_type(method.input_type),
-                "stream of " * method.server_streaming + _link_type(method.output_type),
-                f"`{declaration.role}`" if declaration.role else "none",
-                _RESENDING[declaration.idempotency],
-            )
-            yield _render_table(("Request", "Response", "Required role", "Safe to resend"), [row])
+            name = f"{service.name}/{method.name}"
+            comment = comments[(*path, service.METHOD_FIELD_NUMBER, index)]
+            section = _render_method(name, method, comment.removeprefix(_COMPATIBILITY_MARK))
+            if comment.startswith(_COMPATIBILITY_MARK):
+                for_compatibility += section
+            else:
+                yield from section
+    yield "## RPCs for compatibility"
+    yield "These RPCs serve clients of the original Go API. A new client needs none of them."
+    yield from for_compatibility
     yield "## Messages"
     yield from _render_types(file, "", (), comments)
+
+
+def _render_method(name: str, method: MethodDescriptorProto, comment: str) -> Iterator[str]:
+    declaration = Rpc(f"/z4.{name}").declaration
+    yield f"### {name}"
+    yield comment
+    row = (
+        "stream of " * method.client_streaming + _link_type(method.input_type),
+        "stream of " * method.server_streaming + _link_type(method.output_type),
+        f"`{declaration.role}`" if declaration.role else "none",
+        _RESENDING[declaration.idempotency],
+    )
+    yield _render_table(("Request", "Response", "Required role", "Safe to resend"), [row])
 
 
 def _render_types(

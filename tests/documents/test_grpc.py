@@ -1,0 +1,164 @@
+"""Runs the guide to the gRPC API with grpcurl, protoc and the generated stubs."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pymysql
+import pytest
+
+from tests.documents.pages import DOCS, ROOT, Page
+from tests.documents.sql_examples import try_execute
+from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.access.certificates import create_certificates
+from z4sql.access.users import new_token, token_hash
+from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+
+pytestmark = pytest.mark.system
+
+GUIDE = Page(DOCS / "how-to/write-tasks-over-grpc.md")
+# A block that is added to the guide fails here until a test runs it.
+GRPCURL, PROTOC, CONNECT, CREATE, BATCH, CHANGE, FIND, AUTHENTICATE = (block.code for block in GUIDE.blocks)
+ADDRESS = "localhost:6355"
+PATH = f"{Path(sys.executable).parent}:{ROOT / '.tools'}:{os.environ['PATH']}"
+TOKEN = new_token()
+
+CHECK_RESPONSES = """
+def fail(method, request):
+    try:
+        write(method, request)
+    except grpc.RpcError as error:
+        return error.code().name
+
+def duplicate(**fields):
+    return z4_pb2.CreateTaskRequest(
+        namespace=task.namespace, unique_key=task.unique_key, deliver_at=tomorrow, payload=b"new", **fields
+    )
+
+def read_payload():
+    return stubs[0].GetTask(z4_pb2.GetTaskRequest(namespace=task.namespace, task_id=task.id)).payload
+
+existing = z4_pb2.Task(id=task.id, namespace=task.namespace, unique_key=task.unique_key)
+assert task.state == "scheduled"
+assert write("CreateTask", welcome).task == existing
+assert fail("CreateTask", duplicate(request_id=welcome.request_id)) == "ALREADY_EXISTS"
+assert fail("CreateTask", duplicate(on_existing="refuse")) == "ALREADY_EXISTS"
+assert write("CreateTask", duplicate()).task == existing
+assert read_payload() == welcome.payload
+assert write("CreateTask", duplicate(on_existing="replace")).task == existing
+assert read_payload() == b"new"
+
+new = {"namespace": task.namespace, "request_id": "own"}
+batch = z4_pb2.CreateTasksRequest(tasks=[duplicate(), {"namespace": ""}, new], with_etags=True)
+skipped, invalid, created = write("CreateTasks", batch).results
+assert (skipped.task_id, skipped.etag, invalid.reason) == (task.id, "", "INVALID_FIELD") and created.etag
+assert write("CreateTasks", z4_pb2.CreateTasksRequest(tasks=[new])).results[0].task_id == created.task_id
+
+unknown = z4_pb2.ChangeTaskRequest(namespace=task.namespace, unique_key="unknown", cancel={})
+assert fail("ChangeTask", unknown) == "NOT_FOUND"
+"""
+
+needs_grpcurl = pytest.mark.skipif(not shutil.which("grpcurl", path=PATH), reason="grpcurl is not installed")
+
+
+def run(directory: Path, interpreter: str, code: str) -> str:
+    """Run `code` with bash or Python, and return its output."""
+    done = subprocess.run(
+        [interpreter, "-c", code],
+        cwd=directory,
+        env={"PATH": PATH, "Z4_TOKEN": TOKEN},
+        capture_output=True,
+        text=True,
+        timeout=HANG_TIMEOUT_S,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return a directory that contains the generated stubs."""
+    directory = tmp_path_factory.mktemp("stubs")
+    (directory / "proto").symlink_to(ROOT / "proto")
+    run(directory, "bash", PROTOC)
+    return directory
+
+
+@pytest.fixture(scope="module")
+def peers(directory: Path) -> Iterator[list[PeerProcess]]:
+    """Provide a leader and a follower."""
+    with LocalCluster(directory / "plain", free_ports(2)) as cluster:
+        cluster.form()
+        yield cluster.peers
+
+
+@pytest.fixture(scope="module")
+def secured_peer(directory: Path) -> Iterator[PeerProcess]:
+    create_certificates(directory, ["peer1"], ["127.0.0.1"])
+    access = directory / "access.toml"
+    access.write_text(
+        f'peer_token = "{new_token()}"\n[users.mailer]\nroles = ["produce"]\n'
+        f'namespaces = ["welcome_emails"]\ntokens = ["{token_hash(TOKEN).hex()}"]\n'
+    )
+    access.chmod(0o600)
+    with LocalCluster(directory / "secured", free_ports(1), sql=False) as cluster:
+        (peer,) = cluster.peers
+        peer.environment |= {
+            "Z4_ACCESS_FILE": str(access),
+            "Z4_TLS_CA_FILE": str(directory / "ca.crt"),
+            "Z4_TLS_CERT_FILE": str(directory / "peer1.crt"),
+            "Z4_TLS_KEY_FILE": str(directory / "peer1.key"),
+        }
+        peer.start()
+        cluster.wait_ready()
+        yield peer
+
+
+@needs_grpcurl
+def test_grpcurl_creates_a_task(directory: Path, peers: list[PeerProcess]) -> None:
+    output = run(directory, "bash", GRPCURL.replace(ADDRESS, peers[0].service_address))
+    assert json.loads(output)["task"]["state"] == "scheduled"
+
+
+@needs_grpcurl
+def test_grpcurl_sends_a_token(directory: Path, secured_peer: PeerProcess) -> None:
+    (options,) = (span for span in GUIDE.spans if span.startswith("-cacert"))
+    command = GRPCURL.replace(ADDRESS, secured_peer.service_address).replace("-plaintext", options)
+    assert json.loads(run(directory, "bash", command))["task"]["state"] == "scheduled"
+
+
+def test_stubs_write_through_a_follower_when_the_first_address_is_down(
+    directory: Path, peers: list[PeerProcess]
+) -> None:
+    follower, (unused,) = peers[1], free_ports(1)
+    connect = CONNECT.replace(ADDRESS, f'127.0.0.1:{unused.service}", "{follower.service_address}')
+    moved_to = run(directory, "python", connect + CREATE + BATCH + CHANGE + "print(later)")
+    with (
+        pymysql.connect(host="127.0.0.1", port=follower.ports.sql, user="root", database="z4") as connection,
+        connection.cursor() as cursor,
+    ):
+        cursor.execute("SET SESSION z4_consistency = 'linearizable'")
+        wait_for(lambda: try_execute(cursor, FIND), "the SQL replica")
+        ((key, state, deliver_at),) = cursor.fetchall()
+        assert (key, state, f"{deliver_at}+00:00\n") == ("welcome-ada", "scheduled", moved_to)
+        cursor.execute("SELECT unique_key, state FROM all_tasks WHERE unique_key > 'welcome-b'")
+        assert dict(cursor.fetchall()) == {"welcome-cy": "canceled", "welcome-di": "scheduled"}
+
+
+def test_retries_and_existing_keys_get_the_documented_responses(
+    directory: Path, peers: list[PeerProcess]
+) -> None:
+    connect = CONNECT.replace(ADDRESS, peers[0].service_address)
+    run(directory, "python", connect + CREATE.replace("welcome_emails", "duplicates") + CHECK_RESPONSES)
+
+
+def test_stubs_send_a_token(directory: Path, secured_peer: PeerProcess) -> None:
+    connect = CONNECT.replace(ADDRESS, secured_peer.service_address)
+    run(directory, "python", connect + AUTHENTICATE + CREATE + BATCH + CHANGE)

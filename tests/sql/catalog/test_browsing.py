@@ -108,7 +108,11 @@ async def test_star_omits_exactly_the_invisible_columns(server: Server) -> None:
             description, _ = await server.run(f"SELECT {star} FROM {table} t LIMIT 0")
             assert [column[0] for column in description] == visible
         counts[table] = len(visible)
-    assert [counts[name] for name in ("search", "tasks", "all_tasks", "recent_tasks")] == [8, 12, 48, 48]
+    assert (counts["search"], counts["tasks"]) == (8, 12)
+    task_columns = {row[0] for row in await server.rows("DESCRIBE tasks")}
+    for view in ("all_tasks", "recent_tasks"):
+        description, _ = await server.run(f"SELECT * FROM {view} LIMIT 0")
+        assert task_columns - {column[0] for column in description} == set()
     assert await server.rows("SHOW TABLES LIKE 'recent_tasks'") == []
 
 

@@ -18,6 +18,7 @@ TIME                            int64, microseconds, may exceed a day or be nega
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from enum import Enum, auto
@@ -182,6 +183,12 @@ class TableDefinition:
     is_public: bool = False
     has_row_limit: bool = False
     """Whether the reader limits the rows, after applying the grants and the filter on `grant_column`."""
+
+    def __post_init__(self) -> None:
+        names = Counter(column.name.lower() for column in (*self.columns, *self.computed, *self.unlisted))
+        for name, count in names.items():
+            if count > 1:
+                raise ValueError(f"table {self.name} has {count} columns named {name}; rename or remove one")
 
     def is_invisible(self, column: ColumnDefinition) -> bool:
         """Return whether ``SELECT *`` omits a column that the catalog lists."""

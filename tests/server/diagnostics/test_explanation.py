@@ -177,7 +177,7 @@ def test_last_error_names_only_the_worker_and_the_place_of_the_last_attempt() ->
     traceback = '  File "/srv/shop/mail.py", line 9, in send\n    connect()\n'
     assert describe(fail(FAILURE) | {"attempts": 3, "traceback": traceback}).splitlines() == [
         "The task will be retried at 2022-04-16T13:00:00Z (in 3 h), after 3 attempts.",
-        "Last error, at 2022-04-16T09:59:00Z on b:2/v2, in send of mail.py: OSError: down",
+        "Last error, at 2022-04-16T09:59:00Z on b:2/v2, in send() of mail.py: OSError: down",
     ]
 
 

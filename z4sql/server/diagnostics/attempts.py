@@ -115,7 +115,8 @@ def explain_error(task: Task) -> str:
     subject = "Last error" if len(task.failures) == 1 else "Last error (earlier ones are in task_failures)"
     where = f" on {failure.last_worker}" if failure.last_worker else ""
     if call := find_last_call(task.traceback):
-        where += f", in {call.function} of {call.path.rpartition('/')[2]}"
+        function = f"{call.function}()" if call.function.isidentifier() else call.function
+        where += f", in {function} of {call.path.rpartition('/')[2]}"
     return f"{subject}, at {format_time(failure.last_at)}{where}: {error}"
 
 

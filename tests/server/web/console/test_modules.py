@@ -55,6 +55,19 @@ def run_script(module_dir: Path, module: str, script: str, provided: object) -> 
     return json.loads(done.stdout)
 
 
+def test_time_range_omits_its_dates_only_when_both_are_today(module_dir: Path) -> None:
+    script = """
+        const now = Date.parse(given);
+        Date.now = () => now;
+        return [1, 24, -24].map((hours) => module.formatTimeRange(now, now + hours * 3_600_000));
+    """
+    assert run_script(module_dir, "times.js", script, NOW) == [
+        "08:30:00 to 09:30:00",
+        "2026-12-24 08:30:00 to 2026-12-25 08:30:00",
+        "2026-12-24 08:30:00 to 2026-12-23 08:30:00",
+    ]
+
+
 TIMES = {
     "+2h": "2026-12-24T10:30:00Z",
     "-4h": "2026-12-24T04:30:00Z",

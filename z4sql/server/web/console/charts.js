@@ -2,7 +2,7 @@
 
 import { svgElement, h } from "./dom.js";
 import { displayed } from "./patch.js";
-import { formatTime, formatCount, formatDay, formatHour, formatDuration } from "./times.js";
+import { formatTime, formatTimeRange, formatCount, formatDay, formatHour, formatDuration } from "./times.js";
 
 const MIN_DRAG_PX = 4,
   MONTH_S = 2_592_000;
@@ -182,7 +182,7 @@ export function timeline(marks, from, to) {
       height: 64,
       viewBox: `0 0 ${width} 64`,
       role: "img",
-      "aria-label": `Timeline of ${marks.length} events from ${formatHour(from)} to ${formatHour(to)}`,
+      "aria-label": `Timeline of ${marks.length} events from ${formatTimeRange(from, to)}`,
     },
     hatchPattern(),
     svgElement("line", { x1: 4, x2: width - 4, y1: middle, y2: middle, class: "grid" }),

@@ -20,8 +20,8 @@ const failureRate = (rate, filters) =>
 /** @type {Record<string, [string, string, string, (value, filters) => unknown]>} */
 const COLUMNS = {
   tasks: ["Tasks", "", "COUNT(*)", countCell],
-  waiting: ["Waiting", "optional", "SUM(state = 'scheduled' AND attempts = 0)", countLink("scheduled")],
-  running: ["Running", "optional", "SUM(state = 'leased')", countLink("leased")],
+  waiting: ["Scheduled", "optional", "SUM(state = 'scheduled' AND attempts = 0)", countLink("scheduled")],
+  running: ["Leased", "optional", "SUM(state = 'leased')", countLink("leased")],
   done: ["Done", "optional", "SUM(state = 'done')", countLink("done")],
   failing: ["Failing", "optional", "SUM(state = 'scheduled' AND attempts > 0)", countLink("failing", "warn")],
   dead: ["Dead", "optional", "SUM(state = 'dead')", countLink("dead", "bad")],

@@ -119,8 +119,8 @@ export async function namespaceListView({ query }) {
           ? table(
               [
                 "Name",
-                ["Waiting", "num"],
-                ["Running", "num optional"],
+                ["Scheduled", "num"],
+                ["Leased", "num optional"],
                 ["Done", "num optional"],
                 ["Dead", "num"],
                 ["Consumers", "num optional"],
@@ -314,12 +314,12 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
   };
   return panel(
     ["Groups and limit keys", sqlLink(lanes.sql, "quiet")],
-    describeShown(lanes, "sorted by waiting tasks"),
+    describeShown(lanes, "sorted by scheduled tasks"),
     table(
       [
         "Name",
-        ["Running", "num"],
-        ["Waiting", "num"],
+        ["Leased", "num"],
+        ["Scheduled", "num"],
         ["Limit", "optional"],
         ...(hasRole("operate") ? ["Actions"] : []),
       ],
@@ -502,8 +502,8 @@ export async function namespaceView({ names: [name] }, context) {
       h(
         "dl",
         { class: "panel stats" },
-        statistic("Waiting", counts?.tasks_scheduled, "scheduled"),
-        statistic("Running", counts?.tasks_leased, "leased"),
+        statistic("Waiting (scheduled)", counts?.tasks_scheduled, "scheduled"),
+        statistic("Running (leased)", counts?.tasks_leased, "leased"),
         statistic("Done", counts?.tasks_done, "done"),
         statistic("Dead", counts?.tasks_dead, "dead"),
         statistic("Canceled", counts?.tasks_canceled, "canceled"),

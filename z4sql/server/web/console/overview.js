@@ -177,7 +177,7 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
           data.overdue > 0 && oldest > OVERDUE_MS,
         ),
         statistic(
-          "Running now",
+          "Running (leased)",
           formatCount(data.running),
           data.consumers === null ? "consumer count unknown" : plural(data.consumers, "consumer"),
           { state: "leased", from: "-7d", to: "+7d" },
@@ -267,8 +267,8 @@ export async function overviewView(_at, { session, hasRole, runAction }) {
             [
               ["Name", "wide"],
               ["Activity", "optional"],
-              ["Waiting", "num"],
-              ["Running", "num optional"],
+              ["Scheduled", "num"],
+              ["Leased", "num optional"],
               ["Dead", "num"],
               ["Overdue by", "num optional"],
               ["Consumers", "num optional"],

@@ -40,6 +40,7 @@ import {
 import {
   formatRelative,
   formatTime,
+  formatTimeRange,
   formatCount,
   toSqlTimestamp,
   formatDateTime,
@@ -555,7 +556,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
           h(
             "div",
             { class: "pager" },
-            `${more && parts.length > 1 ? "First " : ""}${plural(results.length, "task")}, ${formatTime(parseTimestamp(results[0].deliver_at))} to ${formatTime(parseTimestamp(last.deliver_at))}`,
+            `${more && parts.length > 1 ? "First " : ""}${plural(results.length, "task")}, ${formatTimeRange(parseTimestamp(results[0].deliver_at), parseTimestamp(last.deliver_at))}`,
             !isExhaustive && ", from the tasks due closest to now",
             list.stopped && `, in ${formatCount(searchedCount)} of ${plural(names.length, "namespace")}`,
             h("span", { class: "grow" }),

@@ -16,11 +16,14 @@ export const toSqlTimestamp = (ms) => new Date(ms).toISOString().replace("T", " 
 const toZonedIso = (ms, useLocal = local) =>
   new Date(ms - (useLocal ? new Date(ms).getTimezoneOffset() * 60_000 : 0)).toISOString();
 export const formatDateTime = (ms) => toZonedIso(ms).slice(0, 19).replace("T", " ");
+const isToday = (ms) => toZonedIso(ms).slice(0, 10) === toZonedIso(Date.now()).slice(0, 10);
 // Format a timestamp, omitting the date if it is today.
-export const formatTime = (ms) =>
-  toZonedIso(ms).slice(0, 10) === toZonedIso(Date.now()).slice(0, 10)
-    ? toZonedIso(ms).slice(11, 19)
-    : formatDateTime(ms);
+export const formatTime = (ms) => (isToday(ms) ? toZonedIso(ms).slice(11, 19) : formatDateTime(ms));
+// Format a range of timestamps, omitting the dates only if both are today.
+export const formatTimeRange = (from_ms, to_ms) => {
+  const format = isToday(from_ms) && isToday(to_ms) ? formatTime : formatDateTime;
+  return `${format(from_ms)} to ${format(to_ms)}`;
+};
 export const formatHour = (ms) => toZonedIso(ms).slice(11, 16);
 // Format a date, omitting the year if it is the current one.
 export const formatDay = (ms) => toZonedIso(ms).slice(0, 10).replace(toZonedIso(Date.now()).slice(0, 5), "");

@@ -11,6 +11,7 @@ import pytest
 
 from tests.cli.base.sample_task import HOUR, NOW, TASK
 from tests.server.diagnostics.brevity import MAX_LINES, check_brevity
+from tests.server.diagnostics.listed_history import ListedHistory
 from z4sql.client import ConnectedConsumer, Failure, Namespace, TaskEvent
 from z4sql.proto.failures import CELERY_STARTED
 from z4sql.server.diagnostics.evidence import Evidence, OpenLease, SameCause
@@ -55,7 +56,8 @@ def fail(*failures: Failure) -> dict[str, Any]:
 
 def describe(changes: dict[str, Any], namespace: Namespace = NAMESPACE, **circumstances: Any) -> str:
     """Return an explanation without the sentence that has only the creation time."""
-    lines, remedy = explain(Situation(replace(TASK, **changes), namespace, NOW, **circumstances))
+    history = ListedHistory(circumstances.pop("history", ()))
+    lines, remedy = explain(Situation(replace(TASK, **changes), namespace, NOW, history, **circumstances))
     text = check_brevity("\n".join([*lines, remedy]).strip())
     created = f"\nIt was created at {changes.get('created_at', TASK.created_at):%FT%T}Z"
     assert created in text
@@ -83,7 +85,7 @@ def test_missing_task_has_no_guess_that_its_history_contradicts(
         Change("emails", NOW + hours * HOUR, kind, None, tasks=200, detail={"states": {"dead": 200}}),
     ]
     history.sort(key=lambda row: row.at)
-    text = "\n".join(explain_missing(TASK.id, NOW, NAMESPACE, history, NOW + 99 * HOUR))
+    text = "\n".join(explain_missing(TASK.id, NOW, NAMESPACE, ListedHistory(history), NOW + 99 * HOUR))
     assert ("may have" in text) == is_possible
     assert "It was canceled" in text and "Check the" not in text
 
@@ -269,6 +271,6 @@ def test_explanation_has_at_most_seven_lines_when_every_topic_has_something_to_s
     evidence = Evidence(same_cause=SameCause(9, NOW, is_complete=False), blocker=other, parent=other)
     for state, namespace in product(states, (NAMESPACE, PAUSED)):
         task = replace(TASK, **fail(FAILURE, TIMEOUT) | origin | {"attempts": 3} | state)
-        explanation = explain(Situation(task, namespace, NOW, [], history, evidence))
+        explanation = explain(Situation(task, namespace, NOW, ListedHistory(history), [], evidence))
         for lines, remedy in (explanation, explanation.warn_of_missing_leader(is_cause=True)):
             assert len(lines) + bool(remedy) <= MAX_LINES and task.last_error in str(lines)

@@ -15,7 +15,6 @@ from z4sql.access.users import EVERYTHING
 from z4sql.server.services.explanations import Explainer
 from z4sql.server.services.live_tables import LiveRows
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
-from z4sql.tasks.formats.keys import SUFFIX_BYTES
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
@@ -86,10 +85,3 @@ async def test_peer_consults_the_leader_when_it_may_be_out_of_date(
 async def test_explanation_warns_when_the_leader_has_just_failed(follower: Follower) -> None:
     follower.consumers = None
     assert "cannot reach a leader" in await follower.explain(follower.applied_index())
-
-
-async def test_history_omits_the_changes_of_other_tasks(follower: Follower) -> None:
-    await follower.catch_up(None)
-    suffix, history = id_key("a", follower.ids[1])[-SUFFIX_BYTES:], follower.reader().history()
-    assert len(list(history.read("a"))) == 3
-    assert [change.row.ids[:] for change in history.read("a", {suffix})] == [[suffix]]

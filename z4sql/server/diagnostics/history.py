@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.server.diagnostics.attempts import describe_snooze, find_latest_event, is_sleep
 from z4sql.server.diagnostics.wording import format_count, format_time, to_line
+from z4sql.tasks.formats.events import MAX_EVENTS
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.times import format_duration, to_datetime
 
@@ -66,6 +67,25 @@ class Change(NamedTuple):
         return f"at {format_time(self.at)}{self.describe_author()}"
 
 
+class History(Protocol):
+    """The changes that may concern one task.
+
+    A busy namespace has a thousand rows of each kind, so each rule requests only those that it can cite.
+    """
+
+    def read_since_creation(self, *kinds: str) -> list[Change]:
+        """Return the changes that may have affected the task since it was created, oldest first."""
+
+    def read_at(self, at: datetime, kind: str) -> Iterator[Change]:
+        """Yield the changes that were in progress at a time and may have affected the task."""
+
+    def read_around(self, start: datetime, end: datetime, *kinds: str) -> list[Change]:
+        """Return at least the rows of a period and two of each kind on either side, oldest first."""
+
+    def read_newest_first(self, *kinds: str) -> Iterator[Change]:
+        """Yield the rows of kinds that concern the whole namespace."""
+
+
 class Period(NamedTuple):
     """A period in which a task was not running, with a sentence about its cause if that is known."""
 
@@ -82,19 +102,20 @@ def _classify_reason(event: TaskEvent) -> ReasonKind:
     return classify(ReasonKind, event.reason or event.detail, event.cause)
 
 
-def list_changes(task: Task, history: Sequence[Change]) -> list[Change]:
+def list_changes(task: Task, history: History) -> list[Change]:
     """Return the cancellations of a task and the changes that users have requested, oldest first."""
-    found = {change.at: change for change in history if change.kind in _VERBS and change.lists(task.id)}
+    # Each change after the creation adds an event, but a task retains only its latest events.
+    kinds = list(_VERBS) if len(task.events) >= MAX_EVENTS else ["schedule_run"]
+    found = {row.at: row for row in history.read_since_creation(*kinds) if row.lists(task.id)}
     for event in task.events:
         is_routine = _classify_reason(event) in (*AUTOMATIC_KINDS, ReasonKind.REPLACED)
         if event.kind == "canceled" or (event.kind in _VERBS and not is_routine):
             # A row has the address and the whole reason, but it may have been evicted.
             rows = (
                 row
-                for row in history
-                if (row.kind, row.user or "") == (event.kind, event.user)
-                and (row.reason or "").startswith(event.reason)
-                and row.at <= event.at <= row.last_at
+                for row in history.read_at(event.at, event.kind)
+                if row.lists(task.id)
+                or ((row.user or "") == event.user and (row.reason or "").startswith(event.reason))
             )
             own = Change(None, event.at, event.kind, event.user, reason=event.reason)
             row = own if is_routine else next(rows, own)
@@ -102,11 +123,10 @@ def list_changes(task: Task, history: Sequence[Change]) -> list[Change]:
     return [found[at] for at in sorted(found)]
 
 
-def find_replacement(task: Task, history: Sequence[Change]) -> Change | None:
+def find_replacement(task: Task, history: History) -> Change | None:
     """Return the row for the creates that replaced a task, or a substitute if only an event remains."""
-    for row in history:
-        if row.kind == "replaced" and row.task_id == task.id:
-            return row
+    for row in history.read_since_creation("replaced"):
+        return row
     for event in reversed(task.events):
         if event.kind == "updated" and _classify_reason(event) is ReasonKind.REPLACED:
             return Change(None, event.at, "replaced", None)
@@ -119,13 +139,13 @@ def is_superseded(task: Task) -> bool:
     return task.state == "canceled" and last is not None and last.cause == ReasonKind.REPLACED
 
 
-def find_former_setting(history: Sequence[Change], name: str, at: datetime) -> Any:
+def find_former_setting(history: History, name: str, at: datetime, now: datetime) -> Any:
     """Return the value that a setting had at the time `at`, or None if it has not changed since."""
-    rows = (row for row in history if row.kind == "settings_changed" and row.at > at and name in row.detail)
-    return next((row.detail[name]["old"] for row in rows), None)
+    rows = history.read_around(at, now, "settings_changed")
+    return next((row.detail[name]["old"] for row in rows if row.at > at and name in row.detail), None)
 
 
-def explain_changes(task: Task, history: Sequence[Change]) -> str:
+def explain_changes(task: Task, history: History) -> str:
     """Return the line about the latest change of a task, and about later creates with its unique key."""
     changes = list_changes(task, history)
     if task.state == "canceled" and changes and changes[-1].kind == "canceled":
@@ -143,7 +163,7 @@ def explain_changes(task: Task, history: Sequence[Change]) -> str:
                 f"Its due time has moved by {format_duration(task.deliver_at - first_at)}, "
                 f"from {format_time(first_at)} to {format_time(task.deliver_at)}."
             )
-    return to_line(*sentences, *_explain_skipped(task.id, history))
+    return to_line(*sentences, *_explain_skipped(history))
 
 
 def _describe_change(change: Change) -> str:
@@ -153,9 +173,9 @@ def _describe_change(change: Change) -> str:
     return f"It was {_VERBS[change.kind]} {change.describe()}{others}.{moved}"
 
 
-def _explain_skipped(task_id: str, history: Sequence[Change]) -> Iterator[str]:
-    for row in history:
-        if row.kind == "skipped" and row.task_id == task_id and row.tasks:
+def _explain_skipped(history: History) -> Iterator[str]:
+    for row in history.read_since_creation("skipped"):
+        if row.tasks:
             text = (
                 f"{format_count(row.tasks, 'later create')} with its unique key "
                 f"{'was' if row.tasks == 1 else 'were'} skipped, most recently at {format_time(row.last_at)}."
@@ -165,29 +185,29 @@ def _explain_skipped(task_id: str, history: Sequence[Change]) -> Iterator[str]:
             yield text
 
 
-def explain_pause(history: Sequence[Change]) -> str:
+def explain_pause(history: History) -> str:
     """Return the line that names the author of the current pause."""
     return next(
-        (f"The namespace was paused {row.describe()}." for row in history[::-1] if row.kind == "paused"), ""
+        (f"The namespace was paused {row.describe()}." for row in history.read_newest_first("paused")), ""
     )
 
 
-def explain_limit(task: Task, history: Sequence[Change]) -> str:
+def explain_limit(task: Task, history: History) -> str:
     """Return a sentence about the latest change of the limits that block a task at present."""
     if task.blocker_kind not in ("limit_key", "namespace"):
         return ""
     key = task.limit_key if task.blocker_kind == "limit_key" else ""
-    for row in reversed(history):
+    for row in history.read_newest_first("limit_changed", "namespace_deleted"):
         if row.kind == "namespace_deleted":
             break
         own = row.detail.get("limit_key", "")
-        for name in row.detail if row.kind == "limit_changed" else ():
+        for name in row.detail:
             if name != "limit_key" and (own == key if own else name.endswith("_per_key") == bool(key)):
                 return f"The setting {name} was changed {row.describe()}."
     return ""
 
 
-def find_delay(task: Task, history: Sequence[Change], now: datetime) -> Period | None:
+def find_delay(task: Task, history: History, now: datetime) -> Period | None:
     """Return the period from a task's due time until its last run started, unless that was short.
 
     For a task that has not started, the period ends now or when it finished. Sleeps are no delay.
@@ -212,7 +232,7 @@ def find_delay(task: Task, history: Sequence[Change], now: datetime) -> Period |
     return Period(start, end) if end - start >= _MIN_DELAY else None
 
 
-def explain_delay(task: Task, history: Sequence[Change], now: datetime) -> str:
+def explain_delay(task: Task, history: History, now: datetime) -> str:
     """Return the line about the recorded cause that covers most of a task's delay."""
     if (delay := find_delay(task, history, now)) is None:
         return ""
@@ -220,7 +240,7 @@ def explain_delay(task: Task, history: Sequence[Change], now: datetime) -> str:
     def measure_overlap(period: Period) -> timedelta:
         return min(period.end, delay.end) - max(period.start, delay.start)
 
-    periods = [*_list_stoppages(history, now), *_list_own_waits(task)]
+    periods = [*_list_stoppages(history, delay, now), *_list_own_waits(task)]
     if task.state == "scheduled":  # The conclusion has the current cause.
         periods = [period for period in periods if period.end < now]
     longest = max(periods, key=measure_overlap, default=None)
@@ -229,23 +249,22 @@ def explain_delay(task: Task, history: Sequence[Change], now: datetime) -> str:
     return ""
 
 
-def _list_stoppages(history: Sequence[Change], now: datetime) -> Iterator[Period]:
-    """Yield the backlogs, the outages, and the pauses that have ended."""
-    for row, after in _pair(history, "paused", "resumed", "namespace_deleted"):
+def _list_stoppages(history: History, delay: Period, now: datetime) -> Iterator[Period]:
+    """Yield the backlogs, the outages, and the pauses that have ended, if they may overlap `delay`."""
+    for row, after in _pair(history, delay, "paused", "resumed", "namespace_deleted"):
         if (end := min(filter(None, (row.get_time("until"), after and after.at)), default=now)) < now:
             yield Period(row.at, end, f"The namespace was paused {row.describe()}, until {format_time(end)}.")
-    for row, after in _pair(history, "overdue", "caught_up", "namespace_deleted"):
+    for row, after in _pair(history, delay, "overdue", "caught_up", "namespace_deleted"):
         # A new cause is recorded some time after it starts, but it ends the previous period when it starts.
         start, end = row.get_time("since") or row.at, (after.get_time("since") or after.at) if after else now
         # The cause can end well before the namespace has caught up, so the sentence omits the end.
         cause = f"For a time after {format_time(start)}, the namespace had {row.detail['cause']}."
         yield Period(start, end, cause)
-    for row in history:
-        if row.kind == "outage":
-            start = row.get_time("since") or row.at
-            cause = "was down or had no leader for up to" if row.detail["is_restart"] else "had no leader for"
-            length = format_duration(row.at - start)
-            yield Period(start, row.at, f"The cluster {cause} {length}, until {format_time(row.at)}.")
+    for row in history.read_around(delay.start, delay.end, "outage"):
+        start = row.get_time("since") or row.at
+        cause = "was down or had no leader for up to" if row.detail["is_restart"] else "had no leader for"
+        length = format_duration(row.at - start)
+        yield Period(start, row.at, f"The cluster {cause} {length}, until {format_time(row.at)}.")
 
 
 def _list_own_waits(task: Task) -> Iterator[Period]:
@@ -261,14 +280,16 @@ def _list_own_waits(task: Task) -> Iterator[Period]:
         yield Period(snoozed.at, leased.at, describe_snooze(snoozed))
 
 
-def _pair(history: Sequence[Change], kind: str, *endings: str) -> Iterator[tuple[Change, Change | None]]:
+def _pair(
+    history: History, delay: Period, kind: str, *endings: str
+) -> Iterator[tuple[Change, Change | None]]:
     """Yield each row of `kind` with the next row of that kind or of one of `endings`, if there is one."""
-    rows = [row for row in history if row.kind == kind or row.kind in endings]
+    rows = history.read_around(delay.start, delay.end, kind, *endings)
     return (pair for pair in zip(rows, [*rows[1:], None], strict=False) if pair[0].kind == kind)
 
 
 def explain_missing(
-    task_id: str, due_at: datetime, namespace: Namespace | None, history: Sequence[Change], now: datetime
+    task_id: str, due_at: datetime, namespace: Namespace | None, history: History, now: datetime
 ) -> list[str]:
     """Explain why a task does not exist.
 
@@ -276,21 +297,22 @@ def explain_missing(
         task_id: The ID of the task.
         due_at: The delivery time that the ID encodes.
         namespace: The settings of the namespace, or None if it does not exist.
-        history: The changes that followed the task's creation and may concern it, ordered by time.
+        history: The changes that may concern the task.
         now: The current time.
     """
-    own = [row for row in history if row.lists(task_id)]
-    removals = [row for row in history if row.kind in ("deleted", "purged", "removed_by_retention")]
+    rows = history.read_since_creation(*_VERBS, "expired", "skipped", "replaced")
+    own = [row for row in rows if row.lists(task_id)]
+    removals = history.read_since_creation("deleted", "purged", "removed_by_retention")
     if known := next((row for row in removals if row.lists(task_id)), None):
         states = " or ".join(known.detail.get("states", ()))
         lines = [f"The task does not exist: it was {known.kind} {known.describe()}, while it was {states}."]
     else:
-        removals = [row for row in removals if _can_have_removed(row, own, namespace, history)]
+        removals = _select_possible(removals, own, namespace, history, now)
         if not own:
             removals.sort(key=lambda row: row.last_at < due_at)  # Few tasks finish before they are due.
         lines = ["The task does not exist.", *map(_describe_removal, removals[:_MAX_REMOVALS])]
-    if deletion := next((row for row in history if row.kind == "namespace_deleted"), None):
-        lines.append(f"Its namespace was deleted {deletion.describe()}.")
+    if deletions := history.read_since_creation("namespace_deleted"):
+        lines.append(f"Its namespace was deleted {deletions[0].describe()}.")
     elif namespace is None:
         lines.append("The namespace does not exist either. Check its name.")
     elif not (removals or own):
@@ -305,30 +327,38 @@ def explain_missing(
         lines.append(f"It may have been archived to {archive}; query archived_tasks.")
     changes = [_describe_change(row) for row in own if row.kind in _VERBS]
     expiries = [f"It had expired by {format_time(row.last_at)}." for row in own if row.kind == "expired"]
-    lines.append(" ".join([*changes[-1:], *expiries[-1:], *_explain_skipped(task_id, history)]))
+    lines.append(" ".join([*changes[-1:], *expiries[-1:], *_explain_skipped(history)]))
     return [to_line(line) for line in lines if line]
 
 
-def _can_have_removed(
-    removal: Change, own: Sequence[Change], namespace: Namespace | None, history: Sequence[Change]
-) -> bool:
-    """Return False if the history contradicts that `removal` included the task which the rows `own` list."""
-    deletions = [row.at for row in history if row.kind == "namespace_deleted"]
-    if any(at < removal.at for at in deletions):
-        return False
+def _select_possible(
+    removals: Sequence[Change],
+    own: Sequence[Change],
+    namespace: Namespace | None,
+    history: History,
+    now: datetime,
+) -> list[Change]:
+    """Return the removals that can have included the task which the rows `own` list."""
+    deletions = history.read_since_creation("namespace_deleted")
+    possible = [row for row in removals if all(row.at <= deletion.at for deletion in deletions)]
     # A task can hold its unique key after its removal, so a skipped create proves nothing.
     if not (sightings := [row for row in own if row.kind != "skipped"]):
-        return True
+        return possible
     last = sightings[-1]
     is_final = last.kind in ("canceled", "expired") and not any(
-        row.kind == "redriven" and row.last_at >= last.at for row in history
+        row.last_at >= last.at for row in history.read_since_creation("redriven")
     )
-    if removal.kind != "removed_by_retention":
-        return removal.last_at >= last.at and (not is_final or last.kind in removal.detail.get("states", ()))
-    is_changed = find_former_setting(history, "retention_seconds", last.at) is not None
+    retained_until = last.at
+    is_changed = find_former_setting(history, "retention_seconds", last.at, now) is not None
     if namespace and is_final and not (is_changed or deletions):
-        return removal.last_at >= last.at + namespace.retention
-    return removal.last_at >= last.at
+        retained_until += namespace.retention
+
+    def can_follow(removal: Change) -> bool:
+        if removal.kind == "removed_by_retention":
+            return removal.last_at >= retained_until
+        return removal.last_at >= last.at and (not is_final or last.kind in removal.detail.get("states", ()))
+
+    return list(filter(can_follow, possible))
 
 
 def _describe_removal(row: Change) -> str:

@@ -26,7 +26,7 @@ from z4sql.server.diagnostics.frameworks import (
     read_error_kind,
 )
 from z4sql.server.diagnostics.history import (
-    Change,
+    History,
     find_delay,
     find_former_setting,
     is_superseded,
@@ -49,16 +49,16 @@ class Situation:
         task: The task, including its events.
         namespace: The settings of its namespace, or None if the cluster's defaults apply.
         now: The current time.
+        history: The changes that may have affected the task.
         consumers: The consumers that are connected to the namespace, or None if they are unknown.
-        history: The changes that may have affected the task, oldest first.
         evidence: The facts about the task's lease and about other tasks.
     """
 
     task: Task
     namespace: Namespace | None
     now: datetime
+    history: History
     consumers: Sequence[ConnectedConsumer] | None = None
-    history: Sequence[Change] = ()
     evidence: Evidence = NO_EVIDENCE
 
     @property
@@ -241,7 +241,7 @@ def _describe_last_run(case: Situation) -> str:
 
 def _describe_death(case: Situation) -> str:
     task, limit = case.task, case.namespace.max_attempts if case.namespace else None
-    limit = find_former_setting(case.history, "max_attempts", task.finished_at or case.now) or limit
+    limit = find_former_setting(case.history, "max_attempts", task.finished_at or case.now, case.now) or limit
     if limit is not None and task.attempts >= limit:
         if is_celery(task):
             return f"it failed in {_name_attempt(task)}, and z4's max_attempts is used up"

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Sequence, Set
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, groupby
 from typing import Final
 
 from z4sql.access.users import Grant
 from z4sql.model import ConnectedConsumer, Namespace, Task
-from z4sql.patterns import WILDCARD
 from z4sql.server.diagnostics.explanation import Explanation, explain
-from z4sql.server.diagnostics.history import Change, explain_missing
+from z4sql.server.diagnostics.history import explain_missing
 from z4sql.server.diagnostics.states import Situation
 from z4sql.server.diagnostics.wording import to_line
 from z4sql.server.rpc.errors import CallError
@@ -22,12 +21,10 @@ from z4sql.server.rpc.methods import LocalCall, require_open
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.evidence import EvidenceReader
 from z4sql.server.services.live_tables import LiveRows, LiveTables
+from z4sql.server.services.task_history import NamespaceHistory, TaskHistory
 from z4sql.tasks.errors import InvalidTask
-from z4sql.tasks.formats.clock_steps import ClockSteps
-from z4sql.tasks.formats.keys import SEQUENCE_BITS, encode_suffix, parse_id
-from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, MAX_NAMESPACE_BYTES, MIN_DELIVER_AT_US
-from z4sql.tasks.reading.history_reader import StoredChange, select_related
-from z4sql.tasks.reading.reader import TaskReader
+from z4sql.tasks.formats.keys import encode_suffix, parse_id
+from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, MIN_DELIVER_AT_US
 from z4sql.times import to_datetime
 
 _CATCH_UP_TIMEOUT_S: Final = 2.0
@@ -124,11 +121,12 @@ def _explain_all(
         with suppress(InvalidTask):
             suffixes.add(encode_suffix(*parse_id(task_id)))
     try:
-        namespace, stored = _read_namespace(source.reader, name, suffixes)
+        namespace = _read_namespace(source, name)
     except InvalidTask as problem:
         yield from [(None, Explanation([to_line(f"The namespace {problem.problem}.")])) for _ in task_ids]
         return
-    clock, now, consumers = source.clock, source.now, None
+    changes = NamespaceHistory(source.reader, source.clock, name, suffixes)
+    now, consumers = source.now, None
     if connected and not connected.is_truncated:
         rows = (row for row in connected.rows if row["namespace"] == name)
         consumers = [
@@ -140,41 +138,19 @@ def _explain_all(
         except InvalidTask as problem:
             yield None, Explanation([to_line(f"This is not the ID of a z4 task: an ID {problem.problem}.")])
             continue
-        related = list(select_related(stored, due_us, sequence))
+        history = TaskHistory(changes, encode_suffix(due_us, sequence))
         if (task := source.read(name, task_id)) is None:
             due_at = to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
-            history = _convert((one for one in related if one.row.index >= sequence >> SEQUENCE_BITS), clock)
             lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
             yield None, Explanation(lines)
         else:
-            case = Situation(task, namespace, now, consumers, _convert(related, clock), source.collect(task))
+            case = Situation(task, namespace, now, history, consumers, source.collect(task))
             yield task, explain(case)
 
 
-def _read_namespace(
-    reader: TaskReader, name: str, suffixes: Set[bytes]
-) -> tuple[Namespace | None, list[StoredChange]]:
-    """Return the settings of a namespace, and the changes that may concern `suffixes`, oldest first."""
-    history, settings = reader.history(), reader.settings(name)
-    changes, namespace = [*history.read(""), *history.read(name, suffixes)], None
-    if settings is not None:
-        message = namespace_message(name, settings, reader.clock())
-        message.archive = archive.location if (archive := reader.archive(name)) else ""
-        namespace = Namespace._from_message(message)
-        # A new namespace inherits the pause and the limits of the longest matching pattern.
-        patterns = (name[:end] + WILDCARD for end in range(len(name), -1, -1))
-        for pattern in patterns:
-            if len(pattern.encode()) <= MAX_NAMESPACE_BYTES and reader.settings(pattern):
-                changes += (
-                    change
-                    for change in history.read(pattern)
-                    if change.row.at_us < settings.created_at_us
-                    and change.kind in ("paused", "resumed", "limit_changed")
-                )
-                break
-    return namespace, sorted(changes, key=lambda change: (change.row.at_us, change.row.index))
-
-
-def _convert(changes: Iterable[StoredChange], clock: ClockSteps) -> list[Change]:
-    rows = (change.to_columns(clock) for change in changes)
-    return [Change(**{**row, "at": to_datetime(row["at"])}) for row in rows]
+def _read_namespace(source: EvidenceReader, name: str) -> Namespace | None:
+    if (settings := source.reader.settings(name)) is None:
+        return None
+    message = namespace_message(name, settings, source.clock)
+    message.archive = archive.location if (archive := source.reader.archive(name)) else ""
+    return Namespace._from_message(message)

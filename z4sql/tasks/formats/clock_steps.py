@@ -82,6 +82,11 @@ class ClockSteps:
         at = bisect_right(self._counts, monotonic_us)
         return monotonic_us + self._offsets[at - 1] if at else monotonic_us
 
+    def bound_monotonic(self, from_us: int, to_us: int) -> tuple[int, int]:
+        """Return two monotonic times that enclose all those whose wall-clock time is in a range."""
+        offsets = (0, *self._offsets)
+        return from_us - max(offsets), to_us - min(offsets)
+
     def to_wall_clock_array(self, monotonic_times_us: NDArray[np.int64]) -> NDArray[np.int64]:
         """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
         if not self._counts:

@@ -35,6 +35,7 @@ from z4sql.testing import TestCluster
 pytestmark = pytest.mark.system
 
 GUIDE = Page(DOCS / "how-to" / "manage-reminders.md")
+SCHEDULES_GUIDE = Page(DOCS / "how-to" / "schedule-recurring-tasks.md")
 DAY = timedelta(days=1)
 
 
@@ -52,7 +53,7 @@ def guide(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any
 
 @pytest.fixture
 def schedules(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    yield from load(Page(DOCS / "how-to" / "schedule-recurring-tasks.md"), cluster, monkeypatch)
+    yield from load(SCHEDULES_GUIDE, cluster, monkeypatch)
 
 
 @pytest.fixture
@@ -105,6 +106,13 @@ def list_waiting(cluster: TestCluster, namespace: str = "clinic.send_reminder") 
     return {task.unique_key: task.deliver_at for task in tasks}
 
 
+def undo_mistake(directory: Path) -> int:
+    """Run the guide's command on ``mistake.tsv`` in `directory`, and return its exit code."""
+    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
+    command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
+    return subprocess.call(command, cwd=directory, timeout=HANG_TIMEOUT_S)
+
+
 def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
     cluster: TestCluster, guide: Any
 ) -> None:
@@ -141,6 +149,43 @@ def test_closing_an_account_deletes_its_schedules_without_listing_others(
     assert [one.name for one in schedules.list(namespace)] == ["customer-bob"]
 
 
+def test_combined_recipes_can_be_repeated_and_affect_only_their_customer(
+    cluster: TestCluster, guide: Any, tmp_path: Path
+) -> None:
+    """Acme's account is closed by mistake, and Acme saves one visit again before the repair."""
+    client, starts_at = cluster.client, cluster.clock.now() + 30 * DAY
+    (block,) = (one.code for one in SCHEDULES_GUIDE.find_examples("python") if "schedules.set" in one.code)
+    function, _, subscribe = block.partition("\n\n\n")
+    visits = [guide.Visit(number, email, starts_at) for number, email in enumerate(["acme"] * 3 + ["bob"])]
+    for source in (function, *[subscribe, subscribe.replace("acme", "bob")] * 2):
+        exec(source, vars(guide))  # noqa: S102
+    for _ in range(2):
+        guide.backfill(visits)
+        guide.invite_to_checkup("bob", starts_at.year)
+    client.namespaces.pause("clinic.invite_to_checkup")
+
+    def describe_others() -> object:
+        names = ("clinic.send_reminder", "clinic.invite_to_checkup")
+        etags = [task.etag for name in names for task in client.list(name, metadata={"customer": "bob"})]
+        assert len(etags) == 2
+        return etags, [one.name for one in client.namespaces.list() if one.paused]
+
+    before = describe_others()
+    assert [guide.close_account("acme") > 0 for _ in range(2)] == [True, False]
+    assert [one.name for one in client.schedules.list("clinic.send_digest")] == ["customer-bob"]
+    canceled = client.list("clinic.send_reminder", metadata={"customer": "acme"}, states=["canceled"])
+    (tmp_path / "mistake.tsv").write_text("".join(f"{one.namespace}/{one.id}\tkey\n" for one in canceled))
+    guide.prepare_reminder(guide.Visit(0, "acme", starts_at + DAY)).enqueue()
+    expected = {f"visit-{visit.id}": starts_at - DAY for visit in visits} | {"visit-0": starts_at}
+    for _ in range(2):
+        assert undo_mistake(tmp_path) != 0
+        assert list_waiting(cluster) == expected
+        assert describe_others() == before
+    (tmp_path / "mistake.tsv").write_text("")
+    undo_mistake(tmp_path)
+    assert list_waiting(cluster) == expected
+
+
 async def test_canceling_and_undoing_keep_the_order_while_a_worker_runs(
     cluster: TestCluster, guide: Any, tmp_path: Path
 ) -> None:
@@ -164,14 +209,12 @@ async def test_canceling_and_undoing_keep_the_order_while_a_worker_runs(
             f"{ship.namespace}/{ship.using(group=customer, **options).enqueue('successor').id}",
             f"{ship.namespace}/{ship.using(after_batch=customer, **options).enqueue('callback').id}",
         ]
-    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
-    command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
     (tmp_path / "mistake.tsv").write_text("\n".join(reversed(tasks["python"] + tasks["shell"])))
     async with run_worker(guide, only=["ship"]):
         await wait_until_idle()
         assert await asyncio.to_thread(guide.close_account, "python") == 3
         assert (await asyncio.to_thread(run_cli, "z4t", "task", "cancel", *tasks["shell"])).returncode == 0
-        await asyncio.to_thread(subprocess.run, command, cwd=tmp_path, check=True, timeout=HANG_TIMEOUT_S)
+        assert await asyncio.to_thread(undo_mistake, tmp_path) == 0
         await wait_until_idle()
     assert started == ["marker"] * 2
     assert [task.attempts for task in client.list(ship.namespace, states=["scheduled"])] == [0] * 4
@@ -199,9 +242,7 @@ def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
     (tmp_path / "mistake.tsv").write_text("".join("\t".join(map(str, row)) + "\n" for row in rows))
     explain = sql.replace("CONCAT(namespace, '/', id)", "explanation")
     assert ["when it is due" in text for text, *_ in query(cluster, *explain.split(";"))] == [True, True]
-    (script,) = (block.code for block in GUIDE.find_examples("bash") if "redrive" in block.code)
-    command = ["sh", "-c", script.replace("z4t", shlex.join([sys.executable, "-m", "z4sql.cli.z4t"]))]
-    subprocess.run(command, cwd=tmp_path, check=True, timeout=HANG_TIMEOUT_S)
+    assert undo_mistake(tmp_path) == 0
     waiting = {task.unique_key: task.next_attempt_at for task in client.list(namespace, states=["scheduled"])}
     assert waiting == {"visit-1": now + 29 * DAY, "visit-3": now + 89 * DAY}
 
@@ -355,7 +396,7 @@ async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_
     cluster: TestCluster, schedules: Any
 ) -> None:
     client, namespace, zone = cluster.client, schedules.run_payroll.namespace, ZoneInfo("America/New_York")
-    client.schedules.delete("shop.send_digest", name="acme")
+    client.schedules.delete("shop.send_digest", name="customer-acme")
     assert date(2060, 12, 27).isocalendar().week == 53
     mondays = [datetime(2060, 10, 25, 9, tzinfo=zone) + week * 7 * DAY for week in range(13)]
     cluster.clock.advance_to(mondays[0] - DAY)

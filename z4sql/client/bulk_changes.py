@@ -13,6 +13,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from copy import copy
+from dataclasses import replace
 from datetime import datetime
 from graphlib import CycleError, TopologicalSorter
 from itertools import groupby
@@ -28,6 +29,10 @@ from z4sql.proto.fields import MAX_CHANGED_IDS
 from z4sql.proto.rpcs import Rpc
 
 _SEQUENCE_CHARACTERS: Final = 12
+_IDS_PER_PAGE: Final = 50
+"""The number of tasks that can be read by ID for about the cost of one page of a listing."""
+_FEW_IDS: Final = 10
+"""The number of IDs that are read individually, without trying a further page."""
 _FILTERS: Final = ("namespace", "from", "to", "metadata", "task_name", "error_fingerprint")
 
 
@@ -89,6 +94,22 @@ def _combine(sequences: list[list[_Waiter]]) -> list[tuple[str, list[str]]]:
     return [(namespace, ids) for (_, namespace), ids in sorted(rounds.items())]
 
 
+def plan_redrive(tasks: Iterable[Task]) -> list[str]:
+    """Return the IDs of the finished tasks that must be redriven after all others, in order.
+
+    This is the reverse of a removal, so each task follows the tasks for which it will wait. If several tasks
+    have the same unique key, the first one remains the first, so that it gets the key.
+    """
+    order, keys, duplicates = RemovalOrder(), set[tuple[str, str]](), list[str]()
+    for task in tasks:
+        if task.unique_key and (task.namespace, task.unique_key) in keys:
+            duplicates.append(task.id)
+        else:
+            keys.add((task.namespace, task.unique_key))
+            order.add(replace(task, state="scheduled"))
+    return [task_id for _, ids in reversed(order.plan()) for task_id in reversed(ids)] + duplicates
+
+
 def select_ids(ids_by_namespace: Iterable[tuple[str, list[str]]]) -> list[pb.ChangeTasksRequest]:
     """Return a selection for each list of IDs, or several if it has more IDs than a request can hold."""
     return [
@@ -96,6 +117,14 @@ def select_ids(ids_by_namespace: Iterable[tuple[str, list[str]]]) -> list[pb.Cha
         for namespace, ids in ids_by_namespace
         for start in range(0, len(ids), MAX_CHANGED_IDS)
     ]
+
+
+def _join_by_namespace(selections: Iterable[pb.ChangeTasksRequest]) -> Iterable[pb.ChangeTasksRequest]:
+    """Undo the division of `select_ids`, so that each namespace is listed only once."""
+    joined = defaultdict[str, pb.ChangeTasksRequest](pb.ChangeTasksRequest)
+    for selection in selections:
+        joined[selection.namespace].MergeFrom(selection)
+    return joined.values()
 
 
 class BulkChanger:
@@ -109,7 +138,7 @@ class BulkChanger:
         is_removal = self._request.change in ("cancel", "purge") and not self._request.dry_run
         if is_removal and "scheduled" in (self._request.states or ["scheduled"]):
             order = RemovalOrder()
-            for selection in selections:
+            for selection in _join_by_namespace(selections):
                 async for message in self._find_order_sensitive(self._merge(selection)):
                     order.add(Task._from_message(message))
             for selection in select_ids(order.plan()):
@@ -130,18 +159,20 @@ class BulkChanger:
         filters = {field.name: value for field, value in change.ListFields() if field.name in _FILTERS}
         request = pb.ListTasksRequest(**filters, order_sensitive=True, page_size=1_000, linearizable=True)
         request.states[:] = [one for one in ("scheduled", "leased") if one in (change.states or [one])]
-        ids = set(map(str.upper, change.task_ids))
-        while True:
+        unseen = set(map(str.upper, change.task_ids))
+        # A listing is abandoned when it has cost about as much as reading each task by its ID.
+        budget = len(unseen)
+        while not change.task_ids or (budget > 0 and len(unseen) > _FEW_IDS):
             page = await self._call(Rpc.LIST_TASKS, request, pb.ListTasksResponse)
-            if ids and page.next_page_token:
-                break  # Reading the IDs is cheaper than listing a large namespace.
             for task in page.tasks:
-                if not ids or task.id in ids:
+                if not change.task_ids or task.id in unseen:
+                    unseen.discard(task.id)
                     yield task
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
-        for task_id in ids:
+            budget -= _IDS_PER_PAGE
+        for task_id in unseen:
             with suppress(InvalidArgument, NotFound):
                 one = pb.GetTaskRequest(namespace=change.namespace, task_id=task_id, linearizable=True)
                 yield await self._call(Rpc.GET_TASK, one, pb.Task)

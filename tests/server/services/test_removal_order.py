@@ -4,7 +4,8 @@ The real client calls the real handlers, and a worker starts every task that it 
 model has two rules:
 
 - A bulk cancellation or purge never unblocks a task that it selects.
-- If the canceled tasks are redriven while no task is delivered, groups and batches keep their order.
+- If the canceled tasks are redriven in the planned order, or during a pause, groups and batches keep
+  their order.
 """
 
 from __future__ import annotations
@@ -19,19 +20,20 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tests.samples import more_seeds
 from tests.server.services.contexts import build_context
 from tests.tasks.task_log import START_US, TaskLog, opened
-from z4sql.client import AsyncClient
+from z4sql.client import AsyncClient, bulk_changes
 from z4sql.client.errors import error_from_status
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
-from z4sql.server.services import change_tasks
+from z4sql.server.services import change_tasks, metadata_search
 from z4sql.server.services.read_tasks import TaskReads
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
@@ -172,6 +174,19 @@ def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
         yield created
 
 
+def assert_waits_for_none(task: Task, others: list[Task]) -> None:
+    related = [
+        other
+        for other in others
+        if other.scope == task.scope and (task.scope or other.namespace == task.namespace)
+    ]
+    if task.after_batch and not task.batch_result:
+        assert [other for other in related if other.batch == task.after_batch] == []
+    elif task.group:
+        group = [other for other in related if other.group == task.group and not other.after_batch]
+        assert all(other.task_key[-SUFFIX_BYTES:] >= task.task_key[-SUFFIX_BYTES:] for other in group)
+
+
 def assert_removed_without_starting(shop: Shop, selected: list[Task]) -> None:
     ids = {task.id for task in selected}
     assert [task for task in shop.started if task.id in ids] == []
@@ -283,19 +298,87 @@ async def test_undoing_a_cancellation_keeps_the_order_of_groups_and_batches(shop
         shop.started.clear()
         shop.work()
         for task in shop.started:
-            related = [
-                other
-                for other in unfinished
-                if other.scope == task.scope and (task.scope or other.namespace == task.namespace)
-            ]
-            if task.after_batch and not task.batch_result:
-                assert [other for other in related if other.batch == task.after_batch] == []
-            elif task.group:
-                group = [other for other in related if other.group == task.group and not other.after_batch]
-                assert all(other.task_key[-SUFFIX_BYTES:] >= task.task_key[-SUFFIX_BYTES:] for other in group)
+            assert_waits_for_none(task, unfinished)
         assert shop.running
         for task_key in list(shop.running):
             shop.settle(task_key, SettleKind.ACK)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_planned_redrive_starts_no_task_before_those_for_which_it_waits(shop: Shop, seed: int) -> None:
+    shop.fill(seed)
+    selected = {task.id: task for task in shop.list_unfinished()}
+    await shop.client.change_tasks(
+        SCOPE, "cancel", task_ids=[f"{one.namespace}/{one.id}" for one in selected.values()]
+    )
+    ids = random.Random(seed).sample(list(selected), len(selected))
+    last = bulk_changes.plan_redrive([await shop.client.get(selected[one].namespace, one) for one in ids])
+    for task_id in [one for one in ids if one not in last] + last:
+        shop.started.clear()
+        await shop.client.redrive(selected.pop(task_id).namespace, task_id)
+        for task in shop.started:
+            assert_waits_for_none(task, list(selected.values()))
+    assert shop.running
+
+
+async def test_planned_redrive_gives_a_unique_key_to_the_first_task_that_has_it(shop: Shop) -> None:
+    tasks = []
+    for _ in range(2):
+        (task_id,) = shop.create([NewTask(NAMESPACES[0], group="g", unique_key="visit")])
+        tasks.append(await shop.client.cancel(NAMESPACES[0], task_id))
+    assert bulk_changes.plan_redrive(reversed(tasks)) == [tasks[0].id]
+
+
+@pytest.mark.parametrize("change", ["cancel", "purge"])
+async def test_removal_by_ids_lists_once_and_does_not_reread_earlier_parts(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    shop.after_command = lambda: None
+    ids = shop.create([NewTask(NAMESPACES[0], group="g")] * 120)
+    monkeypatch.setattr(bulk_changes, "MAX_CHANGED_IDS", 40)
+    monkeypatch.setattr(reader, "MAX_EXAMINED", 60)
+    monkeypatch.setattr(shop.reader, "get", get := Mock(wraps=shop.reader.get))
+    assert await shop.client.change_tasks(NAMESPACES[0], change, task_ids=ids) == len(ids)
+    assert get.call_count <= 2 * len(ids)
+    assert (shop.calls.count(Rpc.LIST_TASKS), shop.calls.count(Rpc.GET_TASK)) == (2, 0)
+
+
+@pytest.mark.parametrize(("count", "pages"), [(3, 0), (60, 2)])
+async def test_removal_by_ids_does_not_list_all_of_a_much_larger_namespace(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, count: int, pages: int
+) -> None:
+    shop.create([NewTask(NAMESPACES[0], group="other")] * 10)
+    ids = shop.create([NewTask(NAMESPACES[0], group="g")] * count)
+    shop.work()
+    shop.started.clear()
+    monkeypatch.setattr(reader, "MAX_EXAMINED", 10)
+    shop.list_unfinished = lambda: [
+        one for task_id in ids if (one := shop.reader.get(NAMESPACES[0], task_id))
+    ]
+    assert await shop.client.change_tasks(NAMESPACES[0], "purge", task_ids=ids) == count
+    assert (shop.calls.count(Rpc.LIST_TASKS), shop.started) == (pages, [])
+
+
+async def test_removal_by_metadata_does_not_repeat_its_lookup_for_each_step(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.after_command = lambda: None
+    shop.execute(shop.log.builder.start_index(b"secret"))
+    shop.create([NewTask(NAMESPACES[0], ADA)] * 120)
+    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    assert await shop.client.change_tasks(NAMESPACES[0], "cancel", metadata=ADA) == 120
+    assert shop.calls.count(Rpc.CHANGE_TASKS) == 4
+
+
+async def test_removal_skips_no_task_when_a_leader_of_another_release_continues_it(shop: Shop) -> None:
+    """A leader of z4 0.8.0 sorts the IDs, and continues with those that are greater than the token."""
+    ids = shop.create([NewTask(NAMESPACES[0], deliver_at_us=0)] * 9)
+    request = pb.ChangeTasksRequest(
+        namespace=NAMESPACES[0], change="cancel", task_ids=ids[::-1], allow_partial=True
+    )
+    assert "" < (await shop.call(Rpc.CHANGE_TASKS, request)).next_page_token < min(ids)
+    request.page_token, request.allow_partial = ids[4], False
+    assert (await shop.call(Rpc.CHANGE_TASKS, request)).changed == 6
 
 
 @pytest.mark.parametrize(("namespaces", "max_calls"), [(NAMESPACES[:1], 4), (NAMESPACES, 8)])

@@ -46,7 +46,7 @@ from z4sql.server.services.read_tasks import (
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, format_id, parse_id
+from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, decode_suffix, format_id, parse_id
 from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
     MIN_DELIVER_AT_US,
@@ -92,6 +92,13 @@ The state machine looks up the key when it applies the command, which makes retr
 """
 _PART_S: Final = 1.0
 """How long a bulk change runs before it returns a partial result, if the caller allows one, in seconds."""
+_OFFSET_TOKEN_US: Final = -BIAS
+"""The time in a page token that has an offset into ``task_ids`` in place of a sequence number.
+
+The token sorts before every task ID, so a leader of z4 0.8.0, which sorts the list, starts over.
+"""
+_MAX_LOOKUPS: Final = 4
+"""The number of parts into which the result of an index lookup is divided, because each part repeats it."""
 _FROM_START: Final = "start"
 """The page token that a partial namespace deletion returns.
 
@@ -113,6 +120,18 @@ class _Step(NamedTuple):
     """The token with which a later call can resume after this step, or empty if resuming here is not
     possible.
     """
+    is_costly_to_resume: bool = False
+    """Whether the call continues after this step for as long as its deadline allows."""
+
+
+class _FoundIds(NamedTuple):
+    """The next IDs that a bulk change may select."""
+
+    ids: list[str]
+    page_token: str = ""
+    """The token for the tasks after these, or empty if there are none."""
+    min_part: int = 0
+    """The number of IDs that a call must process to justify the cost of finding them again."""
 
 
 class _BulkRun:
@@ -146,7 +165,8 @@ class _BulkRun:
                 now_s, left_s = time.monotonic(), self._context.time_remaining()
                 longest_s, stepped_s = max(longest_s, now_s - stepped_s), now_s
                 is_late = left_s is not None and left_s < 2 * longest_s + RESPONSE_MARGIN_S
-                if step.page_token and self._allow_partial and (is_late or now_s - started_s >= _PART_S):
+                is_part_done = now_s - started_s >= _PART_S and not step.is_costly_to_resume
+                if step.page_token and self._allow_partial and (is_late or is_part_done):
                     self.is_out_of_time = True
                     return step.page_token
                 if step.page_token and is_late:
@@ -555,8 +575,8 @@ class TaskChanges:
             return problem is None
 
         await self._forwarding.catch_up(context)
-        async for ids, page_token in self._find_ids(request, states):
-            for at in range(0, len(ids) or 1, _IDS_PER_STEP):
+        async for ids, page_token, min_part in self._find_ids(request, states):
+            for at in range(_read_offset(request), len(ids) or 1, _IDS_PER_STEP):
                 chunk = ids[at : at + _IDS_PER_STEP]
                 found = [
                     self._open_reader().get(request.namespace, task_id, with_payload=False)
@@ -565,36 +585,36 @@ class TaskChanges:
                 tasks = [task for task in found if task is not None and is_selected(task)]
                 outcomes = await self._change_each(tasks, change_one)
                 error = next((item for item in outcomes if isinstance(item, BaseException)), None)
-                position = chunk[-1] if at + len(chunk) < len(ids) else page_token
-                if position and _is_ordered(request):
-                    # The next call starts over and skips the removed tasks, on a leader of any release.
-                    position = _NO_TASK_ID if True in outcomes else ""
-                yield _Step(outcomes.count(True), "" if error else position)
+                end, position = at + len(chunk), page_token
+                if end < len(ids):
+                    position = format_id(_OFFSET_TOKEN_US, end) if _is_ordered(request) else chunk[-1]
+                yield _Step(outcomes.count(True), "" if error else position, end < min_part)
                 if error is not None:
                     raise error
 
     async def _find_ids(
         self, request: pb.ChangeTasksRequest, states: frozenset[State]
-    ) -> AsyncIterator[tuple[list[str], str]]:
-        """Yield the IDs that a request may select in groups, each with the next page token.
+    ) -> AsyncIterator[_FoundIds]:
+        """Yield the IDs that a request may select, in groups.
 
         The IDs ascend, unless the request `_is_ordered`.
         """
         after, wanted = request.page_token, parse_filter(request)
         if _is_ordered(request):
-            yield list(dict.fromkeys(map(str.upper, request.task_ids))), ""
+            yield _FoundIds(list(dict.fromkeys(map(str.upper, request.task_ids))))
             return
         if request.task_ids:
-            yield sorted(task_id for task_id in set(map(str.upper, request.task_ids)) if task_id > after), ""
+            yield _FoundIds(sorted(one for one in set(map(str.upper, request.task_ids)) if one > after))
             return
         if candidates := await self._search.find_candidates(request.namespace, wanted.metadata):
             ids = [task_id async for task_id in TimeSliced(candidates.read_ids()) if task_id > after]
+            min_part = len(candidates.task_keys) // _MAX_LOOKUPS
             del candidates  # Its snapshot would pin deleted data for the rest of the call.
-            yield sorted(ids), ""
+            yield _FoundIds(sorted(ids), min_part=min_part)
             return
         while True:
             ids, after = self._open_reader().search_ids(request.namespace, after, states, wanted)
-            yield ids, after
+            yield _FoundIds(ids, after)
             if not after:
                 return
 
@@ -686,6 +706,12 @@ class TaskChanges:
 def _is_ordered(request: pb.ChangeTasksRequest) -> bool:
     """Return True if a request removes a list of tasks, whose order the caller has chosen."""
     return bool(request.task_ids) and request.change in ("cancel", "purge") and not request.dry_run
+
+
+def _read_offset(request: pb.ChangeTasksRequest) -> int:
+    """Return how many IDs of an ordered request are done. A token of z4 0.8.0 refers to another order."""
+    time_us, offset = parse_id(request.page_token or _NO_TASK_ID)
+    return offset if _is_ordered(request) and time_us == _OFFSET_TOKEN_US else 0
 
 
 async def _check_selection(request: pb.ChangeTasksRequest) -> None:

@@ -21,6 +21,12 @@ pytestmark = pytest.mark.system
 
 GUIDES = Path(__file__).parents[2] / "docs/how-to"
 DJANGO_PYTHON = os.environ.get("Z4_DJANGO_PYTHON", sys.executable)
+SHARED_TASK = """
+from celery import shared_task
+
+@shared_task
+def send_report(): ...
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -51,14 +57,15 @@ def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: 
     *_, reminder, beat = re.findall(
         r"```python\n(.*?)```", (GUIDES / "run-celery-on-z4.md").read_text(), re.DOTALL
     )
-    Path("tasks.py").write_text(module)
-    Path("beat.py").write_text(beat)
+    Path("tasks.py").write_text(module + SHARED_TASK)
+    Path("beat.py").write_text(f"from tasks import send_report\n{beat}    send_report.delay()\n")
     client, beat_worker = cluster.client, [str(Path(sys.executable).with_name("z4-worker")), "beat:app"]
     with run_worker(sys.executable, "-m", *shlex.split(worker)), run_worker(*beat_worker):
-        subprocess.run([sys.executable, "-c", send + reminder], check=True, timeout=HANG_TIMEOUT_S)
+        subprocess.run([sys.executable, "-c", (send + reminder) * 2], check=True, timeout=HANG_TIMEOUT_S)
         (schedule,) = wait_for(lambda: list(client.schedules.list("beat.greet_the_team")), "the schedule")
         client.schedules.run_now(schedule.namespace)
-        wait_for(lambda: client.namespaces.get("shop.celery").tasks["done"] == 2, "the periodic task")
+        wait_for(lambda: client.namespaces.get(schedule.namespace).tasks.get("done"), "the periodic task")
+        wait_for(lambda: client.namespaces.get("shop.celery").tasks["done"] == 4, "its Celery tasks")
     moved = client.get("shop.celery", unique_key="visit-7")
     assert moved.state == "canceled"
     assert (moved.deliver_at - moved.created_at).days == 36

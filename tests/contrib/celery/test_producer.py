@@ -81,6 +81,11 @@ def test_each_ignored_option_causes_one_warning(shop: Shop, caplog: pytest.LogCa
     assert len(messages) == len(names)
 
 
+def test_unreadable_eta_is_rejected(shop: Shop) -> None:
+    with pytest.raises(ValueError, match="invalid eta 'tomorrow'"):
+        add.apply_async((1, 2), eta="tomorrow")
+
+
 def test_failover_urls_are_peers_of_one_cluster(shop: Shop) -> None:
     with create_app(f"z4://127.0.0.1:1/{shop.name}?timeout=60;{shop.url}") as app:
         app.conf.result_backend = None

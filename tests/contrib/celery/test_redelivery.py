@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
+from unittest.mock import Mock
 
 import kombu
 import pytest
 
 from tests.waiting import wait_for
-from z4sql.client import Task
+from z4sql.client import NewTask, Task
 from z4sql.client.errors import AccessDenied, Unavailable, Z4Error
+from z4sql.contrib.celery import envelopes
+from z4sql.contrib.celery.later_runs import find_later_run
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import CELERY_STARTED
 from z4sql.proto.rpcs import Rpc
@@ -133,6 +136,37 @@ def test_redriven_task_is_retried_only_if_reading_its_history_can_succeed_later(
     else:
         assert "injected failure" in broker.poll_until_dead()[0].last_error
     assert not errors
+
+
+@pytest.mark.parametrize("is_hastened", [False, True])
+def test_undoing_a_cancellation_keeps_the_eta_of_a_task_that_was_stored_early(
+    broker: Broker, is_hastened: bool
+) -> None:
+    """z4 0.8.0 made a task with a naive ETA due 14 hours early, and relied on the worker to wait."""
+    client, eta = broker.cluster.client, f"{datetime.now(UTC) + timedelta(hours=8):%FT%T}"
+    broker.queue.put(1, headers={"task": "remind", "id": "visit-7"})
+    (task,) = client.list(broker.namespace)
+    envelope = envelopes.decode(client.get(task.namespace, task.id).payload)
+    envelope["headers"]["eta"] = eta
+    client.update(task.namespace, task.id, payload=envelopes.encode(envelope))
+    if is_hastened:
+        client.run_now(task.namespace, task.id)
+    client.cancel(task.namespace, task.id)
+    client.redrive(task.namespace, task.id)
+    assert broker.receive().headers["eta"] == (None if is_hastened else eta)
+
+
+def test_later_run_is_found_without_listing_the_queue(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, cluster = broker.cluster.client, broker.channel.cluster
+    first = client.create(broker.namespace, metadata={"task_id": "visit-7"})
+    client.create_many([NewTask(broker.namespace, metadata={"task_id": str(one)}) for one in range(1_100)])
+    later = client.create(broker.namespace, metadata={"task_id": "visit-7"})
+    ended = cluster.get_task(broker.namespace, first)
+    monkeypatch.setattr(cluster, "call", call := Mock(wraps=cluster.call))
+    assert find_later_run(cluster, ended, includes_done=True).id == later
+    assert [one.args[0] for one in call.call_args_list].count(Rpc.LIST_TASKS) == 1
 
 
 def test_channel_without_leases_sends_no_settlements(

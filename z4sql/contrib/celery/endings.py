@@ -19,7 +19,6 @@ from kombu.exceptions import OperationalError
 from z4sql.client.errors import NotFound, PreconditionFailed, QuotaExceeded
 from z4sql.contrib.celery.cluster import TRANSIENT_ERRORS, Cluster
 from z4sql.contrib.celery.final_results import FinalResult
-from z4sql.contrib.celery.later_runs import LaterRuns
 from z4sql.contrib.celery.leases import Leases
 from z4sql.contrib.celery.message import needs_result
 from z4sql.proto import z4_pb2 as pb
@@ -52,7 +51,7 @@ class EndingMonitor:
         """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
         while leases.deleted:
             task = leases.deleted[0]
-            self._report(cluster, task, LaterRuns(cluster, [task]), calls_errbacks=True)
+            self._report(cluster, task, calls_errbacks=True)
             leases.deleted.popleft()
 
     def check(self, cluster: Cluster, namespace: str) -> None:
@@ -85,14 +84,12 @@ class EndingMonitor:
             if not start:
                 # Reserve the position's space. Without a position, the next worker would repeat the errbacks.
                 cluster.set_key(_POSITION + namespace, bytes(len(page.after)))
-            ended = list(filter(needs_result, page.tasks))
-            later_runs = LaterRuns(cluster, ended)
-            for task in ended:
+            for task in filter(needs_result, page.tasks):
                 finished_at = task.finished_at.ToDatetime(UTC)
                 self._renew_lock(cluster, namespace)
                 calls_errbacks = errbacks_since is None or finished_at > errbacks_since
                 try:
-                    self._report_unless_redriven(cluster, task, later_runs, calls_errbacks=calls_errbacks)
+                    self._report_unless_redriven(cluster, task, calls_errbacks=calls_errbacks)
                 except QuotaExceeded:
                     if calls_errbacks:
                         self._advance(cluster, namespace, start, page.tasks[: list(page.tasks).index(task)])
@@ -121,25 +118,21 @@ class EndingMonitor:
             cluster.set_key(_LOCK + namespace, b"", _LOCK_MS)
             self._renewed_s = time.monotonic()
 
-    def _report_unless_redriven(
-        self, cluster: Cluster, task: pb.Task, later_runs: LaterRuns, *, calls_errbacks: bool
-    ) -> None:
+    def _report_unless_redriven(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
         with suppress(NotFound):
             task = cluster.get_task(task.namespace, task.id)
         if (
             needs_result(task)
             and (ending := (task.id, task.finished_at.ToMicroseconds())) not in self._reported
         ):
-            self._report(cluster, task, later_runs, calls_errbacks=calls_errbacks)
+            self._report(cluster, task, calls_errbacks=calls_errbacks)
             self._reported.add(ending)
 
-    def _report(
-        self, cluster: Cluster, task: pb.Task, later_runs: LaterRuns, *, calls_errbacks: bool
-    ) -> None:
+    def _report(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
         result = None
         try:
             if (result := FinalResult.read(self._app, cluster, task)) is not None:
-                result.store(later_runs, calls_errbacks=calls_errbacks)
+                result.store(cluster, calls_errbacks=calls_errbacks)
         except (OperationalError, *TRANSIENT_ERRORS):
             raise
         except Exception as error:

@@ -12,6 +12,7 @@ from base64 import b64decode, b64encode
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from celery.utils.time import maybe_iso8601
 from kombu.compression import compress
 from kombu.utils.encoding import str_to_bytes
 from kombu.utils.json import dumps, loads
@@ -36,7 +37,6 @@ _METADATA_BY_HEADER: Final = {
     "group": "group_id",
     "retries": "retries",
 }
-_MAX_ZONE_OFFSET: Final = timedelta(hours=14)
 _MAX_UNIQUE_KEY_BYTES: Final = 255
 _CHUNK_LIFETIME: Final = timedelta(days=30)
 """How long the chunks of a message are stored after it is due, unless its task succeeds."""
@@ -102,12 +102,15 @@ def move_body_to_chunks(cluster: Cluster, envelope: Envelope, task: pb.CreateTas
 
 
 def read_time(headers: dict[str, Any], name: str) -> datetime | None:
-    """Return the time in the header `name`, or None if it has none. A naive time is read as UTC."""
+    """Return the time in the header `name`, or None if it has no valid one.
+
+    Like Celery's worker, this reads a naive time as UTC, regardless of ``timezone`` and ``enable_utc``.
+    """
     try:
-        time = datetime.fromisoformat(headers[name])
-    except (KeyError, TypeError, ValueError):
+        time: datetime | None = maybe_iso8601(headers.get(name))
+    except (AttributeError, OverflowError, TypeError, ValueError):
         return None
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    return time if time is None or time.tzinfo else time.replace(tzinfo=UTC)
 
 
 def has_expired(headers: dict[str, Any], at: datetime) -> bool:
@@ -133,11 +136,9 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
     )
     task.metadata[HOLD_KEY] = "celery"
     if headers.get("eta"):
-        eta = datetime.fromisoformat(headers["eta"])
-        # A naive time is in the worker's zone. Deliver it early enough for any zone, and the worker waits.
-        task.deliver_at.FromDatetime(
-            max(now, eta if eta.tzinfo else eta.replace(tzinfo=UTC) - _MAX_ZONE_OFFSET)
-        )
+        if (eta := read_time(headers, "eta")) is None:
+            raise ValueError(f"invalid eta {headers['eta']!r}: pass a datetime or an ISO 8601 string")
+        task.deliver_at.FromDatetime(max(now, eta))
         # The key lets the application find the task by its ID, and a client of z4 0.8.0 revoke it.
         task_id = task.metadata.get("task_id", "")
         if not headers.get("group") and len(task_id.encode()) <= _MAX_UNIQUE_KEY_BYTES:

@@ -18,7 +18,7 @@ from z4sql.client.errors import QuotaExceeded, Z4Error
 from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.backend_adapter import BackendAdapter
 from z4sql.contrib.celery.cluster import Cluster
-from z4sql.contrib.celery.later_runs import LaterRuns
+from z4sql.contrib.celery.later_runs import find_later_run
 from z4sql.contrib.celery.message import DISCARDED, read_ending, read_worker_revocation
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ErrorKind, ReasonKind, classify
@@ -101,7 +101,7 @@ class FinalResult:
             request.is_undecodable = True
         return cls(app, task, request) if request.id else None
 
-    def store(self, later_runs: LaterRuns, *, calls_errbacks: bool) -> None:
+    def store(self, cluster: Cluster, *, calls_errbacks: bool) -> None:
         """Store the result unless the task has succeeded. This may be repeated after an error.
 
         If the task has a later run, that run decides the result, and the parts of the canvas that both share.
@@ -113,7 +113,7 @@ class FinalResult:
             if outcome is _SUCCESS_DROPPED and self._request.chord:
                 self._count_success(stored["result"], error)
             return
-        later = self._find_later_run(later_runs, stored.get("status"))
+        later = self._find_later_run(cluster, stored.get("status"))
         if later is None:
             self._store_error(error, stored.get("status"))
         if later is None or later.group != self._request.group:
@@ -143,13 +143,13 @@ class FinalResult:
             reason = self._revocation or f"{self._task.state} in z4"
         return outcome.error_type(self._request.task if outcome is _UNREGISTERED else reason)
 
-    def _find_later_run(self, later_runs: LaterRuns, stored_state: str | None) -> Any:
+    def _find_later_run(self, cluster: Cluster, stored_state: str | None) -> Any:
         """Return the Celery request of a later run with the same ID, or None."""
         if self._revocation or self._is_revoked_while_queued:
             return None  # Celery has stored the state itself, or the revocation applies to every run.
         # A run that is done has stored a success, or a failure that its task lists in `throws`.
-        task = later_runs.find(self._task, includes_done=stored_state == states.FAILURE)
-        later = None if task is None else self.read(self._app, later_runs.cluster, task)
+        task = find_later_run(cluster, self._task, includes_done=stored_state == states.FAILURE)
+        later = None if task is None else self.read(self._app, cluster, task)
         return None if later is None else later._request
 
     def _store_error(self, error: Exception, stored_state: str | None) -> None:

@@ -11,6 +11,7 @@ from typing import Final
 from zoneinfo import ZoneInfo, available_timezones
 
 from cronsim import CronSim, CronSimError
+from cronsim.cronsim import Field
 
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
@@ -183,10 +184,23 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
     try:
         return _Cron(expression, EPOCH.astimezone(zone))
     except CronSimError as problem:
-        hint = f"the fields are {_FIELDS}, as in 0 9 * * MON"
-        if "day-of-month" in str(problem):
-            hint = "the day must exist in one of the months. Use L for the last day of a month"
-        raise InvalidTask("cron", f"{problem}; {hint}") from None
+        raise InvalidTask("cron", f"{problem}; {_suggest_remedy(expression)}") from None
+
+
+def _suggest_remedy(expression: str) -> str:
+    """Return advice for the first error in an invalid cron expression of five fields."""
+    fields = (Field.MINUTE, Field.HOUR, Field.DAY, Field.MONTH, Field.DOW)
+    for field, text in zip(fields, expression.upper().split(), strict=True):
+        if text == "?":
+            return (
+                "write * instead of ?, and name the weekdays, as in 0 9 * * MON. "
+                "The number 2 is Tuesday in z4, but Monday in Quartz and EventBridge"
+            )
+        try:
+            field.parse(text)
+        except CronSimError:
+            return f"the fields are {_FIELDS}, as in 0 9 * * MON"
+    return "the day must exist in one of the months. Use L for the last day of a month"
 
 
 _MACHINE_SPECIFIC_ZONES: Final = frozenset({"localtime", "Factory"})

@@ -244,9 +244,11 @@ async def expiring_leases(caller: Caller) -> None:
 async def many_steps(caller: Caller) -> None:
     """Deliver, list and archive 900 tasks with 100 steps and a failure. 40 also have 200 annotations."""
     stream, tokens = await _lease_all(caller, "steps", 900, lease_ms=_HOUR_MS)
-    for tens, suffix in product(range(10), ("", f" [{StepSuffix.INNER_STEPS}]", f" [{StepSuffix.CANCELED}]")):
-        names, selected = [f"{tens}{n}{suffix}" for n in range(10)], tokens[:40] if suffix else tokens
-        steps = [pb.Extension(lease_token=token, step=name) for name in names for token in selected]
+    suffixes = ("", f" [{StepSuffix.INNER_STEPS}]", f" [{StepSuffix.CANCELED}]")
+    # A call stores one step of each task. Larger calls can exceed the peer's time limit for a write.
+    for number, suffix in product(range(100), suffixes):
+        selected = tokens[:40] if suffix else tokens
+        steps = [pb.Extension(lease_token=token, step=f"{number:02}{suffix}") for token in selected]
         await caller.call("Queue/Settle", pb.SettleRequest(namespaces=["steps"], extensions=steps))
     nacks = [
         pb.Nack(lease_token=token, delay_ms=0, traceback='  File "a", line 1, in f\n' * 150)

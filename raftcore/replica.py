@@ -149,6 +149,16 @@ class ReplicaStatus:
     pending_reads: int
 
     @property
+    def is_awaiting_membership(self) -> bool:
+        """Whether this replica has not yet received a membership that lists it.
+
+        A replica's ID is the index of the entry that added it, so earlier memberships do not imply a removal.
+        """
+        members = self.membership.members
+        is_listed = any(member.id == self.node for member in members)
+        return not members or (not is_listed and self.membership_index < self.node)
+
+    @property
     def leader_member(self) -> Member | None:
         """The member that this replica believes to be the leader, or None if it is unknown."""
         return next((member for member in self.membership.members if member.id == self.leader), None)

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from enum import IntEnum
 from types import MappingProxyType
 from typing import Final, Protocol, runtime_checkable
 
 from raftcore import (
-    FIRST_SHARD,
     Host,
     NotAccepted,
     OutcomeUnknown,
@@ -157,8 +156,8 @@ class Bus:
     async def _send(self, kind: _RequestKind, target: ShardId | str, data: bytes, timeout_s: float) -> bytes:
         """Send a request to a host that can execute it for the shard ``target``, and return the response.
 
-        The local host is tried first, and redirects are followed. If there is no redirect, all members are
-        tried in turn until the timeout expires.
+        The local host is tried first, and redirects are followed. A redirect may be missing or out of date,
+        so all members are then tried in turn until the timeout expires.
         """
         shard = self._names.get(target) if isinstance(target, str) else target
         if shard is None:
@@ -172,7 +171,8 @@ class Bus:
         while (left_s := deadline_s - loop.time()) > 0:
             if not addresses:
                 await asyncio.sleep(_PAUSE_S)
-                addresses = [own, *(each for each in self._addresses() if each != own)]
+                members = self._host.cluster_members()
+                addresses = [own, *(each.address for each in members if each.address != own)]
                 tried.clear()
             address = addresses.pop(0)
             tried.add(address)
@@ -193,13 +193,8 @@ class Bus:
             if outcome is _Outcome.REJECTED:
                 raise CommandRejected(payload.decode())
             if (named := payload.decode()) and named not in tried:
-                addresses = [named]
+                addresses = [named, *(each for each in addresses if each != named)]
         raise NotAccepted(f"the request to shard {target} timed out after {timeout_s} s: {problem}")
-
-    def _addresses(self) -> Iterable[str]:
-        """Return the addresses of all known cluster members."""
-        status = self._host.status(FIRST_SHARD)
-        return () if status is None else [member.address for member in status.membership.members]
 
     async def _on_request(self, request: bytes) -> bytes:
         kind, number, timeout_s = _HEAD.unpack_from(request)
@@ -210,7 +205,7 @@ class Bus:
             return _encode_response(_Outcome.REJECTED, str(error).encode())
         except (NotAccepted, ReadFailed):
             leader = self._host.leader(shard)
-            is_other = leader is not None and leader.address != self._host.config.address
+            is_other = leader is not None and leader.name != self._host.config.name
             return _encode_response(
                 _Outcome.REDIRECT, leader.address.encode() if leader and is_other else b""
             )

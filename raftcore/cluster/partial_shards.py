@@ -143,6 +143,12 @@ def describe_placement(membership: Membership, leader: str = "") -> ShardPlaceme
     )
 
 
+def find_leader(reports: Mapping[str, HostReplicas], shard: ShardId) -> str:
+    """Return the name of the host that leads ``shard`` in the highest term, or an empty string."""
+    claims = [(each.led[shard].term, name) for name, each in reports.items() if shard in each.led]
+    return max(claims)[1] if claims else ""
+
+
 def merge_reports(
     reports: Mapping[str, HostReplicas],
     created_shards: Iterable[CreatedShard],
@@ -170,11 +176,10 @@ def merge_reports(
     for created in created_shards:
         shard = created.shard
         if shard not in deleted:
-            claims = [(each.led[shard].term, name) for name, each in reports.items() if shard in each.led]
-            if not claims:
+            if not (leader := find_leader(reports, shard)):
                 continue
-            leaders[shard] = max(claims)[1]
-            led[shard] = reports[leaders[shard]].led[shard]
+            leaders[shard] = leader
+            led[shard] = reports[leader].led[shard]
         led_shard = led.get(shard)
         running = {name: each.nodes[shard] for name, each in reports.items() if shard in each.nodes}
         strays[shard] = {
@@ -182,14 +187,13 @@ def merge_reports(
             for name, node in running.items()
             if led_shard is None or _proves_removal(led_shard, node)
         }
-        founders = {member.id for member in created.membership.members}
         lost[shard] = {
             member.name
             for member in (led_shard.membership.members if led_shard else ())
             if member.name in reports
             and running.get(member.name) != member.id
             # A founding member is not lost, because its host is about to create the replica.
-            and not (member.id in founders and member.id == parents.get(member.name))
+            and not created.is_founder(member.id, parents.get(member.name))
         }
     return PartialShards(led, leaders, strays, lost)
 

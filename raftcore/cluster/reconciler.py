@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Protocol
@@ -25,9 +25,9 @@ import structlog
 
 from raftcore import (
     FIRST_SHARD,
-    CreatedShard,
     Host,
     JobGuard,
+    Member,
     Membership,
     MembershipError,
     NotLeader,
@@ -40,7 +40,6 @@ from raftcore import (
     Unreachable,
 )
 from raftcore.cluster.partial_shards import (
-    MAX_LAG_ENTRIES,
     STEP_TIMEOUT_S,
     TRANSFER_TIMEOUT_S,
     PartialShards,
@@ -48,6 +47,7 @@ from raftcore.cluster.partial_shards import (
     ShardPlacement,
     describe_placement,
     execute_step,
+    find_leader,
     merge_reports,
     unready,
 )
@@ -381,9 +381,7 @@ class Reconciler:
             if shard not in self._global_shards:
                 continue
             if self._is_leader(shard):
-                lost[shard] = await self._find_lost_replicas(
-                    created, self._membership(FIRST_SHARD), self._membership(shard)
-                )
+                lost[shard] = await self._find_lost_replicas(shard)
             elif shard not in self._host.damage():
                 await self._request_leadership(shard)
         await self._observe_partial_shards()
@@ -413,8 +411,7 @@ class Reconciler:
             self._partial_shards, self._placements = PartialShards(), {}
             return
         first, desired = self._membership(FIRST_SHARD), self._records.desired_state()
-        present = [member for member in first.members if self._host.is_reachable(member.id)]
-        reports = await self._others.replicas([created.shard for created in partial], present)
+        reports = await self._others.replicas([created.shard for created in partial], self._reachable_hosts())
         deleted = {shard for shard, desired_shard in desired.shards.items() if desired_shard.is_deleted}
         self._partial_shards = partial_shards = merge_reports(reports, partial, deleted, first)
         now_s = time.monotonic()
@@ -497,39 +494,43 @@ class Reconciler:
             await execute_step(self._host, step)
             return
         name = step.name if isinstance(step, EndReplica) else self._partial_shards.leaders[step.shard]
-        at = next((each for each in self._membership(FIRST_SHARD).members if each.name == name), None)
+        at = _find_member(self._host.cluster_members(), name)
         if at is None:
             raise MembershipError(f"{name} is no longer a member of the cluster")
         led = self._partial_shards.led.get(step.shard)
         await self._others.execute(step, at, 0 if led is None else led.index)
 
-    async def _find_lost_replicas(
-        self, created: CreatedShard, first: Membership, other: Membership
-    ) -> list[str]:
-        """Return the names of the shard members that are reachable but have lost their replica.
+    async def _find_lost_replicas(self, shard: ShardId) -> list[str]:
+        """Return the names of the shard's members whose hosts are reachable but have lost their replica."""
+        return [
+            member.name
+            for member in self._membership(shard).members
+            if not self._host.is_reachable(member.id, shard) and await self._is_replica_lost(shard, member)
+        ]
 
-        Initial members of the shard are excluded, because their hosts create the replica automatically.
+    async def _is_replica_lost(self, shard: ShardId, member: Member) -> bool:
+        """Return True if the host of ``member`` confirms that it lacks that replica of ``shard``.
+
+        A replica that its host is about to create automatically is not lost.
         """
-        parent_ids = {member.name: member.id for member in first.members}
-        founders = {member.id for member in created.membership.members}
-        lost = []
-        for member in other.members:
-            parent_id = parent_ids.get(member.name)
-            if (
-                parent_id is None
-                or parent_id in founders
-                or self._host.is_reachable(member.id, created.shard)
-            ):
-                continue
-            if not self._host.is_reachable(parent_id):
-                continue
-            try:
-                found = await self._host.hello(member.address, _HELLO_TIMEOUT_S)
-            except (Unreachable, PeerRejected):
-                continue
-            if found.replica == parent_id and (created.shard, member.id) not in found.replicas:
-                lost.append(member.name)
-        return lost
+        host = self._host
+        parent = _find_member(self._reachable_hosts(), member.name)
+        if parent is None:
+            return False
+        if any(
+            each.shard == shard and each.is_founder(member.id, parent.id) for each in host.created_shards()
+        ):
+            return False
+        try:
+            found = await host.hello(parent.address, _HELLO_TIMEOUT_S)
+        except (Unreachable, PeerRejected):
+            return False
+        is_verified = (found.cluster_id, found.replica) == (host.cluster_id, parent.id)
+        return is_verified and (shard, member.id) not in found.replicas
+
+    def _reachable_hosts(self) -> list[Member]:
+        """Return the cluster's members, except those that this host, as the leader, cannot reach."""
+        return [member for member in self._host.cluster_members() if self._host.is_reachable(member.id)]
 
     def _is_leader(self, shard: ShardId) -> bool:
         status = self._host.status(shard)
@@ -563,61 +564,73 @@ class Reconciler:
 
         Do nothing if there is no leader, or if this host is stalled.
         """
-        status, leader = self._host.status(shard), self._host.leader(shard)
-        if (leader is None and status is not None) or self._is_leader(shard) or self._host.stall:
+        if self._host.stall:
             return
-        name = self._host.config.name
-        # Without a replica, this host does not know the leader, so it tries all members.
-        targets = [leader] if leader else self._membership(FIRST_SHARD).members
-        for member in targets:
-            if member.name == name:
-                continue
-            try:
-                await self._host.call(
-                    member.address, _LEAD_METHOD, json.dumps([shard, name]).encode(), STEP_TIMEOUT_S
-                )
-                return
-            except (Unreachable, PeerRejected, OutcomeUnknown) as error:
-                log.debug("leadership_transfer_failed", shard=shard, peer=member.name, reason=str(error))
+        name, leader = self._host.config.name, await self._find_leader(shard)
+        if leader is None or leader.name == name:
+            return
+        try:
+            await self._host.call(
+                leader.address, _LEAD_METHOD, json.dumps([shard, name]).encode(), STEP_TIMEOUT_S
+            )
+        except (Unreachable, PeerRejected, OutcomeUnknown) as error:
+            log.debug("leadership_transfer_failed", shard=shard, peer=leader.name, reason=str(error))
+
+    async def _find_leader(self, shard: ShardId) -> Member | None:
+        """Return the host that leads ``shard``, or None if there is none."""
+        if (leader := self._host.leader(shard)) is not None:
+            return leader
+        # The local replica may be missing, or may have been removed without learning of it.
+        hosts = self._reachable_hosts()
+        return _find_member(hosts, find_leader(await self._others.replicas([shard], hosts), shard))
 
     async def _on_leadership_request(self, request: bytes) -> bytes:
         """Handle another host's request to become the leader of a shard that this host leads.
 
-        The requesting host must be a voter in the first shard. If it is not yet a voter in the requested
-        shard, it is added or promoted first.
+        The requesting host must be a voter in the first shard.
         """
         number, name = json.loads(request)
         host, shard = self._host, ShardId(number)
-        status, first = host.status(shard), host.status(FIRST_SHARD)
-        if status is None or status.role is not Role.LEADER:
+        if not self._is_leader(shard):
             raise PeerRejected(f"{host.config.name} is not the leader of shard {shard}")
-        member = (
-            next((each for each in first.membership.members if each.name == name), None) if first else None
-        )
-        if first is None or member is None or member.id not in first.membership.voters:
+        successor = _find_member(host.cluster_members(), name)
+        if successor is None or successor.id not in self._membership(FIRST_SHARD).voters:
             raise PeerRejected(f"cannot transfer leadership to {name}: it is not a voter")
-        node = next((each.id for each in status.membership.members if each.name == name), None)
-        is_voter = node in status.membership.voters
-        if node and is_voter and status.last_index - status.match.get(node, 0) > MAX_LAG_ENTRIES:
-            # A transfer blocks writes, so do not start one that the target cannot complete.
-            raise PeerRejected(
-                f"cannot transfer leadership to {name}: its replica of shard {shard} lags too far behind"
-            )
         try:
-            if node is not None and not is_voter and not host.is_reachable(node, shard):
-                # The host is running, but this learner is not. A leader that fails between adding a learner
-                # and inviting its host leaves such a member behind, and only a new invitation creates the
-                # replica.
-                await host.remove_member(name, STEP_TIMEOUT_S, shard=shard)
-                node = None
-            if node is None:
-                await host.add_member(name, member.address, STEP_TIMEOUT_S, shard=shard)
-            elif not is_voter:
-                await host.promote_member(name, STEP_TIMEOUT_S, shard=shard)
+            await self._prepare_successor(shard, successor)
             await host.transfer_leadership(name, TRANSFER_TIMEOUT_S, shard)
         except RaftError as error:
             raise PeerRejected(str(error)) from error
         return b""
+
+    async def _prepare_successor(self, shard: ShardId, successor: Member) -> None:
+        """Give the host ``successor`` a voting replica of ``shard``, which this host leads.
+
+        The successor manages the cluster, but cannot repair its own replica until it leads the shard.
+
+        Raises:
+            RaftError: If a change fails, or the replica is not ready to become the leader.
+        """
+        host, name = self._host, successor.name
+        member = _find_member(self._membership(shard).members, name)
+        if member is not None and await self._is_replica_lost(shard, member):
+            # The host has lost its disk or missed its invitation. Only a new invitation creates a replica.
+            await host.remove_member(name, STEP_TIMEOUT_S, shard=shard)
+            member = None
+        if member is None:
+            await host.add_member(name, successor.address, STEP_TIMEOUT_S, shard=shard)
+        elif member.id not in self._membership(shard).voters:
+            await host.promote_member(name, STEP_TIMEOUT_S, shard=shard)
+        elif name in unready(host, shard):
+            # A transfer blocks writes, so do not start one that the target cannot complete.
+            raise MembershipError(
+                f"cannot transfer leadership to {name}: its replica of shard {shard} is unreachable or lags "
+                "too far behind"
+            )
+
+
+def _find_member(members: Iterable[Member], name: str) -> Member | None:
+    return next((member for member in members if member.name == name), None)
 
 
 def _is_voter(membership: Membership, name: str) -> bool | None:

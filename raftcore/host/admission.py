@@ -104,7 +104,7 @@ class HostAdmission:
             has_enough_voters = self._context.policy.has_enough_voters()
             if previous is None:
                 await members.add(name, request.address, _NO_PROGRESS_TIMEOUT_S, voter=not has_enough_voters)
-            elif not has_enough_voters:
+            elif not has_enough_voters and not found.is_reader:
                 # The leader that added it was deposed before it could promote it.
                 await members.promote(name, _NO_PROGRESS_TIMEOUT_S)
         except RaftError as error:

@@ -1,8 +1,9 @@
 """Finds members that have changed their address, and detects that this host has been removed.
 
-A host probes all known addresses if it has no leader, or if it is the leader and cannot reach a member. The
-addresses come from the membership, from `HostConfig.join` and from incoming requests. Probing has two
-effects:
+A host probes all known addresses if it has no leader, if its leader advertises an unexpected address, or if
+it is the leader and cannot reach a member. The addresses come from the membership, from `HostConfig.join` and
+from incoming requests. An address is used only if the host there reports this cluster's ID and the member's
+replica ID. Probing has two effects:
 
 - A member that restarted at another address is found there. This also works if all members have moved and
   ``join`` lists their new addresses. The leader then commits the address to the log for the other members.
@@ -26,7 +27,6 @@ from raftcore.core.state import RaftState
 from raftcore.core.types import NO_NODE, Member, Role, Term
 from raftcore.host.context import FIRST_SHARD, HostContext
 from raftcore.host.joining import probe_addresses
-from raftcore.host.loop import HostLoop
 from raftcore.host.members import Members
 from raftcore.host.replicas import Replicas
 from raftcore.host.runner import ReplicaRunner
@@ -46,12 +46,13 @@ class Contacts:
     nothing while all members are reachable.
     """
 
-    def __init__(self, context: HostContext, loop: HostLoop, replicas: Replicas, members: Members) -> None:
+    def __init__(self, context: HostContext, replicas: Replicas, members: Members) -> None:
         self._context = context
-        self._loop = loop
         self._replicas = replicas
         self._members = members
         self._task: asyncio.Task[None] | None = None
+        self._verified_leader: tuple[Term, Member] | None = None
+        """The last leader that has responded to a probe, with its term and the address that was probed."""
         self._led_term = Term(0)
         self._probes_left = 0
         """The number of remaining attempts to check the leader's own address in this term.
@@ -81,10 +82,12 @@ class Contacts:
                 continue
             try:
                 if runner.replica.state.role is Role.LEADER:
-                    await self._search(runner, self._unreachable_members(runner.replica.state))
+                    await self._search(runner, self._unreachable_members(runner))
                     await self._commit_addresses(runner)
                 elif runner.replica.state.leader == NO_NODE:
                     await self._search_all(runner)
+                else:
+                    await self._search_leader(runner)
             except RaftError as error:
                 log.debug("member_discovery_failed", name=self._context.config.name, reason=str(error))
 
@@ -96,21 +99,39 @@ class Contacts:
             if is_removed_from_shard(runner.replica.state):
                 await self._replicas.delete_replica(runner)
 
-    def _unreachable_members(self, raft: RaftState) -> list[Member]:
+    def _unreachable_members(self, runner: ReplicaRunner) -> list[Member]:
         """Return the unreachable members that may have moved to a new address."""
-        known = {member.address for member in raft.membership.members}
-        unreachable = [
-            member for member in raft.membership.members if not self._members.is_reachable(member.id)
-        ]
-        unknown_addresses = set(self._context.config.join) - known
+        members = runner.replica.state.membership.members
+        unknown_addresses = set(self._context.config.join) - {runner.locate(each).address for each in members}
         return [
             member
-            for member in unreachable
-            if unknown_addresses or self._advertised_address(member) not in ("", member.address)
+            for member in members
+            if not self._members.is_reachable(member.id)
+            and (unknown_addresses or self._has_advertised_move(runner, member))
         ]
+
+    def _has_advertised_move(self, runner: ReplicaRunner, member: Member) -> bool:
+        return self._advertised_address(member) not in ("", runner.locate(member).address)
 
     def _advertised_address(self, member: Member) -> str:
         return self._context.advertised_addresses.get(member.name, "")
+
+    async def _search_leader(self, runner: ReplicaRunner) -> None:
+        """Find the leader if it advertises an address other than the one to which this follower replies.
+
+        A lagging follower cannot receive the entry with the new address until its replies arrive.
+        """
+        status = runner.replica.status()
+        leader = status.leader_member
+        if leader is None or not self._has_advertised_move(runner, leader):
+            return
+        # The two addresses differ permanently if the leader was added under an alias.
+        if self._verified_leader == (status.term, runner.locate(leader)):
+            return
+        found = await self._search(runner, [leader])
+        located = runner.locate(leader)
+        if located.address in found and found[located.address].replica == leader.id:
+            self._verified_leader = status.term, located
 
     async def _search_all(self, runner: ReplicaRunner) -> None:
         """Probe all known addresses to find out whether the other members have moved.
@@ -122,22 +143,22 @@ class Contacts:
         found = await self._search(
             runner, [member for member in raft.membership.members if member.id != runner.node]
         )
-        is_proven_removed = any(host.proves_removal(runner.node) for host in (self._context.hello(), *found))
-        if is_proven_removed or raft.is_removed:
-            if raft.node in raft.membership.learners and self._context.is_joining:
+        hosts = (self._context.hello(), *found.values())
+        if raft.is_removed or any(host.proves_removal(runner.node) for host in hosts):
+            if raft.node not in raft.membership.voters and self._context.is_joining:
                 return
             if not runner.replica.has_pending_entries():
                 await self._replicas.leave(runner)
 
-    async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> list[HostInfo]:
+    async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> dict[str, HostInfo]:
         """Probe every possible address of the ``missing`` members, and update the routes to them.
 
         Returns:
-            The hosts of this cluster that responded.
+            The hosts of this cluster that responded, by address.
         """
         if not missing:
-            return []
-        addresses = {runner.routes.get(member.id, member.address) for member in missing}
+            return {}
+        addresses = {runner.locate(member).address for member in missing}
         addresses |= {member.address for member in missing} | set(self._context.config.join)
         addresses |= {self._advertised_address(member) for member in missing} - {""}
         addresses.discard(self._context.config.address)
@@ -146,9 +167,8 @@ class Contacts:
             reached = [address for address, host in found.items() if host.replica == member.id]
             if reached and runner.routes.get(member.id) not in reached:
                 log.info("member_found", member=member.name, address=reached[0], former=member.address)
-                runner.find(member, reached[0])
-                self._loop.follow_membership(runner)
-        return list(found.values())
+                self._context.record_move(member, reached[0])
+        return found
 
     async def _probe_hosts(self, addresses: Iterable[str]) -> dict[str, HostInfo]:
         """Probe ``addresses``, and return the hosts of this cluster that responded, by address."""
@@ -165,7 +185,7 @@ class Contacts:
         """
         raft = runner.replica.state
         for member in raft.membership.members:
-            address = runner.routes.get(member.id, member.address)
+            address = runner.locate(member).address
             if member.id == runner.node:
                 address = await self._find_own_address(runner, member)
             if address != member.address and self._members.is_reachable(member.id):

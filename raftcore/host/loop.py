@@ -181,20 +181,6 @@ class HostLoop:
             listener(runner.applied)
         self.wake_applier()
 
-    def follow_membership(self, runner: ReplicaRunner) -> None:
-        """Update a replica's peer addresses from its membership, and close the connections to non-members."""
-        runner.set_membership(runner.replica.state.membership)
-        runners = self._context.runners.values()
-        first = self._context.runners.get(FIRST_SHARD)
-        if first is not None and len(runners) > 1:
-            # Moved hosts are discovered only for the first shard. See `raftcore.host.contacts`.
-            members = first.replica.state.membership.members
-            addresses = {member.name: first.routes.get(member.id, member.address) for member in members}
-            for other in runners:
-                if other is not first:
-                    other.follow(addresses)
-        self._context.transport.retain({address for each in runners for address in each.routes.values()})
-
     # -- a turn
 
     def _run_iteration(self) -> None:
@@ -250,7 +236,7 @@ class HostLoop:
 
     def _execute(self, runner: ReplicaRunner, actions: Actions) -> None:
         if actions.membership_changed:
-            self.follow_membership(runner)
+            self._context.update_routes()
         if actions.messages:
             self._send(runner, actions.messages)
         if actions.write is not None or actions.after_persist:

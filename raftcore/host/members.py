@@ -34,7 +34,7 @@ from raftcore.core.types import (
     Role,
     ShardId,
 )
-from raftcore.host.context import HostContext, now
+from raftcore.host.context import FIRST_SHARD, HostContext, now
 from raftcore.host.loop import HostLoop
 from raftcore.host.snapshots import OutgoingSnapshots
 from raftcore.replica import Replica, ReplicaStatus
@@ -87,7 +87,8 @@ class Members:
         for member in status.membership.members:
             if name == member.name:
                 raise MembershipError(f"{name} is already a member, at {member.address}")
-            if address == member.address:
+            # Another shard may still list an address that its member has left.
+            if address == member.address and self._shard == FIRST_SHARD:
                 raise MembershipError(f"{address} is already a member, called {member.name}")
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
@@ -130,7 +131,7 @@ class Members:
         member = _find_member(status, name)
         if member.id in status.membership.voters:
             return
-        address = self._context.runner(self._shard).routes.get(member.id, member.address)
+        address = self._context.runner(self._shard).locate(member).address
         has_replicated = status.match.get(member.id, 0) > 0
         found = await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))
         if found.is_reader:
@@ -237,10 +238,10 @@ class Members:
             self._replica().transfer_leadership(self._choose_target(self._leader_status(), name))
             try:
                 async with asyncio.timeout(timeout_s):
-                    leader = self._leader()
+                    leader = self._context.leader(self._shard)
                     while leader is None or leader.id == status.node:
                         await asyncio.sleep(_RETRY_S)
-                        leader = self._leader()
+                        leader = self._context.leader(self._shard)
             except TimeoutError:
                 raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
         if name not in (None, leader.name):
@@ -334,10 +335,6 @@ class Members:
         """
         self._loop.wake()
         return self._context.runner(self._shard).replica
-
-    def _leader(self) -> Member | None:
-        status = self._context.status(self._shard)
-        return None if status is None else status.leader_member
 
     def _leader_status(self) -> ReplicaStatus:
         status = self._context.status(self._shard)

@@ -409,8 +409,8 @@ class Replicas:
         replica = Replica(core, limits, apply_delay_us=get_apply_delay_us(machine))
         runner = ReplicaRunner(shard, node, replica, machine, applied)
         runner.replica.observe(now())
-        runner.set_membership(core.state.membership)
         self._context.runners[shard] = runner
+        self._context.update_routes()
         return runner
 
 

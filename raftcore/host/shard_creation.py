@@ -54,6 +54,15 @@ class CreatedShard:
         """The metadata of an empty snapshot that serves as the starting point of each new replica's log."""
         return SnapshotMeta(self.index, self.term, self.membership, self.index, _SNAPSHOT_ID)
 
+    def is_founder(self, node: NodeId, parent: NodeId | None) -> bool:
+        """Return True if a host creates its replica of this shard automatically, without an invitation.
+
+        Args:
+            node: The host's ID in this shard. It changes if the host is removed and added again.
+            parent: The host's ID in the parent shard, or None if it is not a member there.
+        """
+        return node == parent and node in all_members(self.membership)
+
     def encode(self) -> bytes:
         """Serialize this record for storage in the parent's state."""
         return _HEAD.pack(self.shard, self.index, self.term) + encode_membership(self.membership)

@@ -9,9 +9,10 @@ import pytest
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
-from raftcore import Host, HostConfig
+from raftcore import FIRST_SHARD, Host, HostConfig, NodeId
 from raftcore.cluster.bus import Bus
 from raftcore.cluster.registry import Registry
+from raftcore.transport.base import Invitation
 from tests.ports import free_address
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
@@ -85,5 +86,21 @@ async def test_peer_stops_waiting_for_a_newcomer_that_never_joins(
         while "catching up" in (reason := await impatient.check_ready()):
             pass
         assert not reason
+    finally:
+        await host.stop()
+
+
+async def test_peer_names_the_remedy_when_its_addition_was_interrupted(tmp_path: Path) -> None:
+    address = free_address()
+    config = HostConfig(name="peer2", address=address, listen=address, data_dir=tmp_path)
+    host = Host(config, PeerState(tmp_path / "db").machine_for)
+    health = Health(host, Registry(host, Bus(host), REGISTRY), NAMES)
+    await host.start()
+    try:
+        await host._replicas.join(Invitation("cluster", FIRST_SHARD, NodeId(7), "peer2"))
+        health.mark_started()
+        reason = await health.check_ready()
+        assert reason.startswith("joining: ")
+        assert "`z4t add-peer` was interrupted" in reason
     finally:
         await host.stop()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from raftcore.cluster.bus import Bus
 from raftcore.core.errors import NotAccepted, OutcomeUnknown
 from raftcore.core.types import ShardId
+from tests.ports import free_address
 from tests.raftcore.host.led_host import call_leader, is_leader, names
 from tests.raftcore.host.parent_shard import CHILD, FAILOVER, Parent, cluster, create, hand_over, total
 from tests.waiting import HANG_TIMEOUT_S, until
@@ -61,6 +63,16 @@ async def test_every_host_can_propose_to_and_query_every_shard(
         # If the deadline passes while another host is being asked, the bus cannot know the outcome.
         with pytest.raises((NotAccepted, OutcomeUnknown), match="timed out"):
             await buses[0].propose(ShardId(9), b"1", 0.3)
+
+
+async def test_other_members_are_tried_when_a_redirect_is_out_of_date(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(tmp_path, 2) as hosts:
+        _, bus = map(Bus, hosts)
+        outdated = replace(hosts[0].leader(), address=free_address())
+        monkeypatch.setattr(hosts[1], "leader", lambda _shard: outdated)
+        assert await bus.propose(ShardId(1), b"2", HANG_TIMEOUT_S) == b"2"
 
 
 @pytest.mark.system

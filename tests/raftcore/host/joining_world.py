@@ -124,7 +124,13 @@ class SimHost:
         if leader is not None:
             self.view = cluster.membership()
         leader_node = leader.replica[1] if leader is not None else NO_NODE
-        return SimpleNamespace(node=node, leader=leader_node, membership=self.view or Membership(frozenset()))
+        membership = self.view or Membership(frozenset())
+        return SimpleNamespace(
+            node=node,
+            leader=leader_node,
+            membership=membership,
+            is_awaiting_membership=not membership.members,
+        )
 
     def info(self) -> HostInfo:
         leader = self.world.leader(self.replica[0]) if self.replica else None

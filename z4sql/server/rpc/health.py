@@ -279,6 +279,11 @@ class Health:
         if self._host.stall:
             self._caught_up = False
             return Readiness.STALLED, self._host.stall
+        if not status.leader and status.is_awaiting_membership:
+            return (
+                Readiness.JOINING,
+                "no leader has finished adding this peer. If `z4t add-peer` was interrupted, run it again",
+            )
         if status.leader_member is None:
             voters = describe_placement(status.membership).voters
             quorum = f"an election needs {len(voters) // 2 + 1} of the voters {', '.join(sorted(voters))}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import signal
@@ -18,6 +19,7 @@ from celery import VERSION, Celery, group, shared_task
 from celery.backends.cache import CacheBackend
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 from celery.result import AsyncResult
+from celery.worker.control import inspect_command
 from celery.worker.request import Request
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -34,6 +36,7 @@ def create_app(url: str, backend: str = "") -> Celery:
     if url.startswith("z4:"):
         created.conf.broker_transport_options = {"lease_seconds": float(os.environ.get("LEASE_SECONDS", 60))}
     created.conf.accept_content = ["json", "pickle"]
+    created.conf.update(json.loads(os.environ.get("SHOP_SETTINGS", "{}")))
     created.conf.task_queues = [
         Queue("celery"),
         Queue("other", Exchange("other"), "other"),
@@ -201,6 +204,18 @@ def flaky(self: Any, failures: int, retry_options: dict[str, Any] | None = None,
         self.retry(exc=ConnectionError("the gateway is down"), **{"countdown": 0} | (retry_options or {}))
     info = self.request.delivery_info
     return [self.request.retries, info["routing_key"], bool(info["redelivered"])]
+
+
+@inspect_command()
+def timers(state: Any) -> dict[str, float]:
+    """Return the Unix time at which the worker will start each delayed task that it holds, by task ID."""
+    offset_s = time.time() - time.monotonic()
+    return {
+        request.id: timer.eta + offset_s
+        for timer in state.consumer.timer.schedule.queue
+        for request in timer.entry.args
+        if isinstance(request, Request)
+    }
 
 
 @shared_task(name="require_file")

@@ -25,6 +25,7 @@ jobs:
       - run: make test-scenarios
       - run: make test-long DURATION=2h
       - run: make sim DURATION=20m ARGS=--quiet
+      - run: make sim-peers DURATION=20m
 
   test-apps:
     runs-on: ubuntu-latest

@@ -39,6 +39,7 @@ from raftcore import (
     ShardId,
     Unreachable,
 )
+from raftcore.cluster.divergence import DivergenceMonitor
 from raftcore.cluster.partial_shards import (
     STEP_TIMEOUT_S,
     TRANSFER_TIMEOUT_S,
@@ -142,6 +143,7 @@ class Reconciler:
         """The time (by `time.monotonic`) and the error message of each step that failed recently."""
         self._host = host
         self._global_shards = dict.fromkeys(global_shards, DesiredShard())
+        self.divergence = DivergenceMonitor(host, global_shards)
         self._others = RemoteHosts(host)
         self._partial_shards = PartialShards()
         """The latest observed state of the partial shards, which have replicas on only some hosts."""
@@ -175,6 +177,7 @@ class Reconciler:
             else:
                 # Discard the observations, which become stale while another host is in charge.
                 self._partial_shards, self._placements = PartialShards(), {}
+                self.divergence.check()
             with suppress(TimeoutError):
                 async with asyncio.timeout(_POLL_S if is_done else _PAUSE_S):
                     await self._wakeup.wait()
@@ -375,6 +378,7 @@ class Reconciler:
 
     async def _reconcile_once(self) -> bool:
         """Observe the cluster and execute the next step. Return True if there was nothing to do."""
+        self.divergence.check()
         lost = {}
         for created in self._host.created_shards():
             shard = created.shard

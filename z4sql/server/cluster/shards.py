@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcore import FIRST_SHARD, Host, ReplicaStatus, ShardId
+from raftcore.cluster.divergence import DivergenceMonitor
 from raftcore.cluster.partial_shards import ShardPlacement, describe_placement
 from raftcore.cluster.registry import Registry
 
@@ -75,6 +76,19 @@ def _known(
     leader = status.leader_member
     placement = describe_placement(status.membership, "" if leader is None else leader.name)
     return KnownShard(name, placement, status.applied, replica_count)
+
+
+def describe_membership_problems(divergence: DivergenceMonitor) -> dict[str, str]:
+    """Describe each built-in shard that stays different from its intended membership, by shard name.
+
+    Each description continues a sentence that starts with the shard, and ends with the remedy.
+    """
+    return {
+        NAMES[shard]: f"differs from its intended membership: {'; '.join(differences)}. Start or remove any "
+        "unreachable peer, or else run `z4t leader move`. If that does not help, remove the named peer and "
+        "add it again"
+        for shard, differences in divergence.check().items()
+    }
 
 
 def shard_names(registry: Registry) -> dict[ShardId, str]:

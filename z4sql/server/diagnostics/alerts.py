@@ -359,6 +359,11 @@ def check_leaderless_shards(shards: Iterable[str]) -> list[Alert]:
     return [Alert("peer", f"shard {name}", text, 0) for name in shards]
 
 
+def check_memberships(problems: Mapping[str, str]) -> list[Alert]:
+    """Return an alert for each non-empty ``membership_problem`` in `problems`, whose keys are shard names."""
+    return [Alert("peer", f"shard {name}", problem, 0) for name, problem in problems.items() if problem]
+
+
 def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datetime) -> list[Alert]:
     """Return alerts for peers that are unreachable or need an operator's attention.
 

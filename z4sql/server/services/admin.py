@@ -23,7 +23,7 @@ from raftcore.cluster.registry import HostRecord
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.host_metrics import HostMonitor, HostSample
-from z4sql.server.cluster.shards import known_shards
+from z4sql.server.cluster.shards import describe_membership_problems, known_shards
 from z4sql.server.cluster.upgrade import Upgrade
 from z4sql.server.rpc.errors import NO_LEADER, CallError, invalid
 from z4sql.server.rpc.forwarding import time_left_s
@@ -161,16 +161,23 @@ class Admin:
             if member.id == status.leader:
                 info.leader_id, info.leader_address = member.name, member.address
                 info.leader_service_address = server.service_address
-        for shard in known_shards(self._host, self._registry):
-            info.shards.add(
+        info.shards.extend(self._describe_shards())
+        return info
+
+    def _describe_shards(self) -> list[pb.Shard]:
+        problems = describe_membership_problems(self._reconciler.divergence)
+        return [
+            pb.Shard(
                 name=shard.name,
                 leader_id=shard.placement.leader,
                 member_ids=shard.placement.voters,
                 learner_ids=shard.placement.learners,
                 applied_index=shard.applied,
                 replicas=shard.replica_count,
+                membership_problem=problems.get(shard.name, ""),
             )
-        return info
+            for shard in known_shards(self._host, self._registry)
+        ]
 
     async def add_member(self, request: pb.AddClusterMemberRequest, context: Context) -> Empty:
         _check_name(request.member_id)

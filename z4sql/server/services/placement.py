@@ -25,7 +25,7 @@ from raftcore.cluster.placement import (
 from raftcore.cluster.reconciler import Reconciler
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.server.cluster.shards import REGISTRY, TASKS, shard_names
+from z4sql.server.cluster.shards import REGISTRY, TASKS, describe_membership_problems, shard_names
 from z4sql.server.rpc.errors import CallError, invalid, no_leader
 from z4sql.server.rpc.forwarding import time_left_s
 from z4sql.server.rpc.methods import Context, Methods
@@ -66,11 +66,12 @@ class PlacementCalls:
             for name, left_us in planned.replaced_in_us.items()
         ]
         desired, names = self._registry.desired_state(), shard_names(self._registry)
+        problems = describe_membership_problems(self._reconciler.divergence)
         return pb.Plan(
             steps=[
                 _describe_step(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps
             ],
-            obstacles=planned.obstacles,
+            obstacles=[*planned.obstacles, *(f"shard {name} {text}" for name, text in problems.items())],
             deferred_steps=later,
             placement=pb.Placement(
                 voters=desired.voters, replace_after_seconds=desired.replace_after_us // _SECOND_US

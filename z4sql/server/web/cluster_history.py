@@ -24,7 +24,13 @@ from raftcore import JobGuard
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.cluster.shards import known_shards
-from z4sql.server.diagnostics.alerts import Alert, PeerHealth, check_leaderless_shards, check_peers
+from z4sql.server.diagnostics.alerts import (
+    Alert,
+    PeerHealth,
+    check_leaderless_shards,
+    check_memberships,
+    check_peers,
+)
 from z4sql.server.rpc.auth import HISTORY, Guard
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
@@ -95,7 +101,7 @@ class ClusterHistory:
             await asyncio.sleep(_POLL_S)
 
     def list_alerts(self) -> Sequence[Alert]:
-        """Return the alerts for leaderless shards and unhealthy peers."""
+        """Return the alerts for unhealthy shards and peers."""
         status = self._host.status()
         if status is None:
             return ()
@@ -104,7 +110,14 @@ class ClusterHistory:
             shard.name for shard in known_shards(self._host, self._registry) if not shard.placement.leader
         ]
         peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
-        return [*check_leaderless_shards(shards), *check_peers(peers, voters, datetime.now(UTC))]
+        leader = self._peers.get(self._leader)
+        reported = () if leader is None or leader.info is None else leader.info.shards
+        problems = {shard.name: shard.membership_problem for shard in reported if shard.name not in shards}
+        return [
+            *check_leaderless_shards(shards),
+            *check_memberships(problems),
+            *check_peers(peers, voters, datetime.now(UTC)),
+        ]
 
     async def respond(self, request: Request) -> Response:
         admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)

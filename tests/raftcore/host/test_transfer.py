@@ -33,6 +33,7 @@ def members(next_leader: Member) -> Members:
     replica = SimpleNamespace(transfer_leadership=lambda _: leaders.append(next_leader))
     context = SimpleNamespace(
         status=lambda _shard: SimpleNamespace(**vars(STATUS), leader_member=leaders[-1]),
+        leader=lambda _shard: leaders[-1],
         runner=lambda _shard: SimpleNamespace(replica=replica, node=1, is_halted=False, is_restoring=False),
         handover=DefaultHandover(),
         stall="",

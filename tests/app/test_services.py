@@ -8,9 +8,9 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 
@@ -74,6 +74,14 @@ def run(host: Host, kind: str, *flags: str) -> Iterator[None]:
             print(host.read_log())
 
 
+def probe(port: int) -> int | None:
+    """Return the status of the health check, or None if its port is closed."""
+    with suppress(OSError), closing(HTTPConnection("127.0.0.1", port, timeout=HANG_TIMEOUT_S)) as connection:
+        connection.request("GET", "/healthz")
+        return connection.getresponse().status
+    return None
+
+
 def run_task(host: Host, kind: str) -> None:
     host.wait(host.enqueue("default", "jobs.report" if kind == "django" else ""))
 
@@ -84,28 +92,28 @@ async def test_worker_waits_for_its_cluster_and_prints_immediately(
 ) -> None:
     async with BreakingProxy(cluster.address) as proxy:
         proxy.rejects_connections, host.environment["Z4_ENDPOINT"] = True, proxy.address
-        with run(host, kind, f"--rpc-timeout={EXPIRING_TIMEOUT_S}"):
+        port = free_ports(1)[0].service
+        with run(host, kind, f"--rpc-timeout={EXPIRING_TIMEOUT_S}", f"--health-port={port}"):
             await until(lambda: "cluster_unreachable" in host.read_log() or host.process.poll())
             assert f"cluster_unreachable endpoints={proxy.address}" in host.read_log()
+            assert probe(port) == 503
             proxy.rejects_connections = False
             await asyncio.to_thread(run_task, host, kind)
             assert "long_reconnect: True\n" in host.read_log()
+            await until(lambda: "worker_started" in host.read_log())
+            assert probe(port) == 200
             assert await asyncio.to_thread(host.stop) == 0
     if kind == "typed":
         assert cluster.client.namespaces.get(f"{host.name}.default").max_attempts == 7
 
 
 @pytest.mark.parametrize("kind", COMMANDS)
-async def test_waiting_worker_is_live_and_stops_on_sigterm(host: Host, kind: str) -> None:
+async def test_waiting_worker_is_unhealthy_and_stops_on_sigterm(host: Host, kind: str) -> None:
     host.environment["Z4_ENDPOINT"], port = "127.0.0.1:1", free_ports(1)[0].service
 
-    def is_live() -> bool:
-        with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/", timeout=HANG_TIMEOUT_S):
-            return True
-        return False
-
     with run(host, kind, f"--health-port={port}", f"--rpc-timeout={10 * HANG_TIMEOUT_S}"):
-        await until(lambda: is_live() or host.process.poll())
+        await until(lambda: probe(port) or host.process.poll())
+        assert probe(port) == 503
         assert host.stop() == 0
     assert "worker_started" not in host.read_log()
 

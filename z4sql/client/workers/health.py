@@ -96,6 +96,7 @@ class HealthMonitor:
     Attributes:
         probe: The probe of the handlers' event loop.
         max_abandoned: The number of abandoned runs that a handler may have.
+        has_started: Whether the worker has opened all its consumers once.
         failure: Why the worker must be restarted, or an empty string.
         blocker: The attempt that blocked the event loop until the worker failed, if it is known.
         stall_s: How long a problem may last before the worker fails, in seconds.
@@ -105,6 +106,7 @@ class HealthMonitor:
     def __init__(self, probe: LoopProbe, max_abandoned: int, stall_s: float) -> None:
         self.probe = probe
         self.max_abandoned = max_abandoned
+        self.has_started = False
         self.failure = ""
         self.blocker: AttemptState | None = None
         self.has_loop_failed = False
@@ -163,7 +165,10 @@ class HealthMonitor:
 
     @asynccontextmanager
     async def serve(self, port: int) -> AsyncIterator[None]:
-        """Respond to HTTP requests on all interfaces with the status 200, or 503 after a failure.
+        """Respond to HTTP requests on all interfaces with the status 200 or 503.
+
+        The status is 503 after a failure, and until the worker has started, so that a rollout of workers that
+        cannot reach their cluster does not replace the working ones.
 
         The server runs on the loop that renews the leases, so a response shows that this loop is running.
 
@@ -187,7 +192,7 @@ class HealthMonitor:
             with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     await reader.readuntil(b"\r\n\r\n")
-                status = b"503 Service Unavailable" if self.failure else b"200 OK"
+                status = b"200 OK" if self.has_started and not self.failure else b"503 Service Unavailable"
                 writer.write(b"HTTP/1.1 %b\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
         finally:
             writer.close()

@@ -42,7 +42,7 @@ class JobGuard:
 
     def __init__(self, name: str, *expected: type[Exception]) -> None:
         self._name = name
-        self._expected = (RaftError, TimeoutError, *expected)
+        self._expected: tuple[type[Exception], ...] = (RaftError, TimeoutError, *expected)
         self._failure_count = 0
         self._logged_at_s: dict[type[BaseException], float] = {}
 

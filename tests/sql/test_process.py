@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from typing import TypeVar
@@ -18,8 +19,11 @@ import pytest
 from tests.sql.feeding_peer import FeedingPeer, sql_process
 from tests.sql.planner_tables import us
 from tests.waiting import HANG_TIMEOUT_S, until
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.sql import watchdog
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
+from z4sql.sql.watchdog import Watchdog
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = pytest.mark.system
@@ -149,6 +153,50 @@ async def test_repetitive_text_does_not_freeze_the_process(
             found = error.args[0]
         assert found == expected
         assert await run_sql(supervisor.port, "SELECT 2") == [(2,)]
+
+
+async def test_huge_numbers_do_not_freeze_the_process(tmp_path: Path) -> None:
+    async with sql_process(tmp_path) as (_, supervisor):
+        rounded = "SELECT ROUND(1.5, '1e9999999'), TRUNCATE(1.5e0, '1e9999999'), ROUND(1.5, '-1e9999999')"
+        assert await run_sql(supervisor.port, rounded) == [(1.5, 1.5, 0)]
+        assert await run_sql(supervisor.port, "SELECT 'a' REGEXP 'a{1,5000000}'") == [(1,)]
+        for pattern, code in (
+            ("a{50000000}", ErrorCode.REGEX_NUMBER_TOO_BIG),
+            ("a{4000000000,}", ErrorCode.REGEX_NUMBER_TOO_BIG),
+            ("a{90000}" * 400, ErrorCode.REGEXP_PATTERN_TOO_BIG),
+            ("(a{90000,}){200}", ErrorCode.REGEXP_PATTERN_TOO_BIG),
+        ):
+            with pytest.raises(pymysql.MySQLError) as caught:
+                await run_sql(supervisor.port, f"SELECT 'a' REGEXP '{pattern}'")
+            assert caught.value.args[0] == code
+
+
+async def test_frozen_process_and_one_that_ignores_a_timeout_are_restarted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events, on_event = [], Watchdog.on_event
+
+    def freeze_after_opening(self: Watchdog, message: dict[str, object]) -> None:
+        events.append(message["event"])
+        with monkeypatch.context() as patch:
+            if "sql_checkpoint_opened" in events and not supervisor.restarts:
+                with suppress(ProcessLookupError):
+                    supervisor._process.send_signal(signal.SIGSTOP)
+                patch.setattr(watchdog, "_RESPONSE_TIMEOUT_S", 0)
+            on_event(self, message)
+
+    monkeypatch.setattr(watchdog, "_CANCELLATION_TIMEOUT_S", 0)
+    search = "SELECT REPEAT('a', 4000000) LIKE CONCAT('%', REPEAT('a_', 20000), 'b%')"
+    async with sql_process(tmp_path) as (peer, supervisor):
+        await run_sql(supervisor.port, QUESTION)
+        monkeypatch.setattr(Watchdog, "on_event", freeze_after_opening)
+        peer.feed.renew()
+        await until(lambda: supervisor.restarts == 1 and supervisor.running)
+        assert events[events.index("sql_checkpoint_opened") - 1] == "sql_checkpoint_opening"
+        with pytest.raises(pymysql.OperationalError):
+            await run_sql(supervisor.port, "SET max_execution_time = 2000", search)
+        await until(lambda: supervisor.restarts == 2)
+        assert await run_sql(supervisor.port, QUESTION) == []
 
 
 async def test_killed_process_is_restarted_without_affecting_the_peer(tmp_path: Path) -> None:

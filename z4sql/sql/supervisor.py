@@ -17,6 +17,7 @@ from h2rpc.sockets import CannotListen
 from raftcore import JobGuard, start_job
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.sql.port import SqlPort
+from z4sql.sql.watchdog import Watchdog
 
 _INITIAL_BACKOFF_S: Final = 0.2
 _MAX_BACKOFF_S: Final = 10.0
@@ -39,7 +40,7 @@ _log = structlog.get_logger()
 
 
 class SqlSupervisor:
-    """Runs ``python -m z4sql.sql`` and restarts it with exponential backoff whenever it exits.
+    """Runs ``python -m z4sql.sql`` and restarts it with exponential backoff whenever it exits or is stuck.
 
     Clients wait while the process starts or restarts. If a start fails or takes too long, they get an error
     until a process is ready.
@@ -71,6 +72,7 @@ class SqlSupervisor:
         self._task: asyncio.Task[None] | None = None
         self._process: asyncio.subprocess.Process | None = None
         self._ready = asyncio.Event()
+        self._guard = JobGuard("SQL supervisor")
         self.restarts = 0
 
     @property
@@ -170,19 +172,24 @@ class SqlSupervisor:
             pass_fds=options.listener_fds,
         )
         assert process.stdout is not None
-        guard = JobGuard("SQL supervisor")
-        while line := await process.stdout.readline():
-            with guard:
-                self._on_output(line)
-        return await process.wait()
+        watchdog = Watchdog()
+        watching = asyncio.create_task(_kill_when_stuck(process, watchdog))
+        try:
+            with self._guard:  # If the output becomes unreadable, the watchdog kills the process.
+                while line := await process.stdout.readline():
+                    self._on_output(line, watchdog)
+            return await process.wait()
+        finally:
+            watching.cancel()
 
-    def _on_output(self, line: bytes) -> None:
+    def _on_output(self, line: bytes, watchdog: Watchdog) -> None:
         try:
             message = json.loads(line)
             event = message["event"]
         except (ValueError, TypeError, KeyError):
             _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
+        watchdog.on_event(message)
         if event == "sql_ready":
             self._port.stop_rejecting()
             self._ready.set()
@@ -190,4 +197,12 @@ class SqlSupervisor:
         elif event == "sql_job_failed":
             JobGuard.on_failure()
         elif event == "sql_counts" and self._on_counts is not None:
-            self._on_counts(message)
+            with self._guard:
+                self._on_counts(message)
+
+
+async def _kill_when_stuck(process: asyncio.subprocess.Process, watchdog: Watchdog) -> None:
+    reason = await watchdog.wait_until_stuck()
+    _log.error("sql_process_stuck", reason=reason)
+    with contextlib.suppress(ProcessLookupError):
+        process.kill()

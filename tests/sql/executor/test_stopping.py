@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -16,11 +17,13 @@ import pytest
 from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.mysql.context import ResourceLimits, StatementContext
 from z4sql.mysql.engine.engine import Engine, RunningQuery
 from z4sql.mysql.errors import SqlError, TimedOut
+from z4sql.mysql.statements.cancellation import measure_cancellation_delay_s
 from z4sql.sql.executor import compiled_query
+from z4sql.sql.executor.admission import QuerySlots
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.supervisor import ALLOCATOR_ENVIRONMENT
 
@@ -93,11 +96,54 @@ async def test_killed_statement_returns_while_its_work_is_blocked(
 ) -> None:
     waiting = asyncio.create_task(run_query(served[0], LONG))
     await _reached(stage)
+    await until(lambda: not measure_cancellation_delay_s())
+    cancelled_s = time.monotonic()
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
     assert not stage.left.is_set()
+    assert 0 < measure_cancellation_delay_s() <= time.monotonic() - cancelled_s
     await _usable_again(served, stage)
+    await until(lambda: not measure_cancellation_delay_s())
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["{}", "SELECT id FROM tasks WHERE namespace = 'n' AND deliver_at > NOW() - INTERVAL ({}) DAY"],
+)
+async def test_kill_is_repeated_when_the_engine_discards_it(
+    served: tuple[QueryService, DirectCopy], monkeypatch: pytest.MonkeyPatch, template: str
+) -> None:
+    stage, ended, close = Stage(), threading.Event(), RunningQuery.close
+
+    def execute(running: RunningQuery) -> object:
+        return stage.before(running._cursor.sql(running._sql).to_arrow_reader)()
+
+    monkeypatch.setattr(RunningQuery, "_execute", execute)
+    monkeypatch.setattr(RunningQuery, "close", lambda running: (close(running), ended.set()))
+    numbers = "WITH RECURSIVE r AS (SELECT 1 AS n UNION ALL SELECT n + 1 FROM r WHERE n < 900)"
+    sql = template.format(f"{numbers} SELECT SUM(a.n * b.n + c.n) FROM r a, r b, r c, r d")
+    context = StatementContext(NOW_US, limits=ResourceLimits(execution_time_ms=0))
+    waiting = asyncio.create_task(run_query(served[0], sql, context))
+    await _reached(stage)
+    waiting.cancel()
+    await asyncio.wait([waiting])
+    stage.let_go.set()
+    await until(ended.is_set)
+
+
+async def test_kill_is_not_lost_when_a_slot_becomes_free_at_the_same_time() -> None:
+    for iterations in range(4):
+        admission = QuerySlots(1, 1)
+        await admission.take("ada", None)
+        waiting = asyncio.create_task(admission.take("ada", HANG_TIMEOUT_S))
+        await asyncio.sleep(0)
+        admission.release("ada")
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        was_waiting = waiting.cancel()
+        await asyncio.wait([waiting])
+        assert waiting.cancelled() == was_waiting
 
 
 async def test_timed_out_statement_returns_while_its_work_is_blocked(

@@ -12,6 +12,7 @@ from sqlglot import exp
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import TimedOut
 from z4sql.mysql.result import ResultSet
+from z4sql.mysql.statements.cancellation import ThreadWork
 from z4sql.mysql.values.types import ResultColumn, TableDefinition
 
 MAX_SHORT_CHARACTERS: Final = 2 << 10
@@ -62,10 +63,20 @@ async def run_in_thread(
     Raises:
         TimedOut: If the deadline of ``timed`` passes first.
     """
+    thread_work = ThreadWork()
+
+    def run() -> _T:
+        with thread_work:
+            return work(*arguments, **named)
+
     try:
-        return await asyncio.wait_for(asyncio.to_thread(work, *arguments, **named), timed.remaining_s)
+        # In Python 3.11, `asyncio.wait_for` would lose a KILL that coincides with the result.
+        async with asyncio.timeout(timed.remaining_s):
+            return await asyncio.to_thread(run)
     except TimeoutError:
         raise TimedOut from None
+    finally:
+        thread_work.cancel()
 
 
 class HasDeadline(Protocol):

@@ -55,7 +55,11 @@ def _places(context: StatementContext, arguments: Arguments) -> int | Null | Non
     if isinstance(known, Null):
         return known
     found = to_number(known)
-    return None if found is None else int(found.to_integral_value(ROUND_HALF_UP))
+    if found is None:
+        return None
+    # Converting a number such as 1e9999999 to an integer would hold the GIL for hours.
+    limit = Decimal(_DOUBLE_DIGITS)
+    return int(max(min(found, limit), -limit).to_integral_value(ROUND_HALF_UP))
 
 
 def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
@@ -83,7 +87,7 @@ def _round_or_truncate(
         return sql("null::{}", type_)
     if isinstance(places, int):
         if value.kind is Kind.DOUBLE:
-            return call(macro, value, max(min(places, _DOUBLE_DIGITS), -_DOUBLE_DIGITS))
+            return call(macro, value, places)
         return sql("{}::{}", cut(unrounded(value), max(min(places, value.type.scale), -MAX_DIGITS)), type_)
     wanted = integer(lowering.expression(arguments[1]))
     if value.kind is Kind.DOUBLE:

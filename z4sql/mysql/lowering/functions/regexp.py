@@ -37,6 +37,10 @@ _MAX_PATTERN: Final = 4_000
 """Maximum characters in a pattern. Compiling takes about 20 microseconds per character."""
 _MAX_REPEATED: Final = 50_000
 """Maximum product of the repetition counts in a pattern that has repeated groups."""
+_MAX_REQUIRED: Final = 100_000
+"""Maximum sum of the minimum repetition counts in a pattern."""
+_MAX_COUNT: Final = 0xFFFFFF
+"""The largest repetition count that ICU can represent."""
 _PLAIN: Final = re.compile(
     r"""(?:[\w ,;:@/=<>"'%&~!.|)^-]|\((?!\?)|[*+?](?![*+?])|\\[^\w]|\[\^?[\w .:@/-]+\])*""", re.ASCII
 )
@@ -86,10 +90,7 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         raise _syntax(pattern, problem.start() + 1)
     if _NO_INTERVAL.search(operators, 1):
         raise udf_error(ErrorCode.REGEXP_BAD_INTERVAL)
-    repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
-    most = max((int(count) for count in re.findall(r"[{,](\d{1,9})\}", operators)), default=1)
-    if repeated > 1 and repeated * most > _MAX_REPEATED:
-        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
+    _check_repetitions(operators)
     cases = [letter for letter in mode if letter in "ci"]
     flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)
     flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
@@ -105,6 +106,17 @@ def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
         raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
     except RecursionError as error:
         raise udf_error(ErrorCode.REGEXP_STACK_OVERFLOW) from error
+
+
+def _check_repetitions(operators: str) -> None:
+    """Raise `UdfError` if the counts are too large. `regex` compiles a copy for each required repetition."""
+    required = [int(count) for count in re.findall(r"\{(\d+)", operators)]
+    if max(required, default=0) > _MAX_COUNT:
+        raise udf_error(ErrorCode.REGEX_NUMBER_TOO_BIG)
+    repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
+    most = max((int(count) for count in re.findall(r"[{,](\d{1,9}),?\}", operators)), default=1)
+    if sum(required) > _MAX_REQUIRED or (repeated > 1 and repeated * most > _MAX_REPEATED):
+        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
 
 
 def _translate_dots(pattern: str) -> str:

@@ -82,6 +82,10 @@ class EngineFolder(ConstantFolder):
         self._periods: dict[exp.Expression, list[Period] | None] = {}
         self._namespaces: dict[exp.Expression, frozenset[str] | None] = {}
 
+    @property
+    def has_listed_namespaces(self) -> bool:
+        return bool(self._namespaces)
+
     def fold(self, node: exp.Expression) -> Constant | None:
         """Return the value of ``node``, using the engine if needed, or None if it is not a constant.
 

@@ -41,7 +41,7 @@ class Values:
         read: A mapping from each table that is already planned to the namespaces and time ranges that its
             scan will read.
         can_list_namespaces: Whether this object may look up which namespaces currently exist. The lookup is
-            slow, and a plan that depends on it cannot be reused when the query runs again.
+            slow, and must be repeated each time that the query runs.
     """
 
     folder: EngineFolder

@@ -4,7 +4,7 @@
 binds, plans and lowers a query, and `task_lowering` translates z4's own views and columns for it.
 `access_paths` chooses how it reads its tables, and `statement_cache` reuses that work.
 `query_run.QueryRun` produces the batches in a thread. Queries that only select columns bypass the engine
-(`projection`).
+(`projection`), as do those that find a few tasks through an index (`lookup`).
 
 This package may import the front end, `catalog`, `planner`, `scan`, the store, `z4sql.tasks` and
 `z4sql.archive`.

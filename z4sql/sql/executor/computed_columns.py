@@ -1,4 +1,7 @@
-"""Translates the computed columns of tasks, whose values are derived from stored columns at query time."""
+"""Translates the computed columns of tasks, whose values are derived from stored columns at query time.
+
+`lookup_values` computes the same columns without the engine.
+"""
 
 from __future__ import annotations
 

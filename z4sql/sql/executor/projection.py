@@ -17,6 +17,7 @@ from z4sql.mysql.context import StatementContext
 from z4sql.mysql.lowering.statement import Lowered
 from z4sql.mysql.values.temporal import fixed_offset_us
 from z4sql.mysql.values.types import Kind
+from z4sql.sql.planner.optimizer import get_clause_value
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.requests import ScanRequest
 from z4sql.sql.scan.sources.store_scan import TaskSource
@@ -25,7 +26,7 @@ _CLOSED = re.compile(r'"\w(?:[^"\\]|\\.)*": "(?:[^"\\]|\\.)*"')
 _SMALL_RESULT_ROWS: Final = 128
 """The maximum number of rows in a batch that is read on the event loop."""
 _SMALL_RESULT_RANGES: Final = 4
-_CLAUSES = frozenset({"expressions", "from_", "where", "limit", "offset", "kind", "hint"})
+_CLAUSES = frozenset({"expressions", "from_", "where", "order", "limit", "offset", "kind", "hint"})
 
 
 @dataclass(slots=True, frozen=True)
@@ -93,11 +94,7 @@ class Projection:
             for at, metadata in enumerate(batch.column("metadata").to_pylist())
             if all(needle in metadata for needle in self.needles)
         ]
-        if len(found) == batch.num_rows:
-            return batch
-        # Use slices, because Arrow cannot take rows by index from string views, which hold most strings.
-        runs = [batch.slice(at, 1) for at in found]
-        return pa.concat_batches(runs) if runs else batch.slice(0, 0)
+        return take_rows(batch, found)
 
     def _project(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         if self.columns == self.request.columns and not any(map(pa.types.is_dictionary, batch.schema.types)):
@@ -114,13 +111,7 @@ def projection(
     This is possible only if the key ranges, IDs and metadata substring filters fully implement the WHERE
     clause, and any ORDER BY matches the scan's order.
     """
-    if not isinstance(query, exp.Select) or len(planned.references) != 1 or len(lowered.sources) != 1:
-        return None
-    from_ = query.args.get("from_")
-    if from_ is None or not isinstance(from_.this, exp.Table):
-        return None
-    clauses = _CLAUSES | {"order"} if planned.sorted else _CLAUSES
-    if any(value for clause, value in query.args.items() if clause not in clauses):
+    if not lists_one_table(query, planned, lowered) or (query.args.get("order") and not planned.sorted):
         return None
     (name, table), (use,) = next(iter(planned.references.items())), lowered.sources.values()
     if not table.table.one_row_per_key or use.name != name:
@@ -134,9 +125,8 @@ def projection(
         fixed_offset_us(context.time_zone) != 0
     ):
         return None
-    skip, count = _constant(query.args.get("offset")), _constant(query.args.get("limit"))
+    skip, stop = find_window(query)
     columns = use.columns if not needles else tuple(dict.fromkeys((*use.columns, "metadata")))
-    stop = None if count is None else (skip or 0) + count
     request = table.request(columns)
     if not needles:
         # Without a filter, no row is discarded, so the first batch need not exceed the limit.
@@ -145,10 +135,34 @@ def projection(
     return Projection(
         request,
         tuple(column.original_name for column in lowered.columns),
-        skip or 0,
+        skip,
         stop,
         needles,
     )
+
+
+def lists_one_table(query: exp.Expression, planned: Plan, lowered: Lowered) -> bool:
+    """Return whether ``query`` scans one table, and has no other clauses than WHERE, ORDER BY and LIMIT."""
+    if not isinstance(query, exp.Select) or len(planned.references) != 1 or len(lowered.sources) != 1:
+        return False
+    from_ = query.args.get("from_")
+    if from_ is None or not isinstance(from_.this, exp.Table):
+        return False
+    return not any(value for clause, value in query.args.items() if clause not in _CLAUSES)
+
+
+def find_window(query: exp.Expression) -> tuple[int, int | None]:
+    """Return the range ``[start, stop)`` of the rows that OFFSET and LIMIT select."""
+    skip, count = get_clause_value(query.args.get("offset")) or 0, get_clause_value(query.args.get("limit"))
+    return skip, None if count is None else skip + count
+
+
+def take_rows(batch: pa.RecordBatch, rows: list[int]) -> pa.RecordBatch:
+    """Return the rows of ``batch`` that have the indexes ``rows``, in that order."""
+    if rows == list(range(len(rows))):
+        return batch.slice(0, len(rows))
+    # Use slices, because Arrow cannot take rows by index from string views, which hold most strings.
+    return pa.concat_batches([batch.slice(at, 1) for at in rows])
 
 
 def _exact_needles(table: TablePlan) -> tuple[str, ...] | None:
@@ -170,8 +184,3 @@ def _exact_needles(table: TablePlan) -> tuple[str, ...] | None:
 
 def _plain(column: pa.Array) -> pa.Array:
     return column.cast(pa.string()) if pa.types.is_dictionary(column.type) else column
-
-
-def _constant(node: exp.Expression | None) -> int | None:
-    """Return the value of a LIMIT or OFFSET clause, or None if it is absent. The value must be a literal."""
-    return None if node is None else int(str(node.expression.this))

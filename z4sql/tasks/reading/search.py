@@ -121,10 +121,10 @@ class Lookup:
         packed = ((key, self.snapshot.get(key) or b"") for key in map(runs.slot_key, slots))
         fewest = min((one.digests for one in self._clauses), key=len)
         probes = [encode_digests([digest]) for digest in fewest.tolist()]
-        for step in _divide(chain(packed, self._open_run)):
+        for step in chain(_divide(packed), _divide(self._open_run)):
             check()
             if len(probes) <= _MAX_PROBES:
-                rows = {row for probe in probes for row in step.values() if probe in row}
+                rows = _select_containing(step.values(), probes)
             else:
                 rows = {row for row in step.values() if row}
             if not rows:
@@ -150,6 +150,12 @@ class Lookup:
                     clause.whole_runs.update(whole_runs)
                 check()
         return min(self._clauses, key=_Clause.count_slots)
+
+
+def _select_containing(rows: Collection[bytes], probes: Sequence[bytes]) -> set[bytes]:
+    """Return the rows that contain any of ``probes``. Most probes occur in none, so test all rows first."""
+    joined = b"".join(rows)
+    return {row for probe in probes if probe in joined for row in rows if probe in row}
 
 
 def _divide(rows: Iterable[Item]) -> Iterator[dict[bytes, bytes]]:

@@ -1,0 +1,174 @@
+"""Serves queries for a few tasks without the engine, which takes longer to start than to find them.
+
+A *direct lookup* extends a `projection` with simple conditions, sorting and computed columns. It holds its
+tasks in memory and runs in a query thread. If it raises `LookupAbandoned`, which happens before it returns
+any row, the engine runs the query instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+from sqlglot import exp
+
+from z4sql.mysql.binder.bind import TableReference, get_block
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.lowering.statement import Lowered
+from z4sql.mysql.memory import reserve
+from z4sql.mysql.values.temporal import fixed_offset_us
+from z4sql.mysql.values.types import Collation, arrow_type
+from z4sql.sql.catalog.views import VALUE, View
+from z4sql.sql.catalog.z4_tables import TASKS
+from z4sql.sql.executor.explanations import QueryExplanations
+from z4sql.sql.executor.lookup_values import (
+    COMPUTED_COLUMNS,
+    ColumnFilter,
+    get_column_name,
+    parse_filter,
+    read_column,
+)
+from z4sql.sql.executor.projection import find_window, lists_one_table, take_rows
+from z4sql.sql.planner.plan import Plan, TablePlan
+from z4sql.sql.planner.requests import AccessPath, ScanRequest
+from z4sql.sql.scan.cache.column_cache import ReplicaView
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.sources.lookup_scan import (
+    MAX_LOOKUP_BYTES,
+    MAX_LOOKUP_TASKS,
+    LookupAbandoned,
+    LookupSource,
+)
+
+_EXPLANATION: Final = "explanation"
+_SORTABLE_COLUMNS: Final = ("namespace", "id", "deliver_at", "created_at", "state", "attempts", "task_name")
+"""The columns that are never NULL, and that Python sorts as the engine does."""
+_MEMORY_FACTOR: Final = 32
+"""The memory that parsing the tasks needs, as a multiple of their size."""
+
+Filters = tuple[ColumnFilter, ...]
+
+
+class _SortKey(NamedTuple):
+    """A column to sort by. If ``condition`` is set, the key is whether the column satisfies it."""
+
+    column: str
+    condition: ColumnFilter | None
+    is_descending: bool
+
+
+@dataclass(slots=True, frozen=True)
+class DirectLookup:
+    """The plan of a direct lookup.
+
+    Attributes:
+        request: The scan that finds the candidates.
+        filters: The query's conditions that the scan does not imply.
+        order: The sort keys, which are empty if the scan has the right order.
+        window: The rows that OFFSET and LIMIT select.
+        columns: The name in the table and the type of each result column.
+    """
+
+    request: ScanRequest
+    filters: Filters
+    order: tuple[_SortKey, ...]
+    window: slice
+    columns: tuple[tuple[str, pa.DataType], ...]
+
+    def over(self, table: TablePlan, filters: Filters) -> DirectLookup:
+        """Return a copy of this lookup for one run of its query."""
+        return replace(self, request=table.request(self.request.columns), filters=filters)
+
+    def batches(
+        self, view: ReplicaView, limits: QueryLimits, explanations: QueryExplanations
+    ) -> Iterator[pa.RecordBatch]:
+        """Yield the result as at most one batch, or raise `LookupAbandoned`."""
+        limits.used_paths.add(AccessPath.DIRECT_LOOKUP)
+        found = list(LookupSource(view, limits).scan(self.request))
+        if not found:
+            return
+        tasks = found[0] if len(found) == 1 else pa.concat_batches(found)
+        reserve(_MEMORY_FACTOR * tasks.get_total_buffer_size())
+        tasks = take_rows(tasks, self._select_rows(tasks, limits))
+        if not tasks.num_rows:
+            return
+        arrays = {}
+        for name, type_ in dict(self.columns).items():
+            if name == _EXPLANATION:
+                keys = zip(tasks["id"].to_pylist(), tasks["namespace"].to_pylist(), strict=True)
+                arrays[name] = pa.array(explanations.explain(list(map("".join, keys))), type_)
+            elif name in COMPUTED_COLUMNS:
+                arrays[name] = pa.array(list(self._compute_column(tasks, name, limits)), type_)
+            else:
+                arrays[name] = tasks[name]
+        yield pa.record_batch({str(at): arrays[name] for at, (name, _) in enumerate(self.columns)})
+
+    def _select_rows(self, tasks: pa.RecordBatch, limits: QueryLimits) -> list[int]:
+        """Return the indexes of the result's tasks, in its order."""
+        rows = list(range(tasks.num_rows))
+        for condition in self.filters:
+            accepted = list(map(condition.accepts, read_column(tasks, condition.column, limits)))
+            rows = [row for row in rows if accepted[row]]
+        for key in reversed(self.order):
+            cells = list(read_column(tasks, key.column, limits))
+            if key.condition is not None:
+                cells = list(map(key.condition.accepts, cells))
+            rows.sort(key=cells.__getitem__, reverse=key.is_descending)
+        return rows[self.window]
+
+    def _compute_column(self, tasks: pa.RecordBatch, name: str, limits: QueryLimits) -> Iterator[object]:
+        cells, characters = read_column(tasks, name, limits), 0
+        for cell in map(self._find_matching_value, cells) if name == VALUE else cells:
+            # The values of a compressed payload can be far larger than the task.
+            characters += len(str(cell))
+            if characters > MAX_LOOKUP_BYTES:
+                raise LookupAbandoned
+            yield cell
+
+    def _find_matching_value(self, values: Sequence[str]) -> str:
+        matches = [one for one in self.filters if one.column == VALUE]
+        return next(value for value in values if any(match.accepts([value]) for match in matches))
+
+
+def find_filters(
+    conditions: Sequence[exp.Expression], table: TableReference, plan: TablePlan
+) -> Filters | None:
+    """Return the filters for the conditions that ``plan`` does not imply, or None if no lookup applies."""
+    may_be_few = bool(plan.search) if plan.ids is None else len(plan.ids) <= MAX_LOOKUP_TASKS
+    is_by_state = isinstance(table.view, View) and table.view.states
+    if plan.table.name != TASKS.name or is_by_state or not may_be_few:
+        return None
+    filters = [parse_filter(node, table) for at, node in enumerate(conditions) if at not in plan.implied]
+    return None if None in filters else tuple(filter(None, filters))
+
+
+def plan_lookup(
+    query: exp.Expression, plan: Plan, filters: Filters, lowered: Lowered, context: StatementContext
+) -> DirectLookup | None:
+    """Return the direct lookup for a query with the conditions ``filters``, or None if there is none."""
+    is_plain_session = fixed_offset_us(context.time_zone) == 0 and context.collation is not Collation.BINARY
+    if not is_plain_session or not lists_one_table(query, plan, lowered):
+        return None
+    block = get_block(query)
+    (table,), (use,) = block.tables, lowered.sources.values()
+    names = [get_column_name(item, table) for item in block.items]
+    order = None if plan.sorted else query.args.get("order")
+    keys = [] if order is None else [_parse_sort_key(key, table) for key in order.expressions]
+    if None in keys or not {*use.columns, *COMPUTED_COLUMNS, _EXPLANATION}.issuperset(names):
+        return None
+    types = [arrow_type(column.type) for column in lowered.columns]
+    return DirectLookup(
+        ScanRequest((), use.columns),
+        filters,
+        tuple(filter(None, keys)),
+        slice(*find_window(query)),
+        tuple(zip(names, types, strict=True)),
+    )
+
+
+def _parse_sort_key(key: exp.Expression, table: TableReference) -> _SortKey | None:
+    condition = parse_filter(key.this, table)
+    column = get_column_name(key.this, table) if condition is None else condition.column
+    return _SortKey(column, condition, bool(key.args.get("desc"))) if column in _SORTABLE_COLUMNS else None

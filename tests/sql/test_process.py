@@ -88,7 +88,7 @@ async def test_bounded_query_succeeds_and_unbounded_queries_are_rejected(tmp_pat
                 await run_sql(supervisor.port, "SET SQL_BIG_SELECTS = 1", sql)
             code, message = caught.value.args
             assert code == 1104
-            assert message.startswith(f"Query on 'tasks' requires a filter on {missing}. For example, add ")
+            assert message.startswith(f"Query on 'tasks' requires a filter on {missing}. ")
             assert f"Suggested query: {sql} AND {missing} " in message
 
 

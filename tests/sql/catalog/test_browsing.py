@@ -142,7 +142,7 @@ async def test_search_accepts_parameters_and_variables(server: Server) -> None:
 
 
 async def test_error_about_bounds_leads_to_the_search(server: Server) -> None:
-    with pytest.raises(mysql.connector.Error, match="SELECT . FROM search WHERE value = .*Suggested query"):
+    with pytest.raises(mysql.connector.Error, match="table search .*Suggested query"):
         await server.rows("SELECT * FROM tasks")
 
 

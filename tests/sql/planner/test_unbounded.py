@@ -23,18 +23,17 @@ def unbounded_error(sql: str) -> str:
     [
         (
             "SELECT * FROM tasks WHERE namespace = 'welcome_emails'",
-            f"Query on 'tasks' requires a filter on deliver_at. For example, add \"AND {TIME}\"",
+            "Query on 'tasks' requires a filter on deliver_at.",
             f"SELECT * FROM tasks WHERE namespace = 'welcome_emails' AND {TIME}",
         ),
         (
             "select * from `z4`.`tasks` where deliver_at > '2022-01-01' order by id limit 3;",
-            f"Query on 'tasks' requires a filter on namespace. For example, add \"AND {NAME}\"",
+            "Query on 'tasks' requires a filter on namespace.",
             f"select * from `z4`.`tasks` where deliver_at > '2022-01-01' AND {NAME} order by id limit 3",
         ),
         (
             "SELECT COUNT(*) FROM tasks",
-            f"Query on 'tasks' requires a filter on namespace and deliver_at. "
-            f'For example, add "WHERE {NAME} AND {TIME}"',
+            "Query on 'tasks' requires a filter on namespace and deliver_at.",
             f"SELECT COUNT(*) FROM tasks WHERE {NAME} AND {TIME}",
         ),
         (
@@ -74,7 +73,8 @@ def unbounded_error(sql: str) -> str:
 )
 def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
     message = unbounded_error(sql)
-    assert message.startswith(start) and "is an example to edit" in message
+    _, advice, _ = message.split(". ")
+    assert message.startswith(start) and all(name in advice for name in ("search", "all_tasks", "HELP"))
     assert message.endswith(f". Suggested query: {corrected}")
     planned(corrected)
 
@@ -166,8 +166,10 @@ def test_every_reference_is_corrected_and_the_result_is_accepted(sql: str, corre
 
 
 def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
-    outer = unbounded_error("SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name > t.namespace")
-    assert f'add "AND {prefixed("t")}" to its ON.' in outer
+    outer = unbounded_error(
+        f"SELECT '{'x' * 500}' FROM namespaces n LEFT JOIN tasks t ON n.name > t.namespace"
+    )
+    assert f'add "AND {prefixed("t")}" to its ON' in outer
     many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
-    assert "; and for 199 more." in many and "Suggested" not in many
+    assert "; and for 199 more" in many and "Suggested" not in many
     assert len(many) <= 511

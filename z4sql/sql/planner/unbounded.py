@@ -9,13 +9,12 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.bind import BoundQuery, Join, TableReference
+from z4sql.mysql.binder.bind import Join, TableReference
 from z4sql.mysql.errors import Unbounded
 from z4sql.mysql.parser.nodes import SOURCE_SPAN
 from z4sql.mysql.parser.tokens import RESERVED_KEYWORDS
 from z4sql.sql.catalog.help_topics import FIND_TASKS
-from z4sql.sql.catalog.views import BROWSING_VIEWS, View
-from z4sql.sql.planner.predicates import DELIVER_AT
+from z4sql.sql.catalog.views import ALL_TASKS, BROWSING_VIEWS
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 
 SUGGESTED_RANGE: Final = "deliver_at >= NOW() - INTERVAL 7 DAY"
@@ -77,15 +76,15 @@ def suggest_namespace(names: Iterable[str], text: str) -> str:
     return f"namespace = {exp.Literal.string(name).sql('mysql')}"
 
 
-def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQuery) -> Unbounded:
+def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     """Create MySQL error 1104 for a statement that lacks a required namespace or time filter.
 
-    Each part of the message is either complete or omitted, so that no client shows half of a query.
+    The message has the missing filter, the alternatives and one correction. The correction is the whole
+    query if that fits, and otherwise the condition to add, so that no client shows half of a query.
 
     Args:
         references: The table references that lack a filter.
         text: The text of the statement.
-        bound: The statement, with its names resolved.
     """
     first, table = references[0], references[0].table.definition
     assert table is not None
@@ -99,21 +98,12 @@ def unbounded(references: Sequence[UnboundedReference], text: str, bound: BoundQ
     else:
         others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
         corrected = _apply_edits(text, _edits(references))
-    advice = ". See HELP 'bounds'"
-    view = bound.catalog.table(table.database, BROWSING_VIEWS.get(table.name, ""))
-    if isinstance(view, View) and DELIVER_AT in first.missing:
-        advice = f". To browse, open the view {view.name}{advice}"
-    advice = f". Any suggested namespace or range is an example to edit{advice}"
-    search = f". To find a task by a value or ID, run {_EXAMPLE_SEARCH}"
-    query = f". Suggested query: {corrected}" if corrected else ""
-    parts = (
-        (branches + example + others, query),
-        (branches, query),
-        (branches + example + others, ""),
-        (example, ""),
-        ("", ""),
-    )
-    messages = (problem + one + hint + advice + other for one, other in parts for hint in (search, ""))
+    views = " or ".join(sorted({ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}))
+    advice = f". Use the table search to find a task, the view {views} to browse, or see HELP 'bounds'"
+    corrections = [example + others, example, ""]
+    if corrected:
+        corrections.insert(0, f". Suggested query: {corrected}")
+    messages = (problem + detail + advice + one for one in corrections for detail in (branches, ""))
     fitting = (one for one in messages if len(one.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)
 

@@ -25,9 +25,12 @@ from z4sql.mysql.values.types import Kind, ResultColumn, SqlType
 from z4sql.mysql.wire.connections import ConnectionRegistry
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor.executor import LiveRows, QueryService
+from z4sql.sql.executor.extensions import register_extensions
 from z4sql.sql.executor.statement_cache import CachedShape
 from z4sql.sql.scan.cache.column_cache import ReplicaView
 from z4sql.sql.scan.replication.replica import QueryActivity
+
+register_extensions()
 
 NOW_US = 1_700_000_000_000_000
 COLUMN = ResultColumn("n", SqlType(Kind.INT))

@@ -6,6 +6,8 @@ binds, plans and lowers a query, and `task_lowering` translates z4's own views a
 `query_run.QueryRun` produces the batches in a thread. Queries that only select columns bypass the engine
 (`projection`), as do those that find a few tasks through an index (`lookup`).
 
+`extensions` registers z4's functions and error advice with the front end.
+
 This package may import the front end, `catalog`, `planner`, `scan`, the store, `z4sql.tasks` and
 `z4sql.archive`.
 """

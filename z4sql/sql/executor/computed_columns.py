@@ -13,8 +13,7 @@ from typing import Final
 from z4sql.arguments import format_argument_values, format_arguments, format_keywords
 from z4sql.mysql.errors import UdfError
 from z4sql.mysql.lowering.deferred import fetch_deferred
-from z4sql.mysql.lowering.functions.json_documents import JSON_ALTERNATIVES, canonical, read_json
-from z4sql.mysql.lowering.functions.python_code import in_python
+from z4sql.mysql.lowering.functions.json_documents import canonical, read_json
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, sql
 from z4sql.mysql.lowering.typed import Typed, as_text, constant_text
 from z4sql.sql.planner.value_matches import normalize_value
@@ -86,7 +85,6 @@ def _normalize_constant(constant: Typed) -> Node:
     return lowercase if text is not None and text.isascii() else call("my_normalized_value", lowercase)
 
 
-@in_python("my_next_times")
 def _list_next_times(timing: str) -> str:
     return _compute_next_times(timing)
 
@@ -97,7 +95,6 @@ def _compute_next_times(timing: str) -> str:
     return json.dumps(format_next_times(decode_timing(timing), _NEXT_TIME_COUNT))
 
 
-@in_python("my_payload_json")
 def payload_json(payload: bytes) -> str | None:
     """Return stored bytes as a canonical document, or None if MySQL would not accept it as JSON."""
     try:
@@ -106,8 +103,12 @@ def payload_json(payload: bytes) -> str | None:
         return None
 
 
-in_python("my_normalized_value")(normalize_value)
-in_python("my_keywords")(format_keywords)
-in_python("my_arguments")(format_arguments)
-in_python("my_argument_values")(format_argument_values)
-JSON_ALTERNATIVES["payload"] = "payload_json"
+PYTHON_FUNCTIONS: Final[dict[str, Callable[..., object]]] = {
+    "my_argument_values": format_argument_values,
+    "my_arguments": format_arguments,
+    "my_keywords": format_keywords,
+    "my_next_times": _list_next_times,
+    "my_normalized_value": normalize_value,
+    "my_payload_json": payload_json,
+}
+"""The functions that the expressions of the computed columns call, by their names in the engine."""

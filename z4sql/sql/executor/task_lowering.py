@@ -1,4 +1,4 @@
-"""Extends the front end's lowering with z4's views, computed columns, searches and functions."""
+"""Extends the front end's lowering with z4's views, computed columns and searches."""
 
 from __future__ import annotations
 
@@ -9,18 +9,11 @@ from sqlglot import exp
 from z4sql.mysql.binder.bind import BoundColumn, TableReference
 from z4sql.mysql.lowering.deferred import has_deferred
 from z4sql.mysql.lowering.expressions import Lowering
-from z4sql.mysql.lowering.functions.session import register_session_function
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, join_operands, sql
-from z4sql.mysql.values.signatures import SIGNATURES, Signature
 from z4sql.sql.catalog.views import SEARCH, VALUE, View
 from z4sql.sql.catalog.z4_tables import SCHEDULES
 from z4sql.sql.executor.computed_columns import EXPENSIVE_COLUMNS, compare_value, compute_column, list_values
 from z4sql.sql.planner.value_matches import ValueMatch, find_matches, parse_match
-
-for _name in ("Z4_APPLIED_INDEX", "Z4_LAG_MS"):
-    SIGNATURES[_name] = Signature(_name, "row", 0, 0, is_counted=True)
-register_session_function("Z4_APPLIED_INDEX", lambda context: context.position.applied_index)
-register_session_function("Z4_LAG_MS", lambda context: context.position.lag_ms)
 
 
 class TaskLowering(Lowering):

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import time
+from typing import Final
 
 from z4sql.mysql.context import ResourceLimits
 from z4sql.mysql.errors import Interrupted, LimitExceeded, SqlError, TimedOut
 from z4sql.sql.planner.requests import AccessPath
-from z4sql.sql.remedies import NARROWING_ADVICE
+
+NARROWING_ADVICE: Final = (
+    "Select fewer namespaces, add or shorten a range such as deliver_at >= NOW() - INTERVAL 1 DAY"
+)
+"""The remedy for a query that reads too many tasks. It also applies to views, which need no range."""
 
 
 class QueryLimits:

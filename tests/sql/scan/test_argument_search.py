@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime
 from decimal import Decimal
-from itertools import chain
+from itertools import chain, combinations
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -24,6 +24,7 @@ from z4sql import arguments
 from z4sql.arguments import format_argument_values
 from z4sql.sql.planner.requests import SearchClause, SearchTerm, TermSource
 from z4sql.sql.planner.search_terms import TERM
+from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.sql.scan.columns.substring_search import SubstringSearch
 from z4sql.tasks.formats.model import NewTask
 
@@ -60,14 +61,42 @@ def test_substring_search_passes_every_payload_for_each_value_that_sql_reads_fro
     assert (("ana", '["한"]'.encode()) in excluded) == is_exact
 
 
+def test_substring_search_passes_every_payload_for_each_part_of_its_values() -> None:
+    numbers = (
+        "12e2 1E+22 0.00001234 -0.0 1.50 1e999 0.29999999999999999 8.000000000000001 19999999999999999.0"
+    )
+    payloads = [
+        form.format(text).encode() for text in numbers.split() for form in ("{}", '{{"k":{}}}', "[{}]")
+    ]
+    payloads += [json.dumps([value], ensure_ascii=one).encode() for value in VALUES for one in (True, False)]
+    payloads += [celery_payload(UUID(int=7)), celery_payload("Ada", compression="zlib"), rb'"\u0061\/b"']
+    for payload in payloads:
+        for value in map(normalize_value, json.loads(format_argument_values(payload))):
+            for part in {value[start:end] for start, end in combinations(range(len(value) + 1), 2)}:
+                term = SearchTerm(TERM.findall(part)[0], TermSource.ARGUMENTS, is_part=True)
+                search = SubstringSearch.of(SearchClause({term}))
+                assert search is None or search.match({"payload": pa.array([payload])}).all(), (part, payload)
+
+
+@pytest.mark.parametrize(
+    ("table", "condition"),
+    [
+        ("tasks", "'user77' MEMBER OF (argument_values)"),
+        ("search", "value LIKE 'ÚSER77%'"),
+        ("search", "value LIKE '%77123%'"),
+        ("search", "value LIKE 'user%77123' OR value LIKE 'Юля%' OR value = 77123.50"),
+    ],
+)
 async def test_search_without_an_index_parses_only_the_payloads_that_may_match(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str, condition: str
 ) -> None:
     machine = opened(tmp_path)
-    TaskLog().create(machine, [NewTask("a", {}, b'{"to": "user%d"}' % n) for n in range(160)])
+    TaskLog().create(
+        machine, [NewTask("a", {}, b'{"to": "user%d", "sum": %d123.5}' % (n, n)) for n in range(160)]
+    )
     monkeypatch.setattr(arguments, "read_arguments", read := Mock(wraps=arguments.read_arguments))
     service, _ = create_service(machine)
-    assert await run_query(service, f"SELECT id FROM tasks {WHERE} AND 'user77' MEMBER OF (argument_values)")
+    assert await run_query(service, f"SELECT id FROM {table} {WHERE} AND ({condition})")
     service.close()
     assert len({call.args for call in read.call_args_list}) == 1
     machine.close()

@@ -83,6 +83,9 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
         ]
         assert outcome.rows == expected, condition
         assert all(context.grant.allows(str(row[0])) for row in outcome.rows)
+        pattern = quote(f"%{texts[0][1:4]}_{texts[0][5:30]}%" if texts[0][5:] else f"{texts[0]}%")
+        if step % 2:
+            await world.compare(f"SELECT id FROM search WHERE value LIKE {pattern} OR value = {values[-1]}")
         found_by_index += outcome.used_index and bool(outcome.rows)
     assert found_by_index >= 12
 
@@ -105,6 +108,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
         "value = 'free' AND value = 'Ana7'",
         "value = 'ana7' AND NOT value = 'r8' AND state = 'scheduled' AND created_at IS NOT NULL",
         "value = 'VISIT'",
+        "value = 'ana7' AND value LIKE 'fr%'",
         "value = 'ónce'",
         "value = '{id}\u0301'",
         "value = '{id}'",

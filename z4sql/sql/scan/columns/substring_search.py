@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from z4sql.arguments import ENCODING_MARKERS
-from z4sql.sql.planner.requests import INDEXED_COLUMNS, SearchClause, TermSource
+from z4sql.sql.planner.requests import INDEXED_COLUMNS, SearchClause, SearchTerm, TermSource
 
 _MAX_SEPARATE_SEARCHES: Final = 7
 """The maximum number of substrings to search for one by one. For more, a regular expression is faster."""
@@ -21,6 +21,12 @@ _UNCERTAIN: Final = re.compile(r"[^ -~]|['?]")
 """Matches non-ASCII characters, the quote that a repr escapes, and the replacement of a lone surrogate."""
 _NOT_VERBATIM: Final = re.compile(r"-?(?:i?n?f?|[0-9]*(?:\.[0-9]*)?(?:e?[-+]?[0-9]{0,3}))|,")
 """Matches any part of a double, which may be stored in another notation, and the separator of an array."""
+_LONG_DOUBLE: Final = "|".join(rf"[0-9]{{{digits},}}\.[0-9]{{{16 - digits}}}" for digits in range(1, 16))
+_RESPELLED_DOUBLE: Final = rf"(^|[\s,:\[])-?([0-9.]+[eE]|0\.0000|{_LONG_DOUBLE})"
+"""Matches each double in JSON whose repr may be missing from its text.
+
+Such a number has an exponent, gets one because it is small, or is rounded because it has over 15 digits.
+"""
 _COLUMNS: Final = {
     TermSource.FIELDS: ("metadata", *INDEXED_COLUMNS),
     TermSource.NAME: ("metadata", "namespace"),
@@ -38,28 +44,36 @@ class SubstringSearch(NamedTuple):
         columns: The columns to search.
         texts: The lowercase substrings, of which one must occur in one of the columns.
         is_exact: Whether only ASCII characters can match those of `texts`. A collation also accepts others.
+        may_be_double: Whether a double in the payload can match although its text lacks the substrings.
     """
 
     columns: tuple[str, ...]
     texts: tuple[str, ...]
     is_exact: bool
+    may_be_double: bool
 
     @staticmethod
     @lru_cache(maxsize=16)
     def of(clause: SearchClause) -> SubstringSearch | None:
         """Return the test for `clause`, or None if substrings cannot rule out any task."""
         columns, texts = set[str](), set[str]()
+        may_be_double = False
         for term in clause:
+            columns.update(_COLUMNS[term.source])
+            if term.is_part and not term.text.isascii():
+                continue  # Only a non-ASCII value can match, and all of those pass.
             # Under every collation, an ASCII value that matches the term contains the term's longest run of
             # ASCII characters, ignoring case and trailing spaces.
             text = max(_UNCERTAIN.split(term.text), key=len).rstrip(" ").lower()
-            if not text or (term.is_in_payload and _may_be_formatted(term.text, text)):
+            if not text:
                 return None
+            if term.is_in_payload and _may_be_formatted(term, text):
+                if term.source is TermSource.PAYLOAD or text == ",":
+                    return None
+                may_be_double = True
             texts.add(text)
-            columns.update(_COLUMNS[term.source])
-        return SubstringSearch(
-            tuple(sorted(columns)), tuple(sorted(texts)), all(term.is_exact for term in clause)
-        )
+        is_exact = all(term.is_exact for term in clause)
+        return SubstringSearch(tuple(sorted(columns)), tuple(sorted(texts)), is_exact, may_be_double)
 
     def match(self, columns: Mapping[str, pa.Array]) -> NDArray[np.bool_]:
         """Return a mask of the rows that pass the test."""
@@ -72,14 +86,17 @@ class SubstringSearch(NamedTuple):
                 if name == "payload" and contains_any(values, ["\\"]).any():
                     escapes = r"\\(/|u00[2-7])" if self.is_exact else r"\\[/u]"
                     found |= np.asarray(pc.match_substring_regex(values, escapes).fill_null(False))
+                if name == "payload" and self.may_be_double:
+                    found |= np.asarray(pc.match_substring_regex(values, _RESPELLED_DOUBLE).fill_null(False))
                 if not self.is_exact:
                     found |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
         return found
 
 
-def _may_be_formatted(term: str, text: str) -> bool:
+def _may_be_formatted(term: SearchTerm, text: str) -> bool:
     """Return whether `term`, whose substring is `text`, may equal text that only the engine has produced."""
-    return bool(_NOT_VERBATIM.fullmatch(text)) and not (text.removeprefix("-").isdigit() and term.isascii())
+    is_integer = text.removeprefix("-").isdigit() and term.text.isascii() and not term.is_part
+    return bool(_NOT_VERBATIM.fullmatch(text)) and not is_integer
 
 
 def contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:

@@ -21,6 +21,7 @@ from z4sql.access.users import Grant
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import SqlError, Unbounded
 from z4sql.mysql.parser.grammar import parse
+from z4sql.sql.executor import task_lowering
 from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.model import NewTask
@@ -253,6 +254,24 @@ async def test_star_has_eight_columns_and_explains_at_most_a_thousand_tasks(orde
     with pytest.raises(SqlError, match="Add LIMIT 100"):
         await run_query(orders.service, sql)
     assert len(await run_query(orders.service, f"{sql} LIMIT 100")) == 100
+
+
+async def test_search_for_a_common_value_fails_with_remedies_that_work(
+    orders: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_lowering, "_MAX_SORTED_MATCHES", 300)
+    sql = "SELECT * FROM search WHERE value = 'FREE'"
+    for clauses in ("", "LIMIT 20", "ORDER BY created_at LIMIT 20"):
+        with pytest.raises(SqlError, match="more than 300 rows") as caught:
+            await run_query(orders.service, f"{sql} {clauses}")
+        assert caught.value.code == 1104
+    for narrowed in (
+        f"{sql} AND value = 'r7'",
+        f"{sql} AND deliver_at < '2001-09-09 01:51:40'",
+        "SELECT id FROM all_tasks WHERE LOWER('FREE') MEMBER OF (keywords)",
+    ):
+        assert len(await run_query(orders.service, f"{narrowed} LIMIT 20")) == 20
+    assert len(await run_query(orders.service, sql.replace("*", "id"))) == 6_000
 
 
 async def test_search_finds_a_task_that_waits_for_the_index(

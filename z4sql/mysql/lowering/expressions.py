@@ -242,6 +242,10 @@ class Lowering:
         """Return the condition that selects a view's rows among those that are scanned, if it needs one."""
         return None
 
+    def lower_sort_check(self, block: QueryBlock) -> Node | None:
+        """Return a last sort key for the ungrouped rows of ``block``, which may fail the query, or None."""
+        return None
+
     def is_expensive(self, column: BoundColumn) -> bool:
         """Return whether ``column`` should be computed only for the rows that remain after LIMIT."""
         return False

@@ -655,6 +655,8 @@ class _Select:
                 self._ordered_value(each)
             return ""
         keys = [self._order_key(each, at) for at, each in enumerate(order.expressions, 1)]
+        if not (self._aggregated or self._distinct):
+            keys.append(self._lowering.lower_sort_check(self._block))
         present = [key for key in keys if key is not None]
         return clause(" order by {}", comma_list(present)) if present else ""
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.bind import BoundColumn, TableReference
+from z4sql.mysql.binder.bind import BoundColumn, QueryBlock, TableReference
+from z4sql.mysql.errors import UdfError
+from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.deferred import has_deferred
 from z4sql.mysql.lowering.expressions import Lowering
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, join_operands, sql
@@ -14,6 +17,9 @@ from z4sql.sql.catalog.views import SEARCH, VALUE, View
 from z4sql.sql.catalog.z4_tables import SCHEDULES
 from z4sql.sql.executor.computed_columns import EXPENSIVE_COLUMNS, compare_value, compute_column, list_values
 from z4sql.sql.planner.value_matches import ValueMatch, find_matches, parse_match
+
+_MAX_SORTED_MATCHES: Final = 50_000
+"""The number of matches from which a search may choose its first rows. Finding each one parses a payload."""
 
 
 class TaskLowering(Lowering):
@@ -47,6 +53,22 @@ class TaskLowering(Lowering):
         if table.view.failed:
             return sql("{} and {} > 0", condition, self.read_stored(table, "attempts"))
         return condition
+
+    def lower_sort_check(self, block: QueryBlock) -> Node | None:
+        """Make a search for a few rows fail early if its value is so common that it might time out."""
+        wants_few_rows = block.select.args.get("limit") or self.reads_deferred
+        is_search = any(table.view is SEARCH for table in block.tables)
+        if not (is_search and wants_few_rows and block.select is self.outermost):
+            return None
+        error = UdfError(
+            ErrorCode.TOO_BIG_SELECT,
+            f"The search matches more than {_MAX_SORTED_MATCHES} rows, which are too many to sort. Add "
+            "another value, a namespace, a state, or a range such as AND deliver_at BETWEEN NOW() - INTERVAL "
+            "1 DAY AND NOW() + INTERVAL 1 DAY. For unsorted rows, query all_tasks with LOWER('VALUE') MEMBER "
+            "OF (keywords) and a LIMIT",
+        )
+        pattern = "case when row_number() over () > {} then error({})::integer end"
+        return sql(pattern, _MAX_SORTED_MATCHES, Constant(str(error)))
 
     def is_expensive(self, column: BoundColumn) -> bool:
         return column.table.definition is not None and column.name in EXPENSIVE_COLUMNS

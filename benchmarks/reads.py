@@ -13,6 +13,10 @@ settings, and their files are in the page cache. Each query is measured in these
 
 The done tasks finished in the last day. With ``--finished-days 30``, they are spread over a month, and the
 queries must skip most of them.
+
+With ``--aged``, one z4 peer instead runs the statements of an incident on the tasks of ``bench-far-ahead``,
+with a full history of changes, and 6% more tasks that have finished or failed. The statements run in order,
+three times each, so a first run can use the columns that an earlier statement has cached.
 """
 
 from __future__ import annotations
@@ -39,8 +43,10 @@ import grpc
 import psycopg
 
 from benchmarks.apps.servers import start_postgresql
-from benchmarks.mysql import wait_until_idle, wait_until_quiet, z4_server
+from benchmarks.mysql import Connection, wait_until_idle, wait_until_quiet, z4_server
+from benchmarks.support.aged_store import CHARGES, AgedStore
 from benchmarks.support.releases import CURRENT, add_release_argument
+from benchmarks.support.stored_tasks import edit_state
 from raftcore import Batch, Store
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
 from z4sql.client import Client, NewTask
@@ -95,6 +101,17 @@ QUERIES: Final = {
     "Run times by name": Query(RUN_TIMES.format("task_name"), RUN_TIMES.format("namespace")),
 }
 """For the README's statement, PostgreSQL finds the same tasks without explaining them."""
+INCIDENT: Final = {
+    "Counts by namespace and state": "SELECT namespace, state, COUNT(*) FROM all_tasks GROUP BY 1, 2",
+    "The README's search": FIND_TASKS.format(value="customer77@example.com"),
+    "200 leased tasks from `all_tasks`": "SELECT * FROM all_tasks WHERE state = 'leased' LIMIT 200",
+    "200 rows of `dead`": "SELECT * FROM dead LIMIT 200",
+    "Failures by cause": "SELECT fingerprint, ANY_VALUE(error), COUNT(*) FROM recent_failures GROUP BY 1",
+    "The 20 newest tasks": "SELECT * FROM all_tasks ORDER BY created_at DESC LIMIT 20",
+    "Counts by task name and state": "SELECT task_name, state, COUNT(*) FROM all_tasks GROUP BY 1, 2",
+    "A search with `LIKE`": "SELECT id, value, input FROM search WHERE value LIKE 'customer77@%' LIMIT 20",
+}
+LEASED_TASKS: Final = 200
 TABLES: Final = """
     DROP TABLE IF EXISTS tasks, task_failures;
     CREATE UNLOGGED TABLE tasks (
@@ -302,6 +319,46 @@ def measure(
     compare(cluster, postgresql, next(iter(QUERIES)), "next three", runs=3)
 
 
+def measure_aged(cluster: LocalCluster, tasks: int) -> None:
+    """Print the times of the `INCIDENT` statements as a Markdown table."""
+    (peer,) = cluster.peers
+    cluster.form()
+    wait_until_indexed(peer.service_address)
+    cluster.stop()
+    shutil.rmtree(peer.directory / "db" / "sql", ignore_errors=True)
+    with edit_state(next(peer.directory.glob(f"db/state-{TASKS}-*"))) as machine:
+        AgedStore(machine).fill(tasks)
+    cluster.form()
+    with Client(peer.service_address) as client, client.consume(CHARGES, prefetch=LEASED_TASKS) as deliveries:
+        client.create_many([NewTask(CHARGES)] * LEASED_TASKS)
+        leased = list(islice(deliveries, LEASED_TASKS))
+        wait_until_quiet(z4_server(cluster))
+        print("| Statement | First run | Faster of the next two |\n|---|--:|--:|")
+        with z4_server(cluster).connect() as connection:
+            connection.query("SELECT COUNT(*) FROM namespaces")
+            for title, sql in INCIDENT.items():
+                first_ms, *later_ms = (time_query_ms(connection, sql) for _ in range(3))
+                print(f"| {title} | {first_ms:,.0f} ms | {min(later_ms):,.0f} ms |", flush=True)
+        for delivery in leased:
+            delivery.ack()
+
+
+def time_query_ms(connection: Connection, sql: str) -> float:
+    started_s = time.perf_counter()
+    rows = connection.cursor().execute(sql)
+    assert rows, f"the query has no rows: {sql}"
+    return (time.perf_counter() - started_s) * 1_000
+
+
+@contextmanager
+def create_cluster() -> Iterator[LocalCluster]:
+    with (
+        tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
+        LocalCluster(Path(directory), free_ports(1)) as cluster,
+    ):
+        yield cluster
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -310,15 +367,19 @@ def main() -> None:
     parser.add_argument(
         "--finished-days", type=int, default=1, help="days over which tasks have finished (default: 1)"
     )
+    parser.add_argument("--aged", action="store_true", help="measure only z4, on an aged store")
     add_release_argument(parser)
     options = parser.parse_args()
+    if options.aged:
+        if options.releases or options.finished_days != 1:
+            parser.error("--aged accepts no other option than --tasks")
+        with create_cluster() as cluster:
+            measure_aged(cluster, options.tasks)
+        return
     with start_postgresql(1) as servers, psycopg.connect(servers.url, autocommit=True) as connection:
         for release in (CURRENT, *options.releases):
             print(release.name, flush=True)
-            with (
-                tempfile.TemporaryDirectory(prefix="z4-bench-") as directory,
-                LocalCluster(Path(directory), free_ports(1)) as cluster,
-            ):
+            with create_cluster() as cluster:
                 cluster.peers[0].environment |= release.environment
                 measure(cluster, connection.cursor(), servers.url, options)
 

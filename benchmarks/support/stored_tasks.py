@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import numpy as np
@@ -20,35 +21,43 @@ from z4sql.tasks.machine import TaskMachine
 _STALLED_PAUSE_S = 0.1
 
 
-def store_tasks(state: Path, batch: Sequence[NewTask], repeats: int, period_us: int) -> None:
-    """Add `batch` to a state `repeats` times. Each repetition is due `period_us` after the previous one.
+@contextmanager
+def edit_state(state: Path) -> Iterator[TaskMachine]:
+    """Open the state directory of a stopped peer's task shard for `apply_command`.
 
-    The tasks bypass the Raft log, so the peer must be the only member of its cluster.
-
-    Args:
-        state: The state directory of the peer's task shard.
+    The commands bypass the Raft log, so the peer must be the only member of its cluster.
     """
-    machine = TaskMachine(state)
-    machine.open()
-    position = machine.store.get(APPLIED_KEY)
-    assert position is not None
-    builder = CommandBuilder(lambda: machine.clock_us, lambda: 0, lambda: machine.cluster_version)
-    command = pb.Command.FromString(builder.create_tasks(batch).data or b"")
-    for _ in range(repeats):
-        data = encode_group([command.SerializeToString()])
-        entry = Entry(Term(machine.applied_term), Index(machine.applied_index + 1), EntryKind.COMMANDS, data)
-        while machine.applied_index < entry.index:
-            try:
-                machine.apply([entry])
-            except Stalled:
-                time.sleep(_STALLED_PAUSE_S)
-        _postpone(command.create_tasks, period_us)
-    # The peer continues at its old applied index, where its log ends.
-    rewind = Batch()
-    rewind.put(APPLIED_KEY, position)
-    machine.store.write(rewind)
-    machine.sync()
-    machine.close()
+    with closing(TaskMachine(state)) as machine:
+        machine.open()
+        position = machine.store.get(APPLIED_KEY)
+        assert position is not None
+        yield machine
+        # The peer continues at its old applied index, where its log ends.
+        rewind = Batch()
+        rewind.put(APPLIED_KEY, position)
+        machine.store.write(rewind)
+        machine.sync()
+
+
+def apply_command(machine: TaskMachine, command: bytes) -> bytes:
+    """Apply `command` as the next entry, and return its result."""
+    data = encode_group([command])
+    entry = Entry(Term(machine.applied_term), Index(machine.applied_index + 1), EntryKind.COMMANDS, data)
+    while True:
+        try:
+            return machine.apply([entry])[0][0]
+        except Stalled:
+            time.sleep(_STALLED_PAUSE_S)
+
+
+def store_tasks(state: Path, batch: Sequence[NewTask], repeats: int, period_us: int) -> None:
+    """Add `batch` to a state `repeats` times. Each repetition is due `period_us` after the previous one."""
+    with edit_state(state) as machine:
+        builder = CommandBuilder(lambda: machine.clock_us, lambda: 0, lambda: machine.cluster_version)
+        command = pb.Command.FromString(builder.create_tasks(batch).data or b"")
+        for _ in range(repeats):
+            apply_command(machine, command.SerializeToString())
+            _postpone(command.create_tasks, period_us)
 
 
 def _postpone(create: pb.CreateTasks, delay_us: int) -> None:

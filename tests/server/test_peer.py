@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftcore import JobGuard
 from raftcore.core.errors import StoreClosed
 from raftcore.kv.shard import KvShard
 from tests.waiting import HANG_TIMEOUT_S
@@ -61,7 +62,7 @@ async def test_background_loops_continue_after_an_error(
     monkeypatch.setattr(MetricsPublisher, "_measure_disk", lambda _: None)
     running: dict[Any, Any] = {
         MetricsPublisher: lambda: build_partial(MetricsPublisher, _state=PeerState(tmp_path)).run(),
-        Health: lambda: build_partial(Health, _changed=asyncio.Event()).run(),
+        Health: lambda: build_partial(Health, _changed=asyncio.Event(), _guard=JobGuard("readiness")).run(),
         MemberReports: lambda: build_partial(MemberReports).run(),
         ClusterHistory: lambda: build_partial(ClusterHistory, _response_cache={}).run(),
         KvShard: lambda: build_partial(

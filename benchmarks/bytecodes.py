@@ -36,7 +36,7 @@ import structlog
 import uvloop
 
 from benchmarks.support.workload import CONTENT, build_tasks
-from raftcore import HostClocks, Role
+from raftcore import Host, HostClocks, Role
 from z4sql.cli.dev.local_cluster import free_ports
 from z4sql.client import AsyncClient, Client, NewTask, Worker
 from z4sql.proto import z4_pb2 as pb
@@ -87,10 +87,13 @@ class Meter:
     """Profiles the steps of a load after a warm-up, and advances the virtual clock for each step.
 
     Attributes:
+        hosts: The Raft hosts of the peers.
         total_steps: The number of steps that the load must run, including the warm-up.
     """
 
     def __init__(self) -> None:
+        self.hosts: list[Host] = []
+        self._loop = asyncio.get_running_loop()
         self.peers, self.other_threads = Profile(), Profile()
         self.total_steps = self._warm_up_steps = self._finished = 0
         self._clock_ns = ctypes.c_longlong.in_dll(ctypes.CDLL(None), "virtual_ns")
@@ -106,9 +109,17 @@ class Meter:
         """Record the end of a step, and return True if it was the last one to be profiled."""
         self._clock_ns.value += duration_us * 1000
         self._finished += 1
+        if self._finished in (self._warm_up_steps, self.total_steps):
+            asyncio.run_coroutine_threadsafe(self._wait_for_followers(), self._loop).result()
         is_measured = self._warm_up_steps <= self._finished < self.total_steps
         self.peers.is_enabled = self.other_threads.is_enabled = is_measured
         return self._finished == self.total_steps
+
+    async def _wait_for_followers(self) -> None:
+        """Wait until every peer has applied the committed entries, which followers do late."""
+        commit_index = max(host.status().commit for host in self.hosts)
+        while any(host.status().applied < commit_index for host in self.hosts):
+            await asyncio.sleep(0.01)
 
 
 def _create_over_http(address: str, meter: Meter) -> None:
@@ -298,7 +309,7 @@ LOADS = {
 }
 
 
-async def _start_peers(directory: Path) -> tuple[str, str]:
+async def _start_peers(directory: Path, meter: Meter) -> tuple[str, str]:
     """Start three peers on the running loop, and return the addresses of the leader and of a follower."""
     ports = free_ports(3)
     peers = {}
@@ -316,6 +327,7 @@ async def _start_peers(directory: Path) -> tuple[str, str]:
         with patch.object(prometheus_client.REGISTRY, "register"):
             peers[f"127.0.0.1:{own.service}"] = Peer(config.load(flags, {}), HostClocks(), formation_wait_s=0)
     await asyncio.gather(*(peer.start() for peer in peers.values()))
+    meter.hosts = [peer.host for peer in peers.values()]
     while True:
         await asyncio.sleep(1)
         for address, peer in peers.items():
@@ -331,7 +343,7 @@ async def _count(options: argparse.Namespace, directory: Path) -> None:
     meter, by_python = Meter(), json.loads(_RECORDED.read_text())
     recorded = by_python.setdefault(_PYTHON, {})
     threading.settrace(meter.other_threads.trace)
-    leader, follower = await _start_peers(directory)
+    leader, follower = await _start_peers(directory, meter)
     sys.settrace(meter.peers.trace)
     print("bytecodes  change    calls  per task")
     for name in options.loads:

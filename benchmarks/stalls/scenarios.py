@@ -13,12 +13,12 @@ from urllib.error import HTTPError
 
 import grpc
 from google.protobuf.message import Message
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from tests.tasks.hostile_payloads import build_hostile_payloads
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import StepSuffix
 from z4sql.server.rpc.limits import MAX_BATCH_TASKS, MAX_SETTLEMENTS
-from z4sql.server.rpc.messages import varint
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 
 _METADATA: Final = {f"key{number}": "v" * 20 for number in range(64)}
@@ -122,7 +122,7 @@ async def rejected_input(caller: Caller) -> None:
     batches = [
         pb.CreateTasksRequest(tasks=tasks) for tasks in ([many] * 250, [many] * 1_000, large[:1], large[1:])
     ]
-    for batch in (*batches, b"\x12" + varint(len(pairs)) + pairs):
+    for batch in (*batches, b"\x12" + BytesValue(value=pairs).SerializeToString()[1:]):
         with suppress(grpc.aio.AioRpcError):
             await caller.call("Collection/CreateTasks", batch)
     stream = caller.channel.stream_stream("/z4.Collection/CreateTaskStream")

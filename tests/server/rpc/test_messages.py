@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 from google.protobuf.message import Message
+from google.protobuf.wrappers_pb2 import BytesValue
 
 from tests.api_errors import raises_api_error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import MALFORMED, CallError
-from z4sql.server.rpc.messages import parse, varint
+from z4sql.server.rpc.messages import parse
 
 
 def test_largest_valid_batch_is_decoded() -> None:
@@ -54,7 +55,7 @@ def test_nested_fields_are_counted_before_decoding(kind: type[Message], tags: by
     """
     data = (tags[:1] + b"\x00") * 600_000
     for tag in tags[1:]:
-        data = bytes((tag,)) + varint(len(data)) + data
+        data = bytes((tag,)) + BytesValue(value=data).SerializeToString()[1:]
     with pytest.raises(CallError) as rejected:
         parse(kind, data)
     assert rejected.value.reason == MALFORMED

@@ -1,4 +1,4 @@
-"""Tests that hand-encoded deliveries decode to the same protobuf messages as their tasks."""
+"""Tests that deliveries, which are read from records, are the same protobuf messages as their tasks."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.delivery.consumers.consumer import Delivery
 from z4sql.server.rpc.messages import (
     encode_deliveries,
-    encode_repeated,
-    encode_success,
     encode_task,
     task_message,
 )
@@ -33,8 +31,8 @@ def deliveries(draw: st.DrawFn) -> Delivery:
     return Delivery(decode_task_id(where, data), where, data, payload, draw(TOKENS))
 
 
-@given(st.lists(deliveries(), max_size=4), st.lists(TOKENS, max_size=4))
-def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done: list[int]) -> None:
+@given(st.lists(deliveries(), max_size=4))
+def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery]) -> None:
     expected = pb.ConsumeResponse()
     for one in found:
         task = Task.from_record(one.task_key, one.record, one.payload)
@@ -42,9 +40,4 @@ def test_encoded_deliveries_match_protobuf_messages(found: list[Delivery], done:
         assert pb.Task.FromString(encode_task(one)) == message
         assert one.task_id == task.id
         expected.deliveries.add(task=message, lease_token=one.token)
-    for token in done:
-        expected.settled.add(lease_token=token)
-    data = b"".join(
-        [*encode_deliveries(found), encode_repeated(2, [encode_success(token) for token in done])]
-    )
-    assert pb.ConsumeResponse.FromString(data) == expected
+    assert pb.ConsumeResponse.FromString(encode_deliveries(found)) == expected

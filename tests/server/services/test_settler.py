@@ -23,7 +23,7 @@ async def test_no_other_request_comes_between_the_progress_and_the_nack_of_one_t
     consumer: Any = SimpleNamespace(
         closed=False, settle=lambda request, _: submitted.append((request.kind, request.progress))
     )
-    retry, start = (Settler(consumer, asyncio.Event()) for _ in range(2))
+    retry, start = (Settler(consumer, asyncio.Event(), pb.SettleResponse) for _ in range(2))
     await asyncio.gather(
         retry.submit([], [pb.Nack(lease_token=1)], [pb.Extension(lease_token=1, progress="")]),
         start.submit([], [], [pb.Extension(lease_token=1, progress="started")]),

@@ -1,15 +1,10 @@
-"""Decodes API requests, and encodes stored tasks and namespaces as protobuf messages.
-
-Deliveries are encoded directly from the stored records, because intermediate objects accounted for most of
-the leader's cost per delivery. Fields are written in the order of their numbers. See the Protocol Buffers
-manual, "Encoding".
-"""
+"""Decodes API requests, and encodes stored tasks and namespaces as protobuf messages."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache
 from itertools import compress
 from json import JSONDecoder
 from operator import attrgetter
@@ -28,24 +23,14 @@ from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
 from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, TIME_BYTES
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix
 from z4sql.tasks.formats.model import EMPTY_TIME_US, INVALID_NANOS_US, BatchResult, Task
-from z4sql.tasks.formats.record import (
-    FLAG_EXTRAS,
-    HEADER_BYTES,
-    NONE,
-    STATE_NAMES,
-    Header,
-    Record,
-    etag,
-    read_header,
-)
+from z4sql.tasks.formats.record import NONE, STATE_NAMES, Record, etag
 from z4sql.tasks.formats.steps import Step, read_steps
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_rate
 
 M = TypeVar("M", bound=Message)
-_STATES: Final = tuple(b"\x52" + bytes((len(name),)) + name.encode() for name in STATE_NAMES)
 _MAX_FIELDS: Final = 100_000
 """Maximum number of encoded protobuf fields in one request, including nested fields.
 
@@ -57,15 +42,13 @@ _MAX_FLAT_BYTES: Final = 8
 """A nested message up to this size is counted as a single field for the `_MAX_FIELDS` check."""
 _FIXED_BYTES: Final = {1: 8, 5: 4}
 """Size of a fixed-width field in bytes, by protobuf wire type."""
-_SMALL: Final = tuple(bytes((number,)) for number in range(128))
-_LOW_BITS: Final = 21
-_LOW_MASK: Final = (1 << _LOW_BITS) - 1
 _HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES, Extra.DERIVED)
 """The optional fields that deliveries omit."""
 _FIELD_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra not in (*_HISTORY, Extra.STEPS))
 _DERIVED_NAMES: Final = tuple(row.name for row in TASK_FIELDS if row.extra is Extra.DERIVED)
+_FIELDS_BY_EXTRA: Final = {int(row.extra): row for row in TASK_FIELDS if row.name in _FIELD_NAMES}
 _read_fields: Final = attrgetter(*_FIELD_NAMES)
-_read = JSONDecoder().raw_decode
+_decode_json: Final = JSONDecoder().raw_decode
 
 
 def set_timestamp(stamp: Timestamp, timestamp_us: int) -> None:
@@ -277,16 +260,12 @@ def parse_subscription(data: bytes) -> tuple[str, bool]:
     raise invalid("namespace", "is required in the first message")
 
 
-def encode_deliveries(deliveries: Sequence[Delivery]) -> list[bytes]:
-    """Encode each delivery as a field of a ConsumeResponse."""
-    parts = []
+def encode_deliveries(deliveries: Sequence[Delivery]) -> bytes:
+    """Encode deliveries as fields of a ConsumeResponse or a LeaseResponse."""
+    response = pb.ConsumeResponse()
     for delivery in deliveries:
-        task = encode_task(delivery)
-        token = encode_large_varint(delivery.token)
-        size = _length(len(task))
-        total = 2 + len(size) + len(task) + len(token)
-        parts.append(b"".join((b"\x0a", _length(total), b"\x0a", size, task, b"\x10", token)))
-    return parts
+        fill_task(response.deliveries.add(lease_token=delivery.token).task, delivery)
+    return response.SerializeToString()
 
 
 def encode_revocations(leases: Mapping[int, RevokedLease]) -> bytes:
@@ -297,163 +276,76 @@ def encode_revocations(leases: Mapping[int, RevokedLease]) -> bytes:
     return pb.ConsumeResponse(revoked=revoked).SerializeToString()
 
 
-def encode_settlement(settlement: pb.Settlement) -> bytes:
-    """Encode the outcome of an ack, nack or extension, preceded by its length."""
-    data = settlement.SerializeToString()
-    return _length(len(data)) + data
-
-
-def encode_success(token: int) -> bytes:
-    """Return the same bytes as `encode_settlement` for a successful ack of the lease `token`, but faster."""
-    number = encode_large_varint(token)
-    return _SMALL[1 + len(number)] + b"\x08" + number
-
-
-def encode_repeated(field_number: int, messages: Sequence[bytes]) -> bytes:
-    """Encode `messages`, each of which is already preceded by its length, as a repeated field."""
-    return _length(field_number << 3 | 2).join((b"", *messages))
-
-
-def encode_history(data: bytes, clock: ClockSteps) -> bytes:
-    """Encode a record's creator, worker and failures, to be appended to `encode_task`'s result."""
-    record = Record(data)
-    derived: dict[str, Any] = read_derived_fields(record.events)
-    message = pb.Task(error_fingerprint=read_fingerprint(record), **derived)
-    for failure in read_failures(record, clock):
-        message.failures.add(**_convert_item(failure))
-    return message.SerializeToString()
-
-
 def encode_task(delivery: Delivery) -> bytes:
     """Encode the delivered task as a Task message, without its event history."""
-    record, task_key = delivery.record, delivery.task_key
-    header, at = _read_wall_clock_header(delivery), HEADER_BYTES
-    metadata = record[at : (at := at + header.metadata_length)]
-    owner = record[at : (at := at + header.lease_owner_length)]
-    error = record[at : (at := at + header.last_error_length)]
-    request_id = record[at : at + header.request_id_length]
-    deliver_at_us = int.from_bytes(task_key[-SUFFIX_BYTES:-TIME_BYTES], "big") - BIAS
-    # A task ID is always 26 characters long, and an etag 16.
-    parts = [b"\x0a\x1a", delivery.task_id.encode(), b"\x12", _length(len(task_key) - 1 - SUFFIX_BYTES)]
-    parts.append(task_key[1:-SUFFIX_BYTES])
-    if len(metadata) > 2:
-        parts += _metadata(metadata.decode())
-    if delivery.payload:
-        parts += (b"\x22", _length(len(delivery.payload)), delivery.payload)
-    parts += (b"\x2a", _encode_timestamp(deliver_at_us))
-    if (at_us := header.last_attempt_at_us) != NONE:
-        parts += (b"\x32", _encode_timestamp(at_us))
-    parts += (b"\x3a", _encode_timestamp(header.created_at_us), _STATES[header.state])
-    if attempts := header.attempts:
-        parts += (b"\x58", varint(attempts))
-    if (at_us := header.next_attempt_at_us) != NONE:
-        parts += (b"\x62", _encode_timestamp(at_us))
-    if owner:
-        parts += (b"\x6a", _length(len(owner)), owner)
-    if (at_us := header.lease_until_us) != NONE:
-        parts += (b"\x72", _encode_timestamp(at_us))
-    if error:
-        parts += (b"\x7a", _length(len(error)), error)
-    if (at_us := header.finished_at_us) != NONE:
-        parts += (b"\x82\x01", _encode_timestamp(at_us))
-    if (at_us := header.expire_at_us) != NONE:
-        parts += (b"\x8a\x01", _encode_timestamp(at_us))
-    parts += (b"\x92\x01\x10", etag(record).hex().encode())
-    if request_id:
-        parts += (b"\x9a\x01", _length(len(request_id)), request_id)
-    if header.flags & FLAG_EXTRAS:
-        parts += _encode_extras(Record(record), delivery.clock)
-    return b"".join(parts)
+    task = pb.Task()
+    fill_task(task, delivery)
+    return task.SerializeToString()
 
 
-def _read_wall_clock_header(delivery: Delivery) -> Header:
-    """Return the header of a delivered task, with its timestamps converted to wall-clock time."""
-    header = read_header(delivery.record)
-    if clock := delivery.clock:
-        attempt_at_us = header.last_attempt_at_us
-        clock.convert_header(header)
-        if header.lease_until_us != NONE:
+def fill_task(task: pb.Task, delivery: Delivery) -> None:
+    """Copy a delivered task into the empty message `task`, without its event history.
+
+    This function reads the stored record directly, which is about three times as fast as `task_message`.
+    """
+    record, clock = Record(delivery.record), delivery.clock
+    task.id = delivery.task_id
+    task.namespace = delivery.namespace
+    task.payload = delivery.payload
+    task.state = STATE_NAMES[record.state]
+    task.attempts = record.attempts
+    task.lease_owner = record.lease_owner.decode()
+    task.last_error = record.last_error.decode()
+    task.request_id = record.request_id.decode()
+    task.etag = etag(delivery.record).hex()
+    metadata, _ = _decode_json(record.metadata.decode())
+    for name, value in metadata.items():
+        task.metadata[name] = value
+    deliver_at_us, _ = decode_suffix(delivery.task_key[-SUFFIX_BYTES:])
+    set_timestamp(task.deliver_at, deliver_at_us)
+    _fill_extras(task, record, clock)
+    _fill_times(task, record, clock)
+
+
+def fill_history(task: pb.Task, record: Record, clock: ClockSteps) -> None:
+    """Add the creator, the worker and the failures, which `fill_task` omits."""
+    task.error_fingerprint = read_fingerprint(record)
+    for name, value in read_derived_fields(record.events).items():
+        setattr(task, name, value)
+    for failure in read_failures(record, clock):
+        task.failures.add(**_convert_item(failure))
+
+
+def _fill_times(task: pb.Task, record: Record, clock: ClockSteps) -> None:
+    """Convert the timestamps of `record` to wall-clock time in place, and copy them to `task`."""
+    if clock:
+        attempt_at_us = record.last_attempt_at_us
+        clock.convert_header(record)
+        if record.lease_until_us != NONE:
             # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
             # if the clock was stepped.
-            header.last_attempt_at_us = attempt_at_us + clock.offset_us
-    return header
+            record.last_attempt_at_us = attempt_at_us + clock.offset_us
+    for name, time_us in (
+        ("created_at", record.created_at_us),
+        ("last_retry", record.last_attempt_at_us),
+        ("next_attempt_at", record.next_attempt_at_us),
+        ("lease_until", record.lease_until_us),
+        ("finished_at", record.finished_at_us),
+        ("expire_at", record.expire_at_us),
+    ):
+        if time_us != NONE:
+            set_timestamp(getattr(task, name), time_us)
 
 
-def _encode_extras(record: Record, clock: ClockSteps) -> list[bytes]:
-    """Encode the optional fields of a stored task as fields of a Task message."""
-    parts: list[bytes] = []
+def _fill_extras(task: pb.Task, record: Record, clock: ClockSteps) -> None:
+    """Copy the optional fields of `record` to `task`."""
     for extra, value in record.extras.items():
-        if extra in _STRING_TAGS:
-            parts += (_STRING_TAGS[extra], _length(len(value)), value)
-        elif extra in _INTEGER_TAGS:
-            parts += (_INTEGER_TAGS[extra], _length(int.from_bytes(value, "little")))
-        elif extra == Extra.BATCH_RESULT:
-            parts.append(pb.Task(batch_result=BatchResult.decode(value)._asdict()).SerializeToString())
+        field = _FIELDS_BY_EXTRA.get(extra)
+        if extra == Extra.BATCH_RESULT:
+            task.batch_result.CopyFrom(pb.BatchResult(**BatchResult.decode(value)._asdict()))
         elif extra == Extra.STEPS:
-            parts.append(pb.Task(steps=map(_convert_item, read_steps(record, clock))).SerializeToString())
-    return parts
-
-
-def encode_large_varint(number: int) -> bytes:
-    """Encode a large number, such as a lease token, as a varint.
-
-    This is faster than `varint` for numbers that differ only in their low bits, because the encoding of the
-    high bits is cached.
-    """
-    low = number & _LOW_MASK
-    if low == number:
-        return varint(number)
-    return bytes((low & 127 | 128, low >> 7 & 127 | 128, low >> 14 | 128)) + varint(number >> _LOW_BITS)
-
-
-def _metadata(text: str) -> list[bytes]:
-    found: dict[str, str] = _read(text)[0]
-    parts: list[bytes] = []
-    for name, value in found.items():
-        key, content = name.encode(), value.encode()
-        # Protobuf allows an empty key or value to be omitted, but does not require it.
-        entry = b"".join((b"\x0a", _length(len(key)), key, b"\x12", _length(len(content)), content))
-        parts += (b"\x1a", _length(len(entry)), entry)
-    return parts
-
-
-def _length(number: int) -> bytes:
-    return _SMALL[number] if number < 128 else varint(number)
-
-
-@lru_cache(4096)
-def _encode_timestamp(timestamp_us: int) -> bytes:
-    """Encode a length-prefixed Timestamp. The result is cached because many tasks share timestamps."""
-    seconds, microseconds = divmod(timestamp_us, 1_000_000)
-    message = b""
-    if seconds:
-        message += b"\x08" + varint(seconds)
-    if microseconds:
-        message += b"\x10" + varint(microseconds * 1000)
-    return _SMALL[len(message)] + message
-
-
-@lru_cache(4096)
-def varint(number: int) -> bytes:
-    """Encode `number` as a protobuf varint. A negative number is encoded as 64-bit two's complement."""
-    number &= (1 << 64) - 1
-    digits = bytearray()
-    while number > 127:
-        digits.append(number & 127 | 128)
-        number >>= 7
-    digits.append(number)
-    return bytes(digits)
-
-
-def _build_tags(wire_type: int, *types: FieldType) -> dict[int, bytes]:
-    """Return the protobuf tags in a Task message of the optional fields of `types`, by `Extra` number."""
-    fields = pb.Task.DESCRIPTOR.fields_by_name
-    return {
-        row.extra: varint(fields[row.name].number << 3 | wire_type)
-        for row in TASK_FIELDS
-        if row.type in types and row.extra not in _HISTORY
-    }
-
-
-_INTEGER_TAGS: Final = _build_tags(0, FieldType.INTEGER)
-_STRING_TAGS: Final = _build_tags(2, FieldType.NAME, FieldType.TEXT, FieldType.BYTES)
+            for step in read_steps(record, clock):
+                task.steps.add(**_convert_item(step))
+        elif field is not None:
+            is_integer = field.type is FieldType.INTEGER
+            setattr(task, field.name, int.from_bytes(value, "little") if is_integer else value)

@@ -16,7 +16,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.server.delivery.consumers.consumer import Delivery
 from z4sql.server.rpc.errors import CallError, invalid, namespace_not_found
 from z4sql.server.rpc.forwarding import time_left_s
-from z4sql.server.rpc.messages import encode_history, encode_task, varint
+from z4sql.server.rpc.messages import fill_history, fill_task
 from z4sql.server.rpc.methods import Context, Methods, require_open
 from z4sql.server.rpc.paging import MAX_PAGE_SIZE, page_limit
 from z4sql.server.services.context import ServiceContext
@@ -29,8 +29,6 @@ from z4sql.urls import strip_credentials
 
 _PAGE_SIZE: Final = 500
 _DAY_US: Final = 86_400_000_000
-_TASKS_TAG: Final = b"\x0a"
-"""The protobuf tag of the field ``tasks`` in a ReadFinishedResponse."""
 _SET: Final = ("location", "after", "file", "cluster_id")
 """The fields of the Archive message that the archiver can change through SetArchive."""
 
@@ -91,7 +89,7 @@ class Archives:
             )
         return self._message(update.namespace)
 
-    async def read(self, request: pb.ReadFinishedRequest, context: Context) -> bytes:
+    async def read(self, request: pb.ReadFinishedRequest, context: Context) -> pb.ReadFinishedResponse:
         """Handle a ReadFinished call by returning the next page of a namespace's finished tasks.
 
         All tasks in a page finished on the same UTC day. The tasks are encoded directly from their stored
@@ -110,21 +108,22 @@ class Archives:
             reader = require_open(self._state.reader())
             found, end = reader.finishes(request.namespace, request.after, max_examined)
         clock, after, day = reader.clock(), request.after, None
-        tasks: list[bytes] = []
+        response = pb.ReadFinishedResponse()
         async for item in TimeSliced(found):
             if request.may_omit_plain_done and is_plain_done(Record(item.record)):
                 after = item.position
                 continue
             task_day = clock.to_wall_clock(position_us(item.position)) // _DAY_US
-            if len(tasks) == limit or (day is not None and task_day != day):
+            if len(response.tasks) == limit or (day is not None and task_day != day):
                 end = None
                 break
-            task = encode_task(Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
-            task += encode_history(item.record, clock)
-            tasks.append(b"".join((_TASKS_TAG, varint(len(task)), task)))
+            task = response.tasks.add()
+            fill_task(task, Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
+            fill_history(task, Record(item.record), clock)
             after, day = item.position, task_day
-        rest = pb.ReadFinishedResponse(after=after if end is None else end, is_end=end is not None)
-        return b"".join((*tasks, rest.SerializeToString()))
+        response.after = after if end is None else end
+        response.is_end = end is not None
+        return response
 
     async def confirm(self, request: pb.ConfirmFinishedRequest, context: Context) -> Empty:
         build_command = partial(self._builder.confirm_finished, request.namespace, request.after)

@@ -110,7 +110,7 @@ class ConsumeStream:
         consumer = register_consumer(
             self._dispatcher, request.start, _claim(request.start), self._end, "start."
         )
-        settler = Settler(consumer, self._end.wake)
+        settler = Settler(consumer, self._end.wake, pb.ConsumeResponse)
         broken = True
         try:
             await self._end.wait_until_resumed(consumer)
@@ -161,10 +161,10 @@ class ConsumeStream:
             self._end.wake.clear()
             async for _ in TimeSliced(iter(has_output, False)):
                 deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
-                parts = encode_deliveries(deliveries)
+                parts = [encode_deliveries(deliveries)]
                 if consumer.has_new_revocation:
                     parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
-                parts.append(settler.take(pb.ConsumeResponse.SETTLED_FIELD_NUMBER, MAX_OUTCOMES_PER_MESSAGE))
+                parts.append(settler.take(MAX_OUTCOMES_PER_MESSAGE))
                 if data := b"".join(parts):
                     await self._context.write(data)
                 for namespace, count in Counter([item.namespace for item in deliveries]).items():

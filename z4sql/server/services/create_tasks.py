@@ -42,9 +42,8 @@ from z4sql.server.services.creation.creator import Creator
 from z4sql.server.services.creation.forwarder import CreateResult, QueuedCreate
 from z4sql.server.services.creation.responses import (
     BatchResponse,
-    encode_created_task,
+    fill_created_task,
     rejected_result,
-    task_field,
 )
 from z4sql.server.services.creation.stream_order import Position, StreamOrder
 
@@ -151,11 +150,9 @@ class TaskCreates:
                 respond(result)
                 return
             self._on_created(method, request.namespace, 1)
-            task = encode_created_task(data, request, result.task_id, result.etag, clock_us=self._clock_us)
-            created = task_field(task)
-            if result.forwarded_to:
-                created += pb.CreateTaskResponse(forwarded_to=result.forwarded_to).SerializeToString()
-            respond(created)
+            response = pb.CreateTaskResponse(forwarded_to=result.forwarded_to)
+            fill_created_task(response.task, request, result.task_id, result.etag, self._clock_us)
+            respond(response.SerializeToString())
 
         timer = asyncio.get_running_loop().call_later(time_left_s(headers), on_timeout)
         try:
@@ -246,14 +243,11 @@ class TaskCreates:
                 ).SerializeToString()
             else:
                 created(request.namespace)
-                task = encode_created_task(
-                    data, request, result.task_id, result.etag, clock_us=self._clock_us
+                response = pb.TaskStreamResponse(
+                    forwarded_to=result.forwarded_to, request_id=request.request_id
                 )
-                encoded_response = task_field(task)
-                if result.forwarded_to or request.request_id:
-                    encoded_response += pb.TaskStreamResponse(
-                        forwarded_to=result.forwarded_to, request_id=request.request_id
-                    ).SerializeToString()
+                fill_created_task(response.task, request, result.task_id, result.etag, self._clock_us)
+                encoded_response = response.SerializeToString()
             responses.fill(slot, encoded_response)
             position.finish()
 

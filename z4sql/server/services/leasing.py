@@ -103,11 +103,11 @@ class Leasing:
                 settled = await apply_settlements(consumer, end, request, time_left_s(context))
             # A worker without a free slot can still wait for revocations.
             should_wait = count or (request.held and request.wait_ms)
-            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else []
+            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else b""
         finally:
             consumer.leave()
         revoked = encode_revocations(consumer.take_revocations())
-        return b"".join([*deliveries, settled, revoked])
+        return b"".join([deliveries, settled, revoked])
 
     def _check_lease(self, request: pb.LeaseRequest) -> None:
         """Validate a Lease request.
@@ -125,10 +125,10 @@ class Leasing:
                 "session_call", "must be at least 1, and must increase with each call of the session"
             )
 
-    async def _wait_for_deliveries(self, consumer: Consumer, end: StreamEnd, until_s: float) -> list[bytes]:
+    async def _wait_for_deliveries(self, consumer: Consumer, end: StreamEnd, until_s: float) -> bytes:
         """Wait until the dispatcher has leased tasks to `consumer`, and return them encoded.
 
-        Return an empty list if there are none by `until_s`, which is a time on the event loop's clock, or
+        Return empty bytes if there are none by `until_s`, which is a time on the event loop's clock, or
         as soon as one of the consumer's existing leases is revoked. In both cases, if a new lease for the
         consumer is still being committed to the Raft log, wait for that commit first.
 
@@ -149,23 +149,23 @@ class Leasing:
                 consumer.resume()
             left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:
-                return []
+                return b""
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(left_s, _POLL_S)):
                     await end.wake.wait()
 
-    async def _take_ready(self, consumer: Consumer) -> list[bytes]:
+    async def _take_ready(self, consumer: Consumer) -> bytes:
         """Encode the tasks that are ready in steps, until they fill a response."""
         parts, left_bytes = list[bytes](), MESSAGE_BYTES
         async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
             deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
-            parts += (encoded := encode_deliveries(deliveries))
-            left_bytes -= sum(map(len, encoded))
+            parts.append(encode_deliveries(deliveries))
+            left_bytes -= len(parts[-1])
             for namespace, count in Counter([item.namespace for item in deliveries]).items():
                 self._metrics.record_streamed("Lease", namespace, count)
             if left_bytes <= 0:
                 break
-        return parts
+        return b"".join(parts)
 
     async def settle(self, data: bytes, context: Context) -> bytes:
         """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""
@@ -208,8 +208,8 @@ async def apply_settlements(
     Raises:
         CallError: If the request has too many items, or if it is unknown whether they were applied.
     """
-    settler = Settler(consumer, end.wake)
-    is_settle = isinstance(request, pb.SettleRequest)
+    response_type = pb.SettleResponse if isinstance(request, pb.SettleRequest) else pb.LeaseResponse
+    settler = Settler(consumer, end.wake, response_type)
     try:
         async with asyncio.timeout(timeout_s):
             await settler.submit(request.acks, request.nacks, getattr(request, "extensions", ()))
@@ -221,8 +221,7 @@ async def apply_settlements(
         raise _settlement_outcome_unknown() from None
     except CallError as problem:
         raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
-    response = pb.SettleResponse if is_settle else pb.LeaseResponse
-    return settler.take(response.SETTLED_FIELD_NUMBER, settler.pending)
+    return settler.take(settler.pending)
 
 
 _POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})

@@ -27,12 +27,7 @@ from z4sql.server.delivery.consumers.consumer import (
 from z4sql.server.delivery.leases.leases import SettleRequest, SettleResult
 from z4sql.server.rpc.errors import CallError, invalid
 from z4sql.server.rpc.limits import MAX_SETTLEMENTS
-from z4sql.server.rpc.messages import (
-    encode_repeated,
-    encode_settlement,
-    encode_success,
-    set_timestamp,
-)
+from z4sql.server.rpc.messages import set_timestamp
 from z4sql.tasks._pb.command_pb2 import Step
 from z4sql.tasks.formats.record import MAX_LAST_ERROR_BYTES
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
@@ -58,6 +53,7 @@ _STEP_REJECTED: Final = invalid(
     "step", f"exceeds the task's limits of {MAX_STEPS} steps and {MAX_STEP_BYTES} bytes, or repeats a sleep"
 )
 _NACKS: Final = {"dead": SettleKind.DEAD, "release": SettleKind.RELEASE, "snooze": SettleKind.SNOOZE}
+_ResponseType = type[pb.ConsumeResponse | pb.LeaseResponse | pb.SettleResponse]
 
 
 class Settler:
@@ -66,11 +62,12 @@ class Settler:
     Args:
         consumer: The consumer, whose namespaces determine which leases may be settled.
         wake: The event to set when an outcome is available.
+        response_type: The message in which the outcomes are sent.
     """
 
-    def __init__(self, consumer: Consumer, wake: asyncio.Event) -> None:
+    def __init__(self, consumer: Consumer, wake: asyncio.Event, response_type: _ResponseType) -> None:
         self.outcomes: deque[bytes] = deque()
-        """The encoded outcomes that are waiting for `take`."""
+        """The outcomes that are waiting for `take`. Each is encoded as a response, which saves memory."""
         self.pending = 0
         """The number of submitted items whose outcomes have not been taken."""
         self.has_capacity = asyncio.Event()
@@ -78,6 +75,7 @@ class Settler:
         self.has_capacity.set()
         self._consumer = consumer
         self._wake = wake
+        self._response_type = response_type
         self._pending_result_bytes = 0
 
     async def submit(
@@ -108,13 +106,13 @@ class Settler:
             if self._consumer.closed:
                 return
 
-    def take(self, field_number: int, max_count: int) -> bytes:
-        """Remove at most `max_count` outcomes, and encode them as the field `field_number` of a response."""
+    def take(self, max_count: int) -> bytes:
+        """Remove at most `max_count` outcomes, and return them as one encoded response."""
         taken = [self.outcomes.popleft() for _ in range(min(len(self.outcomes), max_count))]
         self.pending -= len(taken)
         if not self._is_full():
             self.has_capacity.set()
-        return encode_repeated(field_number, taken)
+        return b"".join(taken)
 
     def _submit_each(
         self,
@@ -260,8 +258,7 @@ class Settler:
 
     def _on_acknowledged(self, token: int, outcome: SettleOutcome) -> None:
         if outcome is SettleOutcome.DONE:
-            self.outcomes.append(encode_success(token))
-            self._wake.set()
+            self._respond(pb.Settlement(lease_token=token))
         else:
             self._on_settled(SettleResult(token, outcome))
 
@@ -290,5 +287,5 @@ class Settler:
         self._respond(message)
 
     def _respond(self, message: pb.Settlement) -> None:
-        self.outcomes.append(encode_settlement(message))
+        self.outcomes.append(self._response_type(settled=[message]).SerializeToString())
         self._wake.set()

@@ -24,7 +24,6 @@ from z4sql.server.rpc.errors import (
     outcome_unknown,
 )
 from z4sql.server.rpc.forwarding import Forwarding, LeaderResponse
-from z4sql.server.rpc.messages import varint
 
 MAX_FORWARDED_TASKS: Final = 500
 """Maximum number of single-task requests that a follower forwards to the leader in one batch."""
@@ -45,9 +44,6 @@ _RETRYABLE: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.CANCELLED})
 
 
 _CODES = {code.value[0]: code for code in StatusCode}
-
-
-TASKS_TAG = bytes([pb.CreateTasksRequest.DESCRIPTOR.fields_by_name["tasks"].number << 3 | 2])
 
 
 @dataclass(slots=True)
@@ -260,8 +256,6 @@ def encode_creators(creators: Sequence[str]) -> bytes:
 
 
 def batch_request(request_id: str, requests: list[bytes]) -> bytes:
-    """Build an encoded CreateTasksRequest from encoded CreateTaskRequests without decoding them."""
-    parts = [pb.CreateTasksRequest(request_id=request_id, with_etags=True).SerializeToString()]
-    for request in requests:
-        parts += (TASKS_TAG, varint(len(request)), request)
-    return b"".join(parts)
+    """Build an encoded CreateTasksRequest from encoded CreateTaskRequests."""
+    tasks = map(pb.CreateTaskRequest.FromString, requests)
+    return pb.CreateTasksRequest(request_id=request_id, tasks=tasks, with_etags=True).SerializeToString()

@@ -9,7 +9,7 @@ import pytest
 from tests.tasks.task_log import TaskLog
 from z4sql.client import InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
-from z4sql.server.services.creation.creator import new_task
+from z4sql.server.services.creation.request import new_task
 from z4sql.server.services.creation.responses import rejection_error
 
 CHOICES = {

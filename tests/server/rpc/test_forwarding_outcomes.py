@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from types import SimpleNamespace
+from typing import Any
 
 import grpc
 import pytest
@@ -15,11 +17,12 @@ from tests.server.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
-from z4sql.server.rpc.errors import OUTCOME_UNKNOWN, CallError, no_leader
+from z4sql.server.rpc.errors import OUTCOME_UNKNOWN, CallError, buffer_full, no_leader
 from z4sql.server.rpc.forwarding import leadership_moved
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services.change_tasks import TaskChanges
-from z4sql.server.services.creation.forwarder import Forwarder
+from z4sql.server.services.creation.forwarder import CreateForwarder
+from z4sql.server.services.creation.request import convert_task
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.transitions.changes import RangeChangeResult, range_result
 from z4sql.versions import NEWEST
@@ -58,7 +61,7 @@ async def fail_with_unknown_outcome(_: bytes) -> bytes:
 
 
 async def send(known: FakeLeadership, lead: Lead, *, tried: bool = False) -> CallError:
-    forwarder = Forwarder(forwarding_to(known), lead)
+    forwarder = CreateForwarder(forwarding_to(known), lead)
     with pytest.raises(CallError) as ended:
         await forwarder.send(b"", 0.5, was_attempted=tried)
     for channel in known.channels:
@@ -90,13 +93,14 @@ def test_create_fails_as_unavailable_when_leader_is_unreachable() -> None:
     assert asyncio.run(send(leaderless, hang)).code is StatusCode.UNAVAILABLE, "the connection is refused"
 
 
+@pytest.mark.usefixtures("stall_free_clock")
 async def test_withdrawn_create_is_never_sent() -> None:
     """A request to create a task is never forwarded if its caller gives up while there is no leader.
 
     The other requests that were waiting for a leader are still forwarded.
     """
     sent: list[str] = []
-    ended: list[object] = []
+    ended: dict[str, Any] = {}
 
     async def lead(data: bytes) -> bytes:
         tasks = pb.CreateTasksRequest.FromString(data).tasks
@@ -104,19 +108,42 @@ async def test_withdrawn_create_is_never_sent() -> None:
         return pb.CreateTasksResponse(results=[{"task_id": "x"} for _ in tasks]).SerializeToString()
 
     known = FakeLeadership()
-    forwarder = Forwarder(forwarding_to(known), lead)
-    waiting = [
-        forwarder.add(pb.CreateTaskRequest(namespace=name).SerializeToString(), ended.append)
-        for name in ("early", "left", "stays")
-    ]
-    await asyncio.sleep(0)
-    assert waiting[1].withdraw()
-    known.local = True
+    forwarder = CreateForwarder(forwarding_to(known), lead)
+    for name in ("early", "left", "retried", "stays"):
+        request = convert_task(pb.CreateTaskRequest(namespace=name), 0, partial(ended.__setitem__, name), "")
+        request.was_attempted = name == "retried"
+        request.start_timer(0 if name in ("left", "retried") else HANG_TIMEOUT_S)
+        forwarder.forward(request)
     async with asyncio.timeout(HANG_TIMEOUT_S):
-        while len(ended) < 2:
+        while len(ended) < 4:
+            known.local = "retried" in ended
             await asyncio.sleep(0.01)
-    assert (sent, len(ended)) == (["early", "stays"], 2)
-    assert not waiting[0].withdraw(), "a request that was sent may have been applied"
+    assert sent == ["early", "retried", "stays"]
+    assert (ended["left"].reason, ended["retried"].reason) == ("NO_LEADER", OUTCOME_UNKNOWN)
+
+
+async def test_create_that_times_out_after_it_was_sent_has_an_unknown_outcome() -> None:
+    async def lead(data: bytes) -> bytes:
+        request.start_timer(0)
+        return await hang(data)
+
+    forwarder, ended = CreateForwarder(forwarding_to(FakeLeadership(local=True)), lead), asyncio.Future[Any]()
+    request = convert_task(pb.CreateTaskRequest(), 0, ended.set_result, "")
+    forwarder.forward(request)
+    assert (await ended).reason == OUTCOME_UNKNOWN
+    await forwarder.close()
+
+
+async def test_rejection_of_a_shared_call_does_not_deny_an_earlier_attempt() -> None:
+    async def lead(_: bytes) -> bytes:
+        raise buffer_full()
+
+    forwarder, ended = CreateForwarder(forwarding_to(FakeLeadership(local=True)), lead), asyncio.Queue[Any]()
+    for was_attempted in (False, True, False):
+        request = convert_task(pb.CreateTaskRequest(), 0, ended.put_nowait, "")
+        request.was_attempted = was_attempted
+        forwarder.forward(request)
+    assert [(await ended.get()).reason for _ in range(3)] == ["BUSY", OUTCOME_UNKNOWN, "BUSY"]
 
 
 def test_create_outcome_is_unknown_when_connection_breaks() -> None:

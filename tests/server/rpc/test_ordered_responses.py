@@ -18,8 +18,7 @@ from z4sql.server.rpc.methods import LocalCall, Methods
 from z4sql.server.rpc.ordered_responses import STREAM_SHARE
 from z4sql.server.services import create_tasks
 from z4sql.server.services.create_tasks import STREAMS_WINDOW, TaskCreates
-from z4sql.server.services.creation.forwarder import CreateResult
-from z4sql.server.services.creation.responses import BatchResponse
+from z4sql.server.services.creation.request import CreateRequest
 from z4sql.server.services.read_tasks import poll_interval_s
 
 
@@ -29,17 +28,9 @@ class Creator:
     def __init__(self) -> None:
         self.pending: list[Any] = []
 
-    def create(
-        self,
-        _data: bytes,
-        request: pb.CreateTaskRequest,
-        done: Any,
-        _client: str,
-        position: object,
-        **_: object,
-    ) -> None:
-        assert position is not None
-        self.pending.append((request.namespace, done))
+    def create(self, request: CreateRequest) -> None:
+        assert request.position is not None
+        self.pending.append((request.tasks[0].namespace, request.finish))
 
     def count(self, namespace: str) -> int:
         return sum(one == namespace for one, _ in self.pending)
@@ -109,7 +100,7 @@ async def test_streams_share_in_flight_window_fairly(creator: Creator, start_str
         await run_pending_callbacks()
         pending, creator.pending = creator.pending, []
         for _, done in pending:
-            done(CreateResult("0" * 26))
+            done(pb.CreateTasksResponse(results=[{"task_id": "0" * 26}]))
     await run_pending_callbacks()
     counts = [creator.count(str(number)) for number in range(16)]
     assert sum(counts) <= STREAMS_WINDOW + 16 * STREAM_SHARE
@@ -142,7 +133,7 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
     for _ in range(10):
         pending, creator.pending = creator.pending, []
         for _, done in pending:
-            done(CreateResult("0" * 26))
+            done(pb.CreateTasksResponse(results=[{"task_id": "0" * 26}]))
         await run_pending_callbacks()
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await stream
@@ -155,11 +146,24 @@ async def test_new_stream_makes_progress_despite_many_flooding_streams(
 class Batches:
     """A fake creator that responds immediately, with responses as large as the requests."""
 
-    def create_batch(self, data: bytes, done: Any, *_: object, **__: object) -> None:
-        asyncio.get_running_loop().call_soon(done, BatchResponse(data, {}))
+    def create(self, request: CreateRequest) -> None:
+        response = pb.CreateTasksResponse(results=[{"message": "x" * len(request.data)}])
+        asyncio.get_running_loop().call_soon(request.finish, response)
 
 
-class StalledReader(Sender):
+def encode_batch(payload: bytes) -> bytes:
+    return pb.CreateTasksRequest(tasks=[{"payload": payload}]).SerializeToString()
+
+
+class BatchSender(Sender):
+    """A client that sends batches of one task."""
+
+    def __init__(self, left: int = 1_000_000, payload: bytes = b"") -> None:
+        super().__init__("", left)
+        self._item = encode_batch(payload)
+
+
+class StalledReader(BatchSender):
     """A client that sends requests but never reads a response."""
 
     async def write(self, response: bytes) -> None:
@@ -169,7 +173,7 @@ class StalledReader(Sender):
 
 async def test_stream_starts_one_batch_per_loop_iteration() -> None:
     """A batch of few bytes can hold 1,000 tasks, so several of them at once would delay the heartbeats."""
-    sender = Sender("tiny", 15)
+    sender = BatchSender(15)
     stream = asyncio.create_task(build_creates(Batches()).create_tasks_stream(sender))  # type: ignore[arg-type]
     counts = [0]
     while not stream.done():
@@ -192,9 +196,9 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
     def start_stream(sender: Sender) -> asyncio.Task[None]:
         return asyncio.create_task(batches.create_tasks_stream(sender))  # type: ignore[arg-type]
 
-    small = start_stream(StalledReader("small", 1))
+    small = start_stream(StalledReader(1))
     await run_pending_callbacks()
-    stalled_readers = [StalledReader("idle", payload=bytes(100_000)) for _ in range(60)]
+    stalled_readers = [StalledReader(payload=bytes(100_000)) for _ in range(60)]
     streams = [start_stream(stalled_reader) for stalled_reader in stalled_readers]
     await run_pending_callbacks()
     ended = [stream for stream in streams if stream.done()]
@@ -202,7 +206,7 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
     for stream in ended:
         problem = stream.exception()
         assert isinstance(problem, CallError) and problem.reason == OUTCOME_UNKNOWN
-    reader = Sender("reads", 100, payload=bytes(100_000))
+    reader = BatchSender(100, payload=bytes(100_000))
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await start_stream(reader)
     methods = Methods()
@@ -212,7 +216,7 @@ async def test_batch_streams_share_one_memory_limit(monkeypatch: pytest.MonkeyPa
         await create(bytes(15_000_000), LocalCall((), None))
     assert rejected.value.code is grpc.StatusCode.RESOURCE_EXHAUSTED
     for _ in range(30):
-        assert await create(bytes(100_000), LocalCall((), None))
+        assert await create(encode_batch(bytes(100_000)), LocalCall((), None))
     assert reader.response_count == 100 and not small.done()
     for stream in (small, *streams):
         stream.cancel()

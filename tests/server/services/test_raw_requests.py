@@ -26,6 +26,7 @@ from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import explanations, metadata_search
 from z4sql.server.services.change_tasks import TaskChanges
 from z4sql.server.services.creation.creator import Creator
+from z4sql.server.services.creation.request import convert_task
 from z4sql.server.services.quotas import Quotas
 from z4sql.server.services.read_tasks import TaskReads
 from z4sql.server.services.schedules import Schedules
@@ -172,8 +173,8 @@ async def test_listing_without_states_has_tasks_in_every_state(searching: Leader
 async def test_delay_in_milliseconds_needs_no_seconds_and_is_not_truncated(leader: Leader) -> None:
     dispatcher: Any = SimpleNamespace(propose_create=lambda command, done: done(leader.execute(command)))
     request, created = pb.CreateTaskRequest(namespace="n", tts_ms=60 * DAY_MS), asyncio.Future[Any]()
-    Creator(leader.context, dispatcher).create(request.SerializeToString(), request, created.set_result)
-    task = leader.reader.get("n", (await created).task_id)
+    Creator(leader.context, dispatcher).create(convert_task(request, 0, created.set_result, ""))
+    task = leader.reader.get("n", (await created).results[0].task_id)
     assert task.deliver_at_us == leader.log.now_us + 60 * DAY_MS * 1_000
 
 

@@ -1,7 +1,7 @@
 """The table of RPC handlers, which applies the declaration of each RPC around its handler.
 
 An ordinary handler takes a request message and returns a response message; see `Methods.add`. The handlers of
-creates and deliveries take and return bytes, because they are too frequent to build messages for. A
+creates and deliveries take and return bytes, because they parse and forward their requests themselves. A
 handler raises `CallError` to fail the call with that status. An unexpected exception is a bug, and produces
 INTERNAL with an error number that also appears in the log.
 """
@@ -273,21 +273,14 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     def unary(self, path: str, handler: UnaryHandler) -> None:
         """Register a handler of the unary RPC `path` that parses and forwards its requests itself."""
-        is_local_read = path in _LOCAL_READS
 
         async def handle_call(data: bytes, context: Context) -> bytes:
             started_s = time.perf_counter()
             try:
-                admitted = None
-                self._check_open(path, context)
-                if self._guard is not None:
-                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
-                    if admitted is not None:
-                        admitted.check(data)
-                        context = AuthorizedContext(context, admitted)
-                if is_local_read and (rejection := self.find_read_rejection()) is not None:
-                    raise rejection
-                check_version(path, data, self._cluster_version())
+                admitted = self._authorize(path, context, data)
+                if admitted is not None:
+                    context = AuthorizedContext(context, admitted)
+                self._check_supported(path, data)
                 if admitted is None:
                     response = await handler(data, context)
                 else:
@@ -336,18 +329,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 self._on_duration(path, time.perf_counter() - started_s)
 
             try:
-                self._check_open(path, headers)
-                metadata = headers.invocation_metadata() or ()
-                self.check_cluster(metadata)
-                if self._guard is not None and (
-                    admitted := self._guard.admit(path, metadata, headers.peer())
-                ):
-                    admitted.check(data)
-                    headers, counted = (
-                        AuthorizedHeaders(headers, admitted),
-                        self._acquire_share(admitted.user),
-                    )
-                check_version(path, data, self._cluster_version())
+                self.check_cluster(headers.invocation_metadata() or ())
+                admitted = self._authorize(path, headers, data)
+                self._check_supported(path, data)
+                if admitted is not None:
+                    headers = AuthorizedHeaders(headers, admitted)
+                    counted = self._acquire_share(admitted.user)
                 begin(data, headers, ended)
             except Exception as problem:
                 self._reject(as_call_error(problem, path), headers, ended)
@@ -371,13 +358,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             assert task is not None
             self._streaming[task] = path, context
             try:
-                admitted = None
-                self._check_open(path, context)
-                if self._guard is not None:
-                    admitted = self._guard.admit(path, context.invocation_metadata() or (), context.peer())
-                if path in _LOCAL_READS and (rejection := self.find_read_rejection()) is not None:
-                    raise rejection
-                check_version(path, b"", self._cluster_version())
+                admitted = self._authorize(path, context, None)
+                self._check_supported(path, b"")
                 if self._open is None or admitted is None:
                     await handler(context)
                 else:
@@ -461,9 +443,29 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             )
         return user
 
-    def _check_open(self, path: str, headers: CallHeaders) -> None:
+    def _authorize(self, path: str, headers: CallHeaders, data: bytes | None) -> AuthorizedCall | None:
+        """Authenticate a call, and authorize its request `data`, which is None for a stream.
+
+        Returns:
+            The authorized call, or None if it needs no authentication.
+
+        Raises:
+            CallError: If this peer serves no calls, or the caller lacks a permission.
+        """
         if (rejection := self.find_rejection() or self.fault(path, headers)) is not None:
             raise rejection
+        if self._guard is None:
+            return None
+        admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
+        if admitted is not None and data is not None:
+            admitted.check(data)
+        return admitted
+
+    def _check_supported(self, path: str, data: bytes) -> None:
+        """Raise `CallError` if the local replicas or the cluster version do not allow an authorized call."""
+        if path in _LOCAL_READS and (rejection := self.find_read_rejection()) is not None:
+            raise rejection
+        check_version(path, data, self._cluster_version())
 
 
 class LocalCall:

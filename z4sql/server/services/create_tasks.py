@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -17,14 +18,7 @@ from z4sql.proto.fields import MAX_REQUEST_ID_BYTES
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.authors import read_creator
 from z4sql.server.rpc.clients import get_tenant
-from z4sql.server.rpc.errors import (
-    MALFORMED,
-    OUTCOME_UNKNOWN,
-    CallError,
-    buffer_full,
-    no_leader,
-    outcome_unknown,
-)
+from z4sql.server.rpc.errors import MALFORMED, OUTCOME_UNKNOWN, CallError, buffer_full
 from z4sql.server.rpc.forwarding import TIMEOUT_S, is_forwarded, time_left_s
 from z4sql.server.rpc.messages import parse
 from z4sql.server.rpc.methods import (
@@ -39,12 +33,8 @@ from z4sql.server.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.server.rpc.request_memory import RequestMemory
 from z4sql.server.services.creation.admission import FREE_BYTES
 from z4sql.server.services.creation.creator import Creator
-from z4sql.server.services.creation.forwarder import CreateResult, QueuedCreate
-from z4sql.server.services.creation.responses import (
-    BatchResponse,
-    fill_created_task,
-    rejected_result,
-)
+from z4sql.server.services.creation.request import convert_batch, convert_task
+from z4sql.server.services.creation.responses import fill_created_task, read_rejection, rejected_result
 from z4sql.server.services.creation.stream_order import Position, StreamOrder
 
 STREAMS_WINDOW: Final = 768
@@ -56,7 +46,6 @@ queued ahead of a unary CreateTask call.
 MAX_CREATE_BUFFER_BYTES = 256 << 20
 """Maximum memory for batched and streamed task creation requests and their unread responses, in bytes."""
 _STREAM_BATCHES: Final = 8
-_CLOSE_TIMEOUT_S: Final = 0.1
 _UNREAD: Final = pb.CreateTaskRequest()
 
 
@@ -128,40 +117,36 @@ class TaskCreates:
             respond: Called once with an encoded CreateTaskResponse or an error.
 
         Raises:
-            CallError: If the request is rejected immediately. In that case, `respond` is not called.
+            CallError: If the request is malformed or too large. In that case, `respond` is not called.
         """
-        request = parse(pb.CreateTaskRequest, data)
-        is_finished = False
+        task = parse(pb.CreateTaskRequest, data)
 
-        waiting: QueuedCreate | None = None
+        def done(result: pb.CreateTasksResponse | CallError) -> None:
+            response = pb.CreateTaskResponse()
+            error = self._fill_response(response, task, result, method)
+            respond(error or response.SerializeToString())
 
-        def on_timeout() -> None:
-            nonlocal is_finished
-            is_finished = True
-            respond(no_leader() if waiting is not None and waiting.withdraw() else outcome_unknown())
+        request = convert_task(task, len(data), done, identify_client(headers), creator=read_creator(headers))
+        request.start_timer(time_left_s(headers))
+        self._creator.create(request)
 
-        def done(result: CreateResult | CallError) -> None:
-            nonlocal is_finished
-            if is_finished:
-                return
-            is_finished = True
-            timer.cancel()
-            if isinstance(result, CallError):
-                respond(result)
-                return
-            self._on_created(method, request.namespace, 1)
-            response = pb.CreateTaskResponse(forwarded_to=result.forwarded_to)
-            fill_created_task(response.task, request, result.task_id, result.etag, self._clock_us)
-            respond(response.SerializeToString())
-
-        timer = asyncio.get_running_loop().call_later(time_left_s(headers), on_timeout)
-        try:
-            waiting = self._creator.create(
-                data, request, done, identify_client(headers), creator=read_creator(headers)
-            )
-        except CallError:
-            timer.cancel()
-            raise
+    def _fill_response(
+        self,
+        response: pb.CreateTaskResponse | pb.TaskStreamResponse,
+        task: pb.CreateTaskRequest,
+        result: pb.CreateTasksResponse | CallError,
+        method: str,
+    ) -> CallError | None:
+        """Count the task of a batch of one and copy it to `response`, or return why it was not created."""
+        if isinstance(result, CallError):
+            return result
+        created = result.results[0]
+        if created.status:
+            return read_rejection(created)
+        self._on_created(method, task.namespace, 1)
+        response.forwarded_to = result.forwarded_to
+        fill_created_task(response.task, task, created, self._clock_us)
+        return None
 
     async def create_task_stream(self, context: Context) -> None:
         await self.create_stream(context, StreamItems("CreateTaskStream"))
@@ -171,14 +156,8 @@ class TaskCreates:
 
         An invalid message gets an error response and does not close the stream.
         """
-        on_result = self._on_stream(context)
-
-        def created(namespace: str) -> None:
-            self._on_created(items.method, namespace, 1)
-            on_result(namespace)
-
         async with self._open_responses(self._streamed) as responses:
-            await responses.write(context, self._read_items(context, responses, items, created))
+            await responses.write(context, self._read_items(context, responses, items))
 
     @asynccontextmanager
     async def _open_responses(self, window: Window) -> AsyncIterator[OrderedResponses]:
@@ -192,71 +171,46 @@ class TaskCreates:
             async with holder.evictable(_evicted_error()):
                 yield OrderedResponses(window, holder)
 
-    async def _read_items(
-        self,
-        context: Context,
-        responses: OrderedResponses,
-        items: StreamItems,
-        created: Callable[[str], None],
-    ) -> None:
+    async def _read_items(self, context: Context, responses: OrderedResponses, items: StreamItems) -> None:
+        def respond(
+            task: pb.CreateTaskRequest,
+            slot: Slot,
+            position: Position,
+            result: pb.CreateTasksResponse | CallError,
+        ) -> None:
+            response = pb.TaskStreamResponse(request_id=task.request_id[:MAX_REQUEST_ID_BYTES])
+            error = self._fill_response(response, task, result, items.method)
+            if error is None:
+                on_result(task.namespace)
+            else:
+                error = items.convert_error(error)
+                response.status, response.message = error.code.value[0], error.message
+                response.reason, response.field = error.reason, error.field
+            responses.fill(slot, response.SerializeToString())
+            position.finish()
+
+        on_result = self._on_stream(context)
         client, creator, order = identify_client(context), read_creator(context), StreamOrder()
+
+        def start(data: bytes, slot: Slot, position: Position) -> None:
+            task = _UNREAD
+            try:
+                data = items.convert_request(data)
+                task = parse(pb.CreateTaskRequest, data)
+                done = partial(respond, task, slot, position)
+                request = convert_task(task, len(data), done, client, creator=creator, position=position)
+            except CallError as error:
+                respond(task, slot, position, error)
+            else:
+                # The task has no timer, because a slow leader applies backpressure to the stream instead.
+                self._creator.create(request)
+
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                slot = await responses.open(len(data))
-                self._start_item(
-                    data,
-                    responses,
-                    slot,
-                    items,
-                    created,
-                    client=client,
-                    creator=creator,
-                    position=order.append(),
-                )
+                start(data, await responses.open(len(data)), order.append())
         finally:
             responses.finish()
-
-    def _start_item(
-        self,
-        data: bytes,
-        responses: OrderedResponses,
-        slot: Slot,
-        items: StreamItems,
-        created: Callable[[str], None],
-        *,
-        client: str,
-        creator: str,
-        position: Position,
-    ) -> None:
-        request = _UNREAD
-
-        def done(result: CreateResult | CallError) -> None:
-            if isinstance(result, CallError):
-                result = items.convert_error(result)
-                encoded_response = pb.TaskStreamResponse(
-                    status=result.code.value[0],
-                    message=result.message,
-                    request_id=request.request_id[:MAX_REQUEST_ID_BYTES],
-                    reason=result.reason,
-                    field=result.field,
-                ).SerializeToString()
-            else:
-                created(request.namespace)
-                response = pb.TaskStreamResponse(
-                    forwarded_to=result.forwarded_to, request_id=request.request_id
-                )
-                fill_created_task(response.task, request, result.task_id, result.etag, self._clock_us)
-                encoded_response = response.SerializeToString()
-            responses.fill(slot, encoded_response)
-            position.finish()
-
-        try:
-            data = items.convert_request(data)
-            request = parse(pb.CreateTaskRequest, data)
-            self._creator.create(data, request, done, client, position, creator=creator)
-        except CallError as error:
-            done(error)
 
     def create_tasks(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
         """Start creating a batch of tasks, and call `respond` with the response or the error."""
@@ -311,40 +265,29 @@ class TaskCreates:
         position: Position | None = None,
     ) -> None:
         """Execute an encoded CreateTasksRequest, and call `respond` once with the response or the error."""
-        is_finished = False
+        is_from_peer = is_forwarded(headers)
 
-        def finish(result: BatchResponse | CallError) -> None:
-            nonlocal is_finished
-            if is_finished:
-                return
-            is_finished = True
-            timer.cancel()
+        def done(result: pb.CreateTasksResponse | CallError) -> None:
             if isinstance(result, CallError):
                 respond(result)
                 return
             if not is_from_peer:
-                self._on_batch(result.counts, headers)
-                for namespace, count in result.counts.items():
+                pairs = zip(tasks, result.results, strict=True)
+                counts = Counter([task.namespace for task, created in pairs if not created.status])
+                self._on_batch(counts, headers)
+                for namespace, count in counts.items():
                     self._on_created(method, namespace, count)
-            respond(result.data)
+            respond(result.SerializeToString())
 
-        is_from_peer, client = is_forwarded(headers), identify_client(headers)
-        # The grace period lets the forwarder report its own timeout, which may guarantee that nothing was
-        # written.
-        timer = asyncio.get_running_loop().call_later(
-            timeout_s + _CLOSE_TIMEOUT_S, lambda: finish(outcome_unknown())
-        )
         try:
-            self._creator.create_batch(
-                data,
-                finish,
-                None if is_from_peer else timeout_s,
-                client,
-                position,
-                creator=read_creator(headers),
-            )
+            creator = None if is_from_peer else read_creator(headers)
+            request = convert_batch(data, done, identify_client(headers), creator=creator, position=position)
         except Exception as problem:
-            finish(as_call_error(problem, method))
+            respond(as_call_error(problem, method))
+            return
+        tasks = request.tasks  # If `done` referred to the request, the cycle would retain its payloads.
+        request.start_timer(timeout_s)
+        self._creator.create(request)
 
 
 def _reject_batch(data: bytes, error: CallError) -> bytes:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -59,7 +58,7 @@ CreateError = InvalidTask | Conflict | UniqueKeyHeld | QuotaExceeded
 class CreateCommand:
     """An encoded command that creates tasks, with the information needed to decode its result."""
 
-    __slots__ = ("_accepted", "_clock_us", "_etags", "_namespaces", "_tasks", "data", "invalid")
+    __slots__ = ("_accepted", "_clock_us", "_etags", "_tasks", "data", "invalid")
 
     def __init__(
         self,
@@ -67,7 +66,6 @@ class CreateCommand:
         tasks: Sequence[NewTask],
         accepted: list[int],
         invalid: dict[int, InvalidTask],
-        namespaces: Collection[str] = (),
         *,
         etags: Sequence[str] = (),
         clock_us: int = 0,
@@ -79,7 +77,6 @@ class CreateCommand:
             tasks: All requested tasks.
             accepted: The positions in ``tasks`` of the tasks that the command contains.
             invalid: The validation errors of the other tasks, by position.
-            namespaces: The namespaces of the tasks.
             etags: The etags of the accepted tasks, if they were requested.
             clock_us: The wall-clock time from which delays are measured.
         """
@@ -88,18 +85,8 @@ class CreateCommand:
         self.invalid = invalid
         self._tasks = tasks
         self._accepted = accepted
-        self._namespaces = namespaces
         self._etags = etags
         self._clock_us = clock_us
-
-    def counts(self, created: CreateResult) -> Mapping[str, int]:
-        """Count the successfully created tasks in the result ``created``, by namespace."""
-        if len(self._namespaces) == 1:
-            (namespace,) = self._namespaces
-            return {namespace: len(created.ids) - len(created.problems)}
-        return Counter(
-            task.namespace for task, task_id in zip(self._tasks, created.ids, strict=True) if task_id
-        )
 
     def outcome(self, result: bytes | None) -> CreateResult:
         """Decode the state machine's result into task IDs and errors. Pass None if nothing was proposed."""

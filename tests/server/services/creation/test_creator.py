@@ -28,8 +28,7 @@ from z4sql.server.services import create_tasks
 from z4sql.server.services.create_tasks import TaskCreates
 from z4sql.server.services.creation import admission, forwarder, resends
 from z4sql.server.services.creation.creator import MAX_GATHERED_TASKS, Creator
-from z4sql.server.services.creation.forwarder import CreateResult
-from z4sql.server.services.creation.responses import BatchResponse
+from z4sql.server.services.creation.request import convert_batch, convert_task
 from z4sql.server.services.creation.stream_order import Position, StreamOrder
 from z4sql.tasks._pb.command_pb2 import Command
 from z4sql.tasks.formats.keys import parse_id
@@ -53,6 +52,25 @@ TASKS = (
     Task(namespace="full"),
     Task(namespace="not valid*"),
 )
+
+
+def create_task(
+    creator: Creator,
+    task: Task,
+    done: Callable[..., None],
+    client: str = "",
+    position: Position | None = None,
+) -> None:
+    creator.create(convert_task(task, task.ByteSize(), done, client, position=position))
+
+
+def create_batch(
+    creator: Creator, data: bytes, done: Callable[..., None], author: str | None, client: str = ""
+) -> None:
+    """Submit a batch. `author` is None if a peer has forwarded it."""
+    request = convert_batch(data, done, client, creator=author)
+    request.start_timer(HANG_TIMEOUT_S)
+    creator.create(request)
 
 
 class Call(NamedTuple):
@@ -88,26 +106,26 @@ class Leader:
 
     async def run(self, calls: Sequence[Call]) -> list[object]:
         """Submit the calls concurrently, and return their outcomes in a form that is free of log indexes."""
-        results: dict[int, CreateResult | BatchResponse | CallError] = {}
+        results: dict[int, pb.CreateTasksResponse | CallError] = {}
         for at, call in enumerate(calls):
 
-            def done(result: CreateResult | BatchResponse | CallError, at: int = at) -> None:
+            def done(result: pb.CreateTasksResponse | CallError, at: int = at) -> None:
                 assert at not in results
                 results[at] = result
 
             tasks = [TASKS[number] for number in call.tasks]
             if call.batch_id is None:
-                self.creator.create(tasks[0].SerializeToString(), tasks[0], done)
+                create_task(self.creator, tasks[0], done)
             else:
                 batch = pb.CreateTasksRequest(
                     tasks=tasks, request_id=call.batch_id, with_etags=call.with_etags
                 )
-                self.creator.create_batch(batch.SerializeToString(), done, None)
+                create_batch(self.creator, batch.SerializeToString(), done, None)
         async with asyncio.timeout(HANG_TIMEOUT_S):
             while len(results) < len(calls):
                 await asyncio.sleep(0)
                 self.commit()
-        return [self._describe(results[at]) for at in range(len(calls))]
+        return [self._describe(results[at], call) for at, call in enumerate(calls)]
 
     def commit(self) -> None:
         """Apply all proposed commands as one log entry."""
@@ -118,14 +136,11 @@ class Leader:
             for (_, ended), result in zip(proposed, applied, strict=True):
                 ended(result)
 
-    def _describe(self, result: CreateResult | BatchResponse | CallError) -> object:
+    def _describe(self, result: pb.CreateTasksResponse | CallError, call: Call) -> object:
         if isinstance(result, CallError):
             return result.reason, result.field
-        if isinstance(result, CreateResult):
-            return self._number(result.task_id), result.etag
-        items = pb.CreateTasksResponse.FromString(result.data).results
-        counts = {name: count for name, count in result.counts.items() if count}
-        return [(self._number(item.task_id), item.reason, item.field) for item in items], counts
+        etag = result.results[0].etag if call.batch_id is None else ""
+        return [(self._number(item.task_id), item.reason, item.field) for item in result.results], etag
 
     def _number(self, task_id: str) -> tuple[int, int]:
         """Return how many different tasks appeared before this one, and its due time."""
@@ -193,10 +208,11 @@ async def test_buffer_is_limited_by_its_tasks_instead_of_its_requests(task: Task
 
     dispatcher: Any = SimpleNamespace(propose_create=propose)
     creator = Creator(build_context(host=host, builder=log.builder, forwarding=forwarding), dispatcher)
-    creator.create(TASKS[0].SerializeToString(), TASKS[0], handled.append)
+    create_task(creator, TASKS[0], handled.append)
     handled.clear()
     for sent in range(1, 2_000 // size):
-        creator.create_batch(
+        create_batch(
+            creator,
             pb.CreateTasksRequest(tasks=[task] * size).SerializeToString(),
             handled.append,
             None,
@@ -209,7 +225,7 @@ async def test_large_batches_wait_outside_the_log_and_connections_take_turns(tmp
     leader, finished = Leader(tmp_path), list[str]()
     for name, size in {"a1": 500, "a2": 500, "a3": 500, "a4": 1, "b1": 500, "c1": 1}.items():
         batch = pb.CreateTasksRequest(tasks=[Task(namespace="a", group="g")] * size).SerializeToString()
-        leader.creator.create_batch(batch, lambda _, name=name: finished.append(name), None, name[0])
+        create_batch(leader.creator, batch, lambda _, name=name: finished.append(name), None, name[0])
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(finished) < 6:
             assert (
@@ -238,7 +254,7 @@ async def test_clients_of_one_follower_have_separate_turns(tmp_path: Path) -> No
     follower = Creator(build_context(host=host, builder=leader.log.builder, forwarding=forwarding), host)
     for name, size in {"a1": 500, "a2": 500, "a3": 1, "b1": 1}.items():
         batch = pb.CreateTasksRequest(tasks=[Task(namespace="a", group="g")] * size).SerializeToString()
-        follower.create_batch(batch, lambda _, name=name: finished.append(name), HANG_TIMEOUT_S, name[0])
+        create_batch(follower, batch, lambda _, name=name: finished.append(name), "", name[0])
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(finished) < 4:
             leader.commit()
@@ -250,7 +266,7 @@ async def test_responses_with_many_invalid_tasks_are_encoded_in_separate_iterati
     leader, responses = Leader(tmp_path), list[object]()
     data = pb.CreateTasksRequest(tasks=[TASKS[0], *[Task()] * MAX_GATHERED_TASKS]).SerializeToString()
     for _ in range(3):
-        leader.creator.create_batch(data, responses.append, None)
+        create_batch(leader.creator, data, responses.append, None)
     leader.commit()
     for expected in (1, 2, 3):
         assert len(responses) == expected
@@ -298,6 +314,9 @@ async def test_tenant_cannot_fill_a_buffer(
                 )
             else:
                 service.create_task(task.SerializeToString(), call, results.append)
+            if results and isinstance(rejection := results[-1], CallError):
+                results.pop()
+                raise rejection
         except CallError as error:
             assert error.reason == "BUSY"
             return False
@@ -325,9 +344,9 @@ async def test_payloads_cannot_fill_the_queue_of_the_log(
     data = (pb.CreateTasksRequest(tasks=[task]) if is_batch else task).SerializeToString()
     for number in range((50 << 20) // size_bytes):
         if is_batch:
-            leader.creator.create_batch(data, print, None, f"@{number % connections}")
+            create_batch(leader.creator, data, print, None, f"@{number % connections}")
         else:
-            leader.creator.create(data, task, print, f"@{number % connections}")
+            create_task(leader.creator, task, print, f"@{number % connections}")
     assert sum(len(command) for command, _ in leader._proposed) < 12 << 20
     leader.machine.close()
 
@@ -336,7 +355,7 @@ async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: 
     leader, finished = Leader(tmp_path), list[int]()
     large = Task(namespace="a", payload=bytes(1 << 20))
     for at, (client, task) in enumerate([*[("@a", large)] * 13, ("@a", TASKS[0]), ("@b", TASKS[0])]):
-        leader.creator.create(task.SerializeToString(), task, lambda _, at=at: finished.append(at), client)
+        create_task(leader.creator, task, lambda _, at=at: finished.append(at), client)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(finished) < 15:
             leader.commit()
@@ -347,7 +366,7 @@ async def test_small_task_waits_only_for_the_large_ones_of_its_client(tmp_path: 
 
 async def test_large_streamed_creates_finish_when_their_follower_becomes_the_leader(tmp_path: Path) -> None:
     """They follow the forwarded request before them, and so pass admission twice on the same peer."""
-    leader, order, results = Leader(tmp_path), StreamOrder(), list[object]()
+    leader, order, results = Leader(tmp_path), StreamOrder(), list[Any]()
     forwarding: Any = leader.creator._forwarding
     forwarding.is_ready_leader, forwarding.call_leader = False, lambda *_, **__: asyncio.sleep(0)
     for task in [TASKS[0], *[Task(namespace="a", payload=bytes(1 << 20))] * 6]:
@@ -357,13 +376,13 @@ async def test_large_streamed_creates_finish_when_their_follower_becomes_the_lea
             results.append(result)
             position.finish()
 
-        leader.creator.create(task.SerializeToString(), task, done, "@a", position)
+        create_task(leader.creator, task, done, "@a", position)
         forwarding.is_ready_leader = True
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(results) < 7:
             leader.commit()
             await asyncio.sleep(0)
-    assert [type(result) for result in results] == [CreateResult] * 7
+    assert [result.results[0].status for result in results] == [0] * 7
     leader.machine.close()
 
 
@@ -375,9 +394,9 @@ async def test_follower_forwards_a_create_ahead_of_the_backlog_of_another_client
         task = Task(namespace=name)
         if is_batch:
             data = pb.CreateTasksRequest(tasks=[task]).SerializeToString()
-            follower.create_batch(data, results.append, HANG_TIMEOUT_S, name)
+            create_batch(follower, data, results.append, "", name)
         else:
-            follower.create(task.SerializeToString(), task, results.append, name)
+            create_task(follower, task, results.append, name)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while len(results) < 601:
             await asyncio.sleep(0)
@@ -395,7 +414,7 @@ async def test_streamed_create_does_not_overtake_an_undecided_one(is_leader_agai
     for name, is_leader in (("a", True), ("b", False), ("c", is_leader_again)):
         forwarding.is_ready_leader = is_leader
         task, position = Task(namespace=name), order.append()
-        creator.create(task.SerializeToString(), task, lambda _, at=position: at.finish(), "client", position)
+        create_task(creator, task, lambda _, at=position: at.finish(), "client", position)
         creator._batch.end()
         await asyncio.sleep(0)
     assert not sent
@@ -429,14 +448,14 @@ def test_batch_that_is_resent_through_a_follower_is_not_proposed_again(
 ) -> None:
     async def check() -> None:
         leader, results, loop = Leader(tmp_path), list[Any](), asyncio.get_running_loop()
-        leader.creator.create_batch(first, results.append, 3, "@1", creator="ada")
+        create_batch(leader.creator, first, results.append, "ada", "@1")
         forwarded = (second or first) + forwarder.encode_creators(["ada"])
-        loop.call_later(resent_s, leader.creator.create_batch, forwarded, results.append, None, "@2")
+        loop.call_later(resent_s, create_batch, leader.creator, forwarded, results.append, None, "@2")
         for _ in range(5):
             await asyncio.sleep(4)
             leader.commit()
         assert leader.commands == commands
-        assert [type(result) for result in results] == [BatchResponse] * 2
+        assert [type(result) for result in results] == [pb.CreateTasksResponse] * 2
         assert commands == 2 or results[0] == results[1]
 
     run(check())
@@ -445,9 +464,9 @@ def test_batch_that_is_resent_through_a_follower_is_not_proposed_again(
 async def test_resent_batch_shares_an_unknown_outcome_and_can_be_retried(tmp_path: Path) -> None:
     leader, results = Leader(tmp_path), list[Any]()
     for _ in range(2):
-        leader.creator.create_batch(encode_large_batch(), results.append, None)
+        create_batch(leader.creator, encode_large_batch(), results.append, None)
     leader._proposed.pop()[1](OutcomeUnknown())
     assert [result.reason for result in results] == ["OUTCOME_UNKNOWN"] * 2
-    leader.creator.create_batch(encode_large_batch(), results.append, None)
+    create_batch(leader.creator, encode_large_batch(), results.append, None)
     leader.commit()
-    assert results[2].counts == {"a": 10}
+    assert [item.status for item in results[2].results] == [0] * 10

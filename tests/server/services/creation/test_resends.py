@@ -11,12 +11,10 @@ from tests.server.delivery.world import run
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import buffer_full
 from z4sql.server.services.creation.resends import MAX_WAITING, Resends
-from z4sql.server.services.creation.responses import BatchResponse
 
 
-def build_response(*statuses: int) -> BatchResponse:
-    response = pb.CreateTasksResponse(results=[{"status": status} for status in statuses])
-    return BatchResponse(response.SerializeToString(), {})
+def build_response(*statuses: int) -> pb.CreateTasksResponse:
+    return pb.CreateTasksResponse(results=[{"status": status} for status in statuses])
 
 
 @pytest.mark.parametrize(

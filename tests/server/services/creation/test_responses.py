@@ -14,7 +14,7 @@ _ID = format_id(_DUE_S * 1_000_000, 77)
 
 def _describe(request: pb.CreateTaskRequest) -> pb.Task:
     task = pb.Task()
-    fill_created_task(task, request, _ID, "", lambda: _DUE_S * 1_000_000)
+    fill_created_task(task, request, pb.CreateTaskResult(task_id=_ID), lambda: _DUE_S * 1_000_000)
     return task
 
 

@@ -6,7 +6,8 @@ import asyncio
 import uuid
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from contextlib import nullcontext
+from functools import partial
 from typing import Final
 
 from grpc import StatusCode
@@ -24,11 +25,12 @@ from z4sql.server.rpc.errors import (
     outcome_unknown,
 )
 from z4sql.server.rpc.forwarding import Forwarding, LeaderResponse
+from z4sql.server.rpc.methods import as_call_error
+from z4sql.server.rpc.write_window import WriteWindow, weigh
+from z4sql.server.services.creation.request import CreateRequest
 
 MAX_FORWARDED_TASKS: Final = 500
 """Maximum number of single-task requests that a follower forwards to the leader in one batch."""
-
-
 GROUP_BYTES: Final = 4 << 20
 """Target size of a batch of tasks, in bytes. A batch can exceed this size by at most one task.
 
@@ -41,84 +43,56 @@ _MAX_QUEUED_BYTES: Final = 64 << 20
 _FORWARD_S: Final = 5.0
 _PAUSE_S: Final = 0.02
 _RETRYABLE: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.CANCELLED})
-
-
-_CODES = {code.value[0]: code for code in StatusCode}
-
-
-@dataclass(slots=True)
-class CreateResult:
-    """The result of successfully creating a task.
-
-    `forwarded_to` is the leader's address if a follower forwarded the request.
-    """
-
-    task_id: str
-    forwarded_to: str = ""
-    etag: str = ""
-    """The etag of the new task, or an empty string if an earlier call created the task."""
-
-
-CreateCallback = Callable[[CreateResult | CallError], None]
-
-
-@dataclass(slots=True)
-class QueuedCreate:
-    """A request to create one task, which a follower has queued for forwarding to the leader."""
-
-    data: bytes
-    """The encoded CreateTaskRequest."""
-    done: CreateCallback
-    creator: str
-    is_sent: bool = False
-    is_withdrawn: bool = False
-
-    def withdraw(self) -> bool:
-        """Cancel the request and return True, or return False if it has already been sent to the leader."""
-        self.is_withdrawn = not self.is_sent
-        return self.is_withdrawn
+_NOT_EXECUTED: Final = frozenset({StatusCode.UNAVAILABLE, StatusCode.RESOURCE_EXHAUSTED})
 
 
 class _Withdrawn(Exception):
-    """Raised if a request is cancelled before its batch is sent, so that the batch is rebuilt without it."""
+    """Raised if a request times out before its batch is sent, so that the batch is rebuilt without it."""
 
 
-class Forwarder:
-    """Sends task creation requests to the current leader, combining single-task requests into batches.
+class CreateForwarder:
+    """Sends task creation requests to the current leader, as calls of CreateTasks.
 
-    A client's requests are in at most one batch at a time, because a small call can overtake a large one.
+    A client's batch needs a separate call, because a call has only one request ID. Single tasks share calls.
+    Those of one client are in at most one call at a time, because a small call can overtake a large one.
     """
 
     def __init__(self, forwarding: Forwarding, lead: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Initialize the forwarder. `lead` executes an encoded batch locally if this peer becomes leader."""
         self._forwarding = forwarding
         self._lead = lead
-        self._queues: dict[str, deque[QueuedCreate]] = {}
-        """The queued requests by client, in the order of the clients' turns."""
+        self._queues: dict[str, deque[CreateRequest]] = {}
+        """The queued single tasks by client, in the order of the clients' turns."""
         self._buffer = Shares()
         self._in_flight: dict[asyncio.Task[None], set[str]] = {}
-        """The clients of each batch in flight."""
+        """The clients of each shared call."""
+        self._batch_calls: set[asyncio.Task[None]] = set()
+        self._window = WriteWindow()
+        """The limit that keeps the batches of one client from filling the connection to the leader."""
 
-    def add(self, request: bytes, done: CreateCallback, client: str = "", creator: str = "") -> QueuedCreate:
-        """Queue one encoded CreateTaskRequest. `done` is called once with its result.
-
-        Raises:
-            CallError: RESOURCE_EXHAUSTED if the tenant of `client` has filled its share of the queue.
-        """
-        if not self._buffer.acquire(get_tenant(client), _MAX_QUEUED_BYTES, len(request) + _OVERHEAD_BYTES):
-            raise buffer_full()
-        waiting = QueuedCreate(request, done, creator)
-        if client in self._queues:  # Its earlier requests already wait for a batch in flight.
-            self._queues[client].append(waiting)
+    def forward(self, request: CreateRequest) -> None:
+        """Send a request when it is its client's turn, and finish it with the leader's response."""
+        client = request.client
+        if request.batch_id is not None:
+            call = asyncio.create_task(self._run_batch(request))
+            self._batch_calls.add(call)
+            call.add_done_callback(partial(self._on_call_ended, [request]))
+        elif not self._buffer.acquire(
+            get_tenant(client), _MAX_QUEUED_BYTES, len(request.data) + _OVERHEAD_BYTES
+        ):
+            _fail([request], buffer_full())
         else:
-            self._queues[client] = deque([waiting])
-            self._pump()
-        return waiting
+            request.is_unsent = not request.was_attempted
+            if client in self._queues:  # Its earlier requests already wait for a call in flight.
+                self._queues[client].append(request)
+            else:
+                self._queues[client] = deque([request])
+                self._pump()
 
     async def send(
         self,
         request: bytes,
-        timeout_s: float = _FORWARD_S,
+        timeout_s: float,
         *,
         client: str = "@",
         was_attempted: bool = False,
@@ -169,22 +143,23 @@ class Forwarder:
         raise outcome_unknown() if was_attempted else problem
 
     async def close(self) -> None:
-        for sending in list(self._in_flight):
-            sending.cancel()
-        await asyncio.gather(*self._in_flight, return_exceptions=True)
+        calls = [*self._batch_calls, *self._in_flight]
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
 
     def _pump(self) -> None:
         while len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
             batch, clients = self._take()
             if not batch:
                 return
-            sending = asyncio.create_task(self._run(batch))
-            self._in_flight[sending] = clients
-            sending.add_done_callback(self._sent)
+            call = asyncio.create_task(self._run(batch))
+            self._in_flight[call] = clients
+            call.add_done_callback(partial(self._on_call_ended, batch))
 
-    def _take(self) -> tuple[list[QueuedCreate], set[str]]:
+    def _take(self) -> tuple[list[CreateRequest], set[str]]:
         """Remove the requests for one batch, taking clients in turn. Return them and their clients."""
-        batch: list[QueuedCreate] = []
+        batch: list[CreateRequest] = []
         clients: set[str] = set()
         busy = set[str]().union(*self._in_flight.values())
         turns = deque(client for client in self._queues if client not in busy)
@@ -201,61 +176,87 @@ class Forwarder:
             size += len(item.data)
         return batch, clients
 
-    def _sent(self, sending: asyncio.Task[None]) -> None:
-        del self._in_flight[sending]
+    def _on_call_ended(self, group: list[CreateRequest], call: asyncio.Task[None]) -> None:
+        self._batch_calls.discard(call)
+        self._in_flight.pop(call, None)
+        try:
+            call.result()
+        except asyncio.CancelledError:  # This peer is stopping, and the leader may have the tasks.
+            _fail(group, outcome_unknown())
+        except Exception as problem:
+            _fail(group, as_call_error(problem, Rpc.CREATE_TASKS))
         self._pump()
 
-    async def _run(self, batch: list[QueuedCreate]) -> None:
-        batch = [item for item in batch if not item.is_withdrawn]
-        if not batch:
+    async def _run_batch(self, batch: CreateRequest) -> None:
+        """Send a client's batch when its stream and the window allow it."""
+        loop = asyncio.get_running_loop()
+
+        async def run() -> None:
+            await self._run([batch], batch.deadline_s - loop.time(), batch.client)
+
+        async with batch.position.order.batch_lock if batch.position else nullcontext():
+            await self._window.run(batch.client, weigh(len(batch.data)), run, batch.deadline_s - loop.time())
+
+    async def _run(
+        self, group: list[CreateRequest], timeout_s: float = _FORWARD_S, client: str = "@"
+    ) -> None:
+        """Execute one batch or several single tasks on the leader, and finish their requests."""
+        group = [request for request in group if not (request.is_finished and request.is_unsent)]
+        if not group:
             return
 
         def begin() -> None:
-            if any(item.is_withdrawn for item in batch):
+            if any(request.is_finished and request.is_unsent for request in group):
                 raise _Withdrawn
-            for item in batch:
-                item.is_sent = True
+            for request in group:
+                request.is_unsent = False
 
-        request = batch_request(uuid.uuid4().hex, [item.data for item in batch])
-        request += encode_creators([item.creator for item in batch])
+        was_attempted = all(request.was_attempted for request in group)
         try:
-            data, address = await self.send(request, on_leader=begin)
-            results = pb.CreateTasksResponse.FromString(data).results
+            data, address = await self.send(
+                _encode_batch(group), timeout_s, client=client, was_attempted=was_attempted, on_leader=begin
+            )
         except _Withdrawn:
-            await self._run(batch)
-            return
+            await self._run(group)
         except CallError as error:
-            if error.reason == TOO_LARGE and len(batch) > 1:
+            if error.reason == TOO_LARGE and len(group) > 1:
                 # Metadata can take more space in the log than in the request.
-                middle = len(batch) // 2
-                await self._run(batch[:middle])
-                await self._run(batch[middle:])
-                return
-            for item in batch:
-                item.done(error)
-            return
-        except asyncio.CancelledError:
-            # This peer is stopping; the leader may have the batch.
-            for item in batch:
-                item.done(outcome_unknown())
-            raise
-        for item, result in zip(batch, results, strict=True):
-            item.done(_outcome(result, address))
+                middle = len(group) // 2
+                await self._run(group[:middle])
+                await self._run(group[middle:])
+            else:
+                _fail(group, error)
+        else:
+            _respond(group, pb.CreateTasksResponse.FromString(data), address)
 
 
-def _outcome(result: pb.CreateTaskResult, forwarded_to: str) -> CreateResult | CallError:
-    """Convert one task's entry in the leader's batch response to a `CreateResult` or an error."""
-    if not result.status:
-        return CreateResult(result.task_id, forwarded_to, result.etag)
-    return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)
+def _respond(group: list[CreateRequest], response: pb.CreateTasksResponse, address: str) -> None:
+    """Finish each request with its part of the response of the leader at `address`."""
+    if len(group) == 1:
+        response.forwarded_to = address
+        group[0].finish(response)
+        return
+    for request, result in zip(group, response.results, strict=True):
+        request.finish(pb.CreateTasksResponse(results=[result], forwarded_to=address))
+
+
+def _fail(group: list[CreateRequest], error: CallError) -> None:
+    """Finish requests with `error`, unless it would deny an earlier attempt that may have been applied."""
+    for request in group:
+        is_unknown = request.was_attempted and error.code in _NOT_EXECUTED
+        request.finish(outcome_unknown() if is_unknown else error)
+
+
+def _encode_batch(group: list[CreateRequest]) -> bytes:
+    """Return the CreateTasksRequest for the leader. Concatenating encoded messages merges their fields."""
+    parts = [request.data for request in group]
+    if not group[0].batch_id:
+        # The ID makes resending safe. It is random because identical batches are distinct requests.
+        parts.append(pb.CreateTasksRequest(request_id=uuid.uuid4().hex).SerializeToString())
+    parts.append(encode_creators([request.creators[0] for request in group]))
+    return b"".join(parts)
 
 
 def encode_creators(creators: Sequence[str]) -> bytes:
     """Return the bytes to append to a forwarded CreateTasksRequest, so that the leader stores `creators`."""
     return pb.CreateTasksRequest(creators=creators).SerializeToString() if any(creators) else b""
-
-
-def batch_request(request_id: str, requests: list[bytes]) -> bytes:
-    """Build an encoded CreateTasksRequest from encoded CreateTaskRequests."""
-    tasks = map(pb.CreateTaskRequest.FromString, requests)
-    return pb.CreateTasksRequest(request_id=request_id, tasks=tasks, with_etags=True).SerializeToString()

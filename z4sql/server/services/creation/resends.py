@@ -8,15 +8,12 @@ This module merely saves that work: a resent batch that it does not recognize is
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
-from z4sql.server.services.creation.responses import BatchResponse
-
-BatchCallback = Callable[[BatchResponse | CallError], None]
+from z4sql.server.services.creation.request import CreateCallback
 
 SLOW_S: Final = 1.0
 """The duration of a batch from which its client may have given up on the response, in seconds."""
@@ -29,8 +26,8 @@ MAX_WAITING: Final = 8
 @dataclass(slots=True)
 class _Original:
     started_s: float
-    waiting: list[BatchCallback] = field(default_factory=list)
-    response: BatchResponse | None = None
+    waiting: list[CreateCallback] = field(default_factory=list)
+    response: pb.CreateTasksResponse | None = None
 
 
 class Resends:
@@ -46,7 +43,7 @@ class Resends:
         self._originals[key] = _Original(asyncio.get_running_loop().time())
         return True
 
-    def join(self, key: bytes, done: BatchCallback) -> bool:
+    def join(self, key: bytes, done: CreateCallback) -> bool:
         """Pass the result of a known batch to `done`, now or later. Return False if too many calls wait."""
         original = self._originals[key]
         if original.response is not None:
@@ -57,17 +54,17 @@ class Resends:
             return False
         return True
 
-    def finish(self, key: bytes, result: BatchResponse | CallError) -> None:
+    def finish(self, key: bytes, result: pb.CreateTasksResponse | CallError) -> None:
         """Pass the result of a batch to the calls that wait for it."""
         loop, original = asyncio.get_running_loop(), self._originals.pop(key)
         is_slow = loop.time() - original.started_s >= SLOW_S
-        if is_slow and isinstance(result, BatchResponse) and _is_final(result):
+        if is_slow and isinstance(result, pb.CreateTasksResponse) and _is_final(result):
             self._originals[key] = _Original(original.started_s, response=result)
             loop.call_later(RETENTION_S, self._originals.pop, key)
         for done in original.waiting:
             done(result)
 
 
-def _is_final(response: BatchResponse) -> bool:
+def _is_final(response: pb.CreateTasksResponse) -> bool:
     """Return True if no task was rejected. A retry of a rejected task may have another outcome."""
-    return not any(result.status for result in pb.CreateTasksResponse.FromString(response.data).results)
+    return not any(result.status for result in response.results)

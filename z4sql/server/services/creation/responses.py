@@ -1,11 +1,10 @@
-"""Encodes the responses to task creation requests."""
+"""Builds the responses to task creation requests."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from itertools import compress
-from typing import NamedTuple
+from typing import Final
 
 from grpc import StatusCode
 
@@ -18,21 +17,16 @@ from z4sql.server.rpc.errors import (
     upgrade_incomplete,
 )
 from z4sql.server.rpc.messages import set_timestamp, timestamp_us
-from z4sql.tasks.commands.creation import CreateCommand, CreateError, CreateResult, UniqueKeyHeld
+from z4sql.tasks.commands.creation import CreateError, CreateResult, UniqueKeyHeld
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, UpgradeRequired
 from z4sql.tasks.formats.keys import parse_id
 from z4sql.tasks.formats.model import read_options
 
-
-class BatchResponse(NamedTuple):
-    """An encoded CreateTasksResponse, and the number of accepted tasks by namespace."""
-
-    data: bytes
-    counts: Mapping[str, int]
+_CODES: Final = {code.value[0]: code for code in StatusCode}
 
 
 def fill_created_task(
-    task: pb.Task, request: pb.CreateTaskRequest, task_id: str, etag: str, clock_us: Callable[[], int]
+    task: pb.Task, request: pb.CreateTaskRequest, result: pb.CreateTaskResult, clock_us: Callable[[], int]
 ) -> None:
     """Fill in the Task message that is returned to a client that created a single task.
 
@@ -41,24 +35,23 @@ def fill_created_task(
     Args:
         task: The empty message.
         request: The request that created the task.
-        task_id: The ID of the task.
-        etag: The etag of the task, or an empty string if an earlier call created it.
+        result: The task's ID and etag. The etag is empty if an earlier call created the task.
         clock_us: Returns the wall-clock time of the cluster, which determines whether the task has expired.
     """
-    task.id = task_id
+    task.id = result.task_id
     task.namespace = request.namespace
-    if request.unique_key and not etag:
+    if request.unique_key and not result.etag:
         task.unique_key = request.unique_key
         return
     for name in request.metadata:
         task.metadata[name] = request.metadata[name]
     task.payload = request.payload
     task.state = "scheduled"
-    task.etag = etag
+    task.etag = result.etag
     task.request_id = request.request_id
     for option in compress(TASK_OPTIONS, read_options(request)):
         setattr(task, option.name, getattr(request, option.name))
-    set_timestamp(task.deliver_at, parse_id(task_id)[0])
+    set_timestamp(task.deliver_at, parse_id(result.task_id)[0])
     if request.HasField("expire_at"):
         expire_at_us = timestamp_us(request.expire_at)
         set_timestamp(task.expire_at, expire_at_us)
@@ -91,38 +84,23 @@ def rejection_error(problem: CreateError) -> CallError:
     )
 
 
-def encode_batch_response(command: CreateCommand, result: bytes | None) -> BatchResponse:
-    """Encode the CreateTasksResponse for an applied command."""
-    created = command.outcome(result)
-    counts = command.counts(created)
+def build_batch_response(
+    created: CreateResult, positions: range, *, with_etags: bool
+) -> pb.CreateTasksResponse:
+    """Return the response to the request whose tasks are at `positions` in a command."""
     response = pb.CreateTasksResponse()
-    for position, task_id in enumerate(created.ids):
+    for position in positions:
         if position in created.problems:
-            response.results.append(_build_result(created, position))
+            problem = created.problems[position]
+            rejected = rejected_result(rejection_error(problem))
+            if isinstance(problem, UniqueKeyHeld):
+                rejected.task_id = problem.task_id
+            response.results.append(rejected)
+        elif with_etags:
+            response.results.add(task_id=created.ids[position], etag=created.etags[position])
         else:
-            response.results.add(task_id=task_id, etag=created.etags[position] if created.etags else "")
-    return BatchResponse(response.SerializeToString(), counts)
-
-
-def encode_single_response(
-    created: CreateResult, position: int, namespace: str, with_etag: bool
-) -> BatchResponse:
-    """Encode the CreateTasksResponse for a batch whose only task is at `position` in a command."""
-    if not (with_etag or position in created.problems):
-        response = pb.CreateTasksResponse(results=[pb.CreateTaskResult(task_id=created.ids[position])])
-        return BatchResponse(response.SerializeToString(), {namespace: 1})
-    response = pb.CreateTasksResponse(results=[_build_result(created, position)])
-    return BatchResponse(response.SerializeToString(), {} if position in created.problems else {namespace: 1})
-
-
-def _build_result(created: CreateResult, position: int) -> pb.CreateTaskResult:
-    problem = created.problems.get(position)
-    if problem is None:
-        etag = created.etags[position] if created.etags else ""
-        return pb.CreateTaskResult(task_id=created.ids[position], etag=etag)
-    rejected = rejected_result(rejection_error(problem))
-    rejected.task_id = problem.task_id if isinstance(problem, UniqueKeyHeld) else ""
-    return rejected
+            response.results.add(task_id=created.ids[position])
+    return response
 
 
 def rejected_result(error: CallError) -> pb.CreateTaskResult:
@@ -132,9 +110,6 @@ def rejected_result(error: CallError) -> pb.CreateTaskResult:
     )
 
 
-def count_created(tasks: Iterable[pb.CreateTaskRequest], response: bytes) -> Mapping[str, int]:
-    """Return the number of successfully created tasks per namespace, given a batch and its encoded
-    response.
-    """
-    results = pb.CreateTasksResponse.FromString(response).results
-    return Counter([task.namespace for task, item in zip(tasks, results, strict=True) if not item.status])
+def read_rejection(result: pb.CreateTaskResult) -> CallError:
+    """Convert the result of a rejected task back to an error."""
+    return CallError(_CODES[result.status], result.message, reason=result.reason, field=result.field)

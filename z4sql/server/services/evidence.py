@@ -51,7 +51,7 @@ class EvidenceReader:
     """Collects evidence for the tasks of one request. Its methods block, so call them in a thread."""
 
     def __init__(
-        self, reader: TaskReader, leases: Mapping[int, grants.Grant], grant: Grant, now_us: int
+        self, reader: TaskReader, leases: Mapping[int, grants.LeaseGrant], grant: Grant, now_us: int
     ) -> None:
         """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
         self.reader, self.clock, self.now = reader, reader.clock(), to_datetime(now_us)

@@ -6,6 +6,7 @@ To replay a failure, run ``pytest "tests/sql/executor/test_lookup.py::NAME[SEED]
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import random
 import threading
@@ -20,6 +21,7 @@ from typing import Any
 import duckdb
 import pytest
 
+from raftcore import StoreSnapshot
 from tests.celery_payloads import celery_payload
 from tests.mysql.front_driver import rows_of
 from tests.sql.scan.search_world import FIRST_US, SECOND_US, World
@@ -225,6 +227,20 @@ async def test_engine_takes_over_for_many_or_large_tasks_and_is_cached_too(world
         assert result and isinstance(result.batches, QueryRun)
         assert len(await rows_of(result)) == len(payloads)
         assert (AccessPath.DIRECT_LOOKUP in result.batches.limits.used_paths) == (name == "few"), name
+
+
+async def test_abandoned_lookup_releases_its_snapshots_without_garbage_collection(world: World) -> None:
+    def count_snapshots() -> int:
+        return sum(type(one) is StoreSnapshot for one in gc.get_objects())
+
+    world.log.create(world.machine, [NewTask("a", {"k": "x"})] * 257)
+    gc.disable()
+    try:
+        before = count_snapshots()
+        assert len(await run_query(world.service, "SELECT id FROM search WHERE value = 'x'")) == 257
+        assert count_snapshots() <= before
+    finally:
+        gc.enable()
 
 
 async def test_slow_lookup_does_not_block_other_queries(

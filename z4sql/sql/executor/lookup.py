@@ -17,7 +17,6 @@ from sqlglot import exp
 from z4sql.mysql.binder.bind import TableReference, get_block
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.lowering.statement import Lowered
-from z4sql.mysql.memory import reserve
 from z4sql.mysql.values.temporal import fixed_offset_us
 from z4sql.mysql.values.types import Collation, arrow_type
 from z4sql.sql.catalog.views import VALUE, View
@@ -45,8 +44,6 @@ from z4sql.sql.scan.sources.lookup_scan import (
 _EXPLANATION: Final = "explanation"
 _SORTABLE_COLUMNS: Final = ("namespace", "id", "deliver_at", "created_at", "state", "attempts", "task_name")
 """The columns that are never NULL, and that Python sorts as the engine does."""
-_MEMORY_FACTOR: Final = 32
-"""The memory that parsing the tasks needs, as a multiple of their size."""
 
 Filters = tuple[ColumnFilter, ...]
 
@@ -90,7 +87,6 @@ class DirectLookup:
         if not found:
             return
         tasks = found[0] if len(found) == 1 else pa.concat_batches(found)
-        reserve(_MEMORY_FACTOR * tasks.get_total_buffer_size())
         tasks = take_rows(tasks, self._select_rows(tasks, limits))
         if not tasks.num_rows:
             return

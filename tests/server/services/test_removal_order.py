@@ -36,6 +36,7 @@ from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import change_tasks, metadata_search
 from z4sql.server.services.read_tasks import TaskReads
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.keys import SUFFIX_BYTES
 from z4sql.tasks.formats.model import NewTask, Task, id_key
 from z4sql.tasks.formats.record import STATE_NAMES, State
@@ -368,6 +369,20 @@ async def test_removal_by_metadata_does_not_repeat_its_lookup_for_each_step(
     monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
     assert await shop.client.change_tasks(NAMESPACES[0], "cancel", metadata=ADA) == 120
     assert shop.calls.count(Rpc.CHANGE_TASKS) == 4
+
+
+async def test_listing_scans_if_a_lookup_for_each_page_would_cost_more(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runs, "RUN_SLOTS", 16)
+    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(metadata_search, "_FEW_CANDIDATES", 0)
+    monkeypatch.setattr(metadata_search, "Candidates", found := Mock(wraps=reader.Candidates))
+    shop.execute(shop.log.builder.start_index(b"secret"))
+    for metadata, count, lookups in ((ADA, 200, 0), (BOB, 3, 1)):
+        ids = shop.create([NewTask(NAMESPACES[0], metadata)] * count)
+        assert [task.id async for task in shop.client.list(NAMESPACES[0], metadata=metadata)] == ids
+        assert found.call_count == lookups
 
 
 async def test_removal_skips_no_task_when_a_leader_of_another_release_continues_it(shop: Shop) -> None:

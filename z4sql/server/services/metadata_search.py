@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from math import isqrt
 from typing import Final
 
 from z4sql.fairness.bulk_turns import BulkTurns
@@ -15,6 +16,10 @@ _MIN_TASKS: Final = 1_000
 """The size of a namespace below which a scan is cheaper than a lookup."""
 _MAX_CANDIDATES: Final = 20_000
 """The number of candidates above which a call scans instead, because each page repeats the lookup."""
+_FEW_CANDIDATES: Final = 2_000
+"""The number of candidates up to which a listing always uses the index."""
+_LISTING_FACTOR: Final = 128
+"""Listing N candidates, with a lookup for each page, costs about as much as scanning N * N / 128 tasks."""
 
 
 class MetadataSearch:
@@ -24,16 +29,25 @@ class MetadataSearch:
         self._state = context.state
         self._turns = BulkTurns()
 
-    async def find_candidates(self, namespace: str, metadata: Mapping[str, str]) -> Candidates | None:
+    async def find_candidates(
+        self, namespace: str, metadata: Mapping[str, str], *, is_listing: bool = False
+    ) -> Candidates | None:
         """Return a superset of the tasks that have all these pairs, or None if the caller must scan.
+
+        Args:
+            is_listing: Whether the caller repeats the lookup for each page of the tasks.
 
         Raises:
             InvalidTask: If the namespace is invalid.
         """
         if not metadata or sum(require_open(self._state.reader()).counts(namespace).values()) < _MIN_TASKS:
             return None
+        limit = _MAX_CANDIDATES
+        if is_listing:
+            size = sum(require_open(self._state.reader()).counts(namespace).values())
+            limit = min(limit, max(_FEW_CANDIDATES, isqrt(size * _LISTING_FACTOR)))
         async with self._turns.take(namespace):
             if (lookup := require_open(self._state.reader()).search_metadata(namespace, metadata)) is None:
                 return None
-            task_keys = await asyncio.to_thread(lookup.find_keys, _MAX_CANDIDATES)
+            task_keys = await asyncio.to_thread(lookup.find_keys, limit)
         return None if task_keys is None else Candidates(lookup.snapshot, task_keys)

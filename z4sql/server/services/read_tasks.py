@@ -128,7 +128,7 @@ class TaskReads:
             await self._forwarding.catch_up(context)
         reject_pattern(request.namespace)
         wanted = parse_filter(request)
-        candidates = await self._search.find_candidates(request.namespace, wanted.metadata)
+        candidates = await self._search.find_candidates(request.namespace, wanted.metadata, is_listing=True)
         try:
             page = require_open(self._state.reader()).page(
                 request.namespace,

@@ -146,6 +146,13 @@ def test_missing_task_is_explained_by_the_change_that_removed_it(
     assert "Its namespace was deleted" in explain(port, "gone", holder)
     sql = "SELECT tasks FROM changes WHERE namespace LIKE 'gon%' AND kind = 'namespace_deleted'"
     wait_for(lambda: query(port, sql) == [(1,)], "the row in the SQL replica")
+    # Comparing a function of the column makes the peer read all kinds.
+    for condition in (
+        *("{} = 'purged'", "{} = 'deleted'", "{} IN ('PURGED', 'deleted')", "{} <> 'purged'"),
+        *("{} = 'purged' OR tasks = 1", "{0} IN ('purged', 'deleted') AND {0} IN ('PURGED', 'deleted')"),
+    ):
+        sql = f"SELECT at, kind FROM changes WHERE namespace = 'gone' AND ({condition}) ORDER BY at, kind"
+        assert query(port, sql.format("kind")) == query(port, sql.format("LEFT(kind, 99)")) != []
     with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
         query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
 
@@ -477,4 +484,4 @@ def test_timeouts_are_counted_as_such_and_a_stopped_coroutine_is_located(cluster
             task.nack("too slow", traceback=traceback, error_kind="timed_out")
     text = explain(cluster.sql_port, "stuck", first)
     assert "1 other task of 'stuck' has failed with the same error (fingerprint" in text
-    assert "in export of exports.py: too slow" in text and "may already have had its effect" in text
+    assert "in export() of exports.py: too slow" in text and "may already have had its effect" in text

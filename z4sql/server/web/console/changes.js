@@ -40,15 +40,15 @@ const cells = ({ namespace, at, kind, user, address, reason, task_id: id, tasks,
   h("span", {}, user || address ? h("b", { title: address }, user || address) : "z4", reason && `: ${reason}`),
 ];
 
-// Render the latest changes that match a condition on `changes`. Without `emptyText`, an empty panel is omitted.
+// Render the latest changes that match one of `conditions`. Without `emptyText`, an empty panel is omitted.
 // Each kind has only a few rows, so that many changes to single tasks do not hide a pause.
-export const changesPanel = (title, where, params, emptyText) =>
+export const changesPanel = (title, conditions, params, emptyText) =>
   deferred("changes", {
     load: () =>
       queryRows(
         `SELECT * FROM (
   SELECT *, ROW_NUMBER() OVER (PARTITION BY kind ORDER BY at DESC) AS n, COUNT(*) OVER () AS row_count
-  FROM changes WHERE ${where}
+  FROM (${conditions.map((where) => `SELECT * FROM changes WHERE ${where}`).join("\n    UNION ALL ")}) AS matching
 ) AS ranked WHERE n <= ${MAX_ROWS_PER_KIND} ORDER BY at DESC LIMIT ${MAX_ROWS}`,
         params,
       ),

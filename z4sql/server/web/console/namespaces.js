@@ -563,7 +563,7 @@ export async function namespaceView({ names: [name] }, context) {
           lanes.length > 0 && lanesPanel(name, lanes, context),
           batches.length > 0 && batchesPanel(batches),
           quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
-          changesPanel("Recent changes", "namespace = ?", [name], "No changes have been recorded."),
+          changesPanel("Recent changes", ["namespace = ?"], [name], "No changes have been recorded."),
         ),
         h(
           "section",

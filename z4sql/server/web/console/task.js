@@ -50,8 +50,17 @@ import {
 
 const TASK_QUERY = `SELECT task_name, arguments, ${TASK_COLUMNS}\nFROM tasks WHERE namespace = ? AND id = ?`;
 // The changes that can affect a task but are not among its events. An outage belongs to no namespace.
-const OTHER_CHANGES = `(namespace = ? OR namespace IS NULL) AND (task_id = ? AND kind IN ('skipped', 'replaced')
-    OR kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up', 'outage') AND at BETWEEN ? AND ?)`;
+// With separate conditions, the server reads only these kinds, and no other namespace.
+const OTHER_CHANGES = [
+  "namespace = ? AND kind IN ('skipped', 'replaced') AND task_id = ?",
+  "namespace = ? AND kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up') AND at BETWEEN ? AND ?",
+  "kind = 'outage' AND at BETWEEN ? AND ?",
+];
+function otherChangesPanel(namespace, { id, createdAt, finishedAt }) {
+  const life = [parseTimestamp(createdAt), parseTimestamp(finishedAt) || LATEST].map(toSqlTimestamp),
+    params = [namespace, id, namespace, ...life, ...life];
+  return changesPanel("Other changes during this task's life", OTHER_CHANGES, params);
+}
 const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
 const MAX_PAYLOAD_CHARS = 65_536,
   MAX_HEX_BYTES = 1024,
@@ -673,11 +682,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           task.isArchived
             ? panel("History", "", placeholder("The archive does not store a task's events."))
             : panel("History", `${zoneName()}, newest first`, renderHistory(task)),
-          changesPanel("Other changes during this task's life", OTHER_CHANGES, [
-            namespaceName,
-            task.id,
-            ...[parseTimestamp(task.createdAt), parseTimestamp(task.finishedAt) || LATEST].map(toSqlTimestamp),
-          ]),
+          otherChangesPanel(namespaceName, task),
         ),
         h(
           "div",

@@ -23,6 +23,7 @@ from z4sql.tasks.ordering.limits import UNLIMITED
 from z4sql.tasks.reading.history_reader import HistoryReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.archives import archives_in, position_us
+from z4sql.tasks.tables.history import KINDS
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.times import format_rate
 
@@ -40,11 +41,13 @@ class TableRequest:
     Attributes:
         patterns: The namespaces that the query needs. Only a reader with a row limit must apply them, because
             the executor filters the rows by the user's grants.
+        kinds: The values with which the query compares the column ``kind`` of ``changes``, or None for all.
     """
 
     store: Store
     now_us: int
     patterns: Sequence[str] = (WILDCARD,)
+    kinds: frozenset[str] | None = None
 
 
 def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
@@ -160,7 +163,9 @@ def read_changes(request: TableRequest) -> tuple[pa.Table, bool]:
         compile_patterns(request.patterns),
     )
     names = (name for name in history.list_namespaces() if not name or matches(name))
-    changes = chain.from_iterable(map(history.read, names))
+    # Under the column's collation, an unknown value may be another spelling of a kind.
+    kinds = sorted(request.kinds) if request.kinds and request.kinds.issubset(KINDS) else [""]
+    changes = chain.from_iterable(history.read(name, kind) for name in names for kind in kinds)
     rows = sorted((change.to_columns(clock) for change in islice(changes, MAX_CHANGES)), key=itemgetter("at"))
     for row in rows:
         row["detail"] = json.dumps(_sort_keys(row["detail"]), ensure_ascii=False)

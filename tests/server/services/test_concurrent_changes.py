@@ -11,18 +11,22 @@ from typing import Any
 
 import pytest
 
+from raftcore import Batch
 from tests.api_errors import raises_api_error
+from tests.server.delivery.scaling import Client
 from tests.server.delivery.world import World
 from tests.server.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
-from z4sql.server.services import change_tasks, metadata_search
+from z4sql.server.services import change_tasks, task_search
 from z4sql.tasks.formats import runs
+from z4sql.tasks.formats.keys import SUMMARY
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading import reader
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
@@ -32,7 +36,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(change_tasks, "_PART_S", 0)
     monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 2)
     monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
-    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     world = World(tmp_path, 1)
     world.log_delay_s = (0, 0)
@@ -98,8 +102,8 @@ async def test_task_that_stops_matching_before_its_change_is_not_purged(world: W
 async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -> None:
     await world.execute_command(world.builder.start_index(b"secret"))
     ids = await world.create([NewTask("n", metadata, bytes(100_000)) for metadata in (ADA, ADA, BOB)])
-    candidates = await metadata_search.MetadataSearch(build_context(reader=world.reader)).find_candidates(
-        "n", ADA
+    candidates = await task_search.TaskSearch(build_context(reader=world.reader)).find_values(
+        "n", ADA.values()
     )
     await move(world, ids[0])
     await world.change("n", ids[1], ChangeKind.REMOVE)
@@ -107,6 +111,28 @@ async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -
         "n", 0, 1 << 62, limit=9, wanted=reader.TaskFilter(metadata=ADA), candidates=candidates
     )
     assert [(task.id, len(task.payload)) for task in page.tasks] == [(one, 100_000) for one in ids[:2]]
+
+
+@pytest.mark.parametrize("has_summaries", [True, False])
+@pytest.mark.parametrize("fields", [{}, {"task_name": "n"}])
+async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
+    world: World, monkeypatch: pytest.MonkeyPatch, has_summaries: bool, fields: dict[str, Any]
+) -> None:
+    monkeypatch.setattr(change_tasks, "BULK_STEP_ITEMS", 2)
+    await world.execute_command(world.builder.start_index(b"secret"))
+    ids = await world.create([NewTask("n")] * 60)
+    await Client(world, ["n"], 60).receive(60)
+    dead = [world.reader.get("n", ids[number]) for number in (3, 4, 5, 30, 58)]
+    deaths = [Settlement(task.task_key, task.lease_token, SettleKind.DEAD) for task in dead]
+    await world.execute_command(world.commands.settle(deaths))
+    if not has_summaries:  # The task died before z4 stored failures.
+        (batch := Batch()).delete(SUMMARY + dead[3].task_key)
+        world.store().write(batch)
+    before, request = world.applied_index(), {"change": "redrive", "all_tasks": True, **fields}
+    for dry_run in (True, False):
+        assert await change_all(world, lambda: asyncio.sleep(0), dry_run=dry_run, **request) == 5
+    assert world.reader.counts("n")[State.DEAD] == 0
+    assert (world.applied_index() - before < 10) == bool(has_summaries or fields)
 
 
 async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:

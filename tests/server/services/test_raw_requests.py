@@ -23,7 +23,7 @@ from z4sql.access.users import EVERYTHING
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
-from z4sql.server.services import explanations, metadata_search
+from z4sql.server.services import explanations, task_search
 from z4sql.server.services.change_tasks import TaskChanges
 from z4sql.server.services.creation.creator import Creator
 from z4sql.server.services.creation.request import convert_task
@@ -131,7 +131,7 @@ def searching(request: pytest.FixtureRequest, leader: Leader) -> Iterator[Leader
     catch_up(leader.machine, leader.log)
     with pytest.MonkeyPatch.context() as patch:
         if request.param == "index":
-            patch.setattr(metadata_search, "_MIN_TASKS", 0)
+            patch.setattr(task_search, "_MIN_TASKS", 0)
         yield leader
 
 

@@ -33,7 +33,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
-from z4sql.server.services import change_tasks, metadata_search
+from z4sql.server.services import change_tasks, task_search
 from z4sql.server.services.read_tasks import TaskReads
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats import runs
@@ -238,7 +238,13 @@ async def test_deleting_a_pattern_pauses_no_namespace(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_canceling_a_batch_starts_none_of_its_members(shop: Shop, seed: int) -> None:
+@pytest.mark.parametrize("has_index", [False, True])
+async def test_canceling_a_batch_starts_none_of_its_members(
+    shop: Shop, seed: int, has_index: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if has_index:
+        monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
+        shop.execute(shop.log.builder.start_index(b"secret"))
     batch = "level-0"
     shop.create([NewTask(name, group="own", batch=batch, scope=SCOPE) for name in NAMESPACES * 3])
     # The search reaches the members of the last namespace after the head of their group.
@@ -366,7 +372,7 @@ async def test_removal_by_metadata_does_not_repeat_its_lookup_for_each_step(
     shop.after_command = lambda: None
     shop.execute(shop.log.builder.start_index(b"secret"))
     shop.create([NewTask(NAMESPACES[0], ADA)] * 120)
-    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
     assert await shop.client.change_tasks(NAMESPACES[0], "cancel", metadata=ADA) == 120
     assert shop.calls.count(Rpc.CHANGE_TASKS) == 4
 
@@ -375,9 +381,9 @@ async def test_listing_scans_if_a_lookup_for_each_page_would_cost_more(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
-    monkeypatch.setattr(metadata_search, "_MIN_TASKS", 0)
-    monkeypatch.setattr(metadata_search, "_FEW_CANDIDATES", 0)
-    monkeypatch.setattr(metadata_search, "Candidates", found := Mock(wraps=reader.Candidates))
+    monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
+    monkeypatch.setattr(task_search, "_FEW_CANDIDATES", 0)
+    monkeypatch.setattr(task_search, "Candidates", found := Mock(wraps=reader.Candidates))
     shop.execute(shop.log.builder.start_index(b"secret"))
     for metadata, count, lookups in ((ADA, 200, 0), (BOB, 3, 1)):
         ids = shop.create([NewTask(NAMESPACES[0], metadata)] * count)

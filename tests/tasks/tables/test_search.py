@@ -162,7 +162,7 @@ def test_tasks_of_one_tenant_add_no_candidates_for_another(
 def test_selection_by_metadata_omits_the_neighboring_namespaces(machine: TaskMachine, log: TaskLog) -> None:
     reader, wanted = TaskReader(machine.store), TaskFilter(metadata={"k": "ana"})
     _, own, _ = log.create(machine, [NewTask(name, wanted.metadata) for name in "abc"]).ids
-    assert reader.search_metadata("b", wanted.metadata).find_keys(3) == [reader.get("b", own).task_key]
+    assert reader.search_values("b", wanted.metadata.values()).find_keys(3) == [reader.get("b", own).task_key]
     assert reader.search_ids("b", "", frozenset(State), wanted) == ([own], "")
 
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from bisect import bisect_left
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -33,7 +34,6 @@ from z4sql.server.rpc.messages import task_message, timestamp_us
 from z4sql.server.rpc.methods import Context, Methods, identify_client, reject_pattern, require_open
 from z4sql.server.rpc.write_window import WriteWindow, weigh
 from z4sql.server.services.context import ServiceContext
-from z4sql.server.services.metadata_search import MetadataSearch
 from z4sql.server.services.read_tasks import (
     RESPONSE_MARGIN_S,
     lookup_task,
@@ -43,6 +43,7 @@ from z4sql.server.services.read_tasks import (
     task_not_found,
     time_range,
 )
+from z4sql.server.services.task_search import TaskSearch
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
@@ -202,7 +203,7 @@ class TaskChanges:
         self._reports = context.reports
         self._metrics = context.metrics
         self._turns = context.bulk_turns
-        self._search = MetadataSearch(context)
+        self._search = TaskSearch(context)
         self._window = WriteWindow()
         """Limits single changes by the weight of the stored task, which their requests do not show."""
         self._commands = LifecycleCommands(context.builder)
@@ -343,8 +344,8 @@ class TaskChanges:
 
         async def cancel_all(flag: int) -> AsyncIterator[_Step]:
             while count_left(flag):
-                for tasks in self._search_in_order(
-                    request.namespace, flag, partial(is_selected, flag=flag), partial(count_left, flag)
+                async for tasks in self._search_in_order(
+                    request, flag, partial(is_selected, flag=flag), partial(count_left, flag)
                 ):
                     outcomes = await self._change_each(tasks, partial(cancel, flag=flag))
                     yield _Step(outcomes.count(True), _FROM_START)
@@ -360,9 +361,13 @@ class TaskChanges:
         await run.take_steps(cancel_all(FLAG_IN_BATCH))
         return pb.CancelBatchResponse(canceled=run.count)
 
-    def _search_in_order(
-        self, pattern: str, flag: int, is_selected: Callable[[Task], bool], count_left: Callable[[], int]
-    ) -> Iterator[list[Task]]:
+    async def _search_in_order(
+        self,
+        request: pb.CancelBatchRequest,
+        flag: int,
+        is_selected: Callable[[Task], bool],
+        count_left: Callable[[], int],
+    ) -> AsyncIterator[list[Task]]:
         """Yield the selected tasks of `_search_flagged`, so that canceling one unblocks none that follows.
 
         Members that are in a group or hold a concurrency slot follow all others. They are sorted from the
@@ -381,7 +386,7 @@ class TaskChanges:
             current = (reader.task_at(task_key, with_payload=False) for *_, task_key in step)
             return [task for task in current if task is not None and is_selected(task)]
 
-        for found in self._search_flagged(pattern, flag):
+        async for found in self._search_flagged(request.namespace, request.batch, flag):
             tasks = list[Task]()
             for task in filter(is_selected, found):
                 if can_unblock(task):
@@ -394,12 +399,14 @@ class TaskChanges:
             if count_left() <= len(deferred) <= _IDS_PER_STEP and count_left() <= len(read_deferred(0)):
                 break  # No other member is left to find.
         deferred.sort(reverse=True)
-        yield from map(read_deferred, range(0, len(deferred), _IDS_PER_STEP))
+        for at in range(0, len(deferred), _IDS_PER_STEP):
+            yield read_deferred(at)
 
-    def _search_flagged(self, pattern: str, flag: int) -> Iterator[list[Task]]:
+    async def _search_flagged(self, pattern: str, batch: str, flag: int) -> AsyncIterator[list[Task]]:
         """Yield the unfinished tasks with a record flag in a namespace or pattern, in steps of bounded cost.
 
         The namespaces take turns and start with their latest tasks, so a recent batch is found early.
+        If possible, the search index excludes the tasks that are unrelated to ``batch``.
         """
         searches, after = deque[tuple[str, bytes]](), ""
         if not is_pattern(pattern):
@@ -408,11 +415,16 @@ class TaskChanges:
             searches.extend((name, b"") for name in names if matches_pattern(name, pattern))
             after = names[-1]
             yield []
+        indexed: dict[str, Sequence[bytes]] = {}
         while searches:
-            (name, position), reader = searches.popleft(), self._open_reader()
-            counts, tasks = reader.counts(name), list[Task]()
+            name, position = searches.popleft()
+            counts, tasks = self._open_reader().counts(name), list[Task]()
             if counts[State.SCHEDULED] or counts[State.LEASED]:
-                tasks, position = reader.find_flagged(name, flag, position, _IDS_PER_STEP)
+                if not position and (candidates := await self._search.find_values(name, [batch])):
+                    indexed[name] = candidates.task_keys
+                    del candidates  # Its snapshot would pin deleted data for the rest of the call.
+                reader = self._open_reader()
+                tasks, position = reader.find_flagged(name, flag, position, _IDS_PER_STEP, indexed.get(name))
                 if position:
                     searches.append((name, position))
             yield tasks
@@ -518,7 +530,9 @@ class TaskChanges:
         Each command processes a limited number of tasks.
         """
         task_key: bytes | None = change.from_key
-        while task_key is not None:
+        if change.states == {State.DEAD} and not change.suffixes:
+            await self._forwarding.catch_up(context)  # The local state decides which tasks are skipped.
+        while task_key and (task_key := await self._skip_unselected(namespace, change, task_key)):
             async with self._turns.take(namespace):
                 limit = self._open_reader().count_fitting(task_key, change.to_key, BULK_STEP_ITEMS)
                 step = replace(change, from_key=task_key, limit=limit)
@@ -530,6 +544,14 @@ class TaskChanges:
             yield _Step(
                 outcome.changed, format_id(*decode_suffix(task_key[-SUFFIX_BYTES:])) if task_key else ""
             )
+
+    async def _skip_unselected(self, namespace: str, change: RangeChange, task_key: bytes) -> bytes | None:
+        """Return the key from ``task_key`` on at which the next command must start, or None at the end."""
+        if change.suffixes:
+            at = bisect_left(change.suffixes, task_key[-SUFFIX_BYTES:])
+            return task_key[:-SUFFIX_BYTES] + change.suffixes[at] if at < len(change.suffixes) else None
+        dead = await self._search.find_dead(namespace, change.states)
+        return dead.skip_others(task_key, change.to_key) if dead else task_key
 
     async def _change_by_ids(
         self,
@@ -606,7 +628,7 @@ class TaskChanges:
         if request.task_ids:
             yield _FoundIds(sorted(one for one in set(map(str.upper, request.task_ids)) if one > after))
             return
-        if candidates := await self._search.find_candidates(request.namespace, wanted.metadata):
+        if candidates := await self._search.find_values(request.namespace, wanted.metadata.values()):
             ids = [task_id async for task_id in TimeSliced(candidates.read_ids()) if task_id > after]
             min_part = len(candidates.task_keys) // _MAX_LOOKUPS
             del candidates  # Its snapshot would pin deleted data for the rest of the call.
@@ -631,6 +653,7 @@ class TaskChanges:
         if not request.dry_run:
             await self._forwarding.catch_up(context)
         while True:
+            candidates = await self._search.find_dead(request.namespace, states)
             page = self._open_reader().page(
                 request.namespace,
                 *bounds,
@@ -638,6 +661,7 @@ class TaskChanges:
                 after=after,
                 states=states,
                 wanted=wanted,
+                candidates=candidates,
                 with_payload=False,
             )
             if page.tasks and not request.dry_run:

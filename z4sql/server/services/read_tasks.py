@@ -24,7 +24,7 @@ from z4sql.server.rpc.messages import task_message, timestamp_us
 from z4sql.server.rpc.methods import Context, Methods, can_access, reject_pattern, require_open
 from z4sql.server.rpc.paging import page_limit
 from z4sql.server.services.context import ServiceContext
-from z4sql.server.services.metadata_search import MetadataSearch
+from z4sql.server.services.task_search import TaskSearch
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
@@ -62,7 +62,7 @@ class TaskReads:
         self._host = context.host
         self._clock = context.clock
         self._forwarding = context.forwarding
-        self._search = MetadataSearch(context)
+        self._search = TaskSearch(context)
         self._waiting = 0
 
     def register(self, methods: Methods) -> None:
@@ -127,8 +127,9 @@ class TaskReads:
         if request.linearizable:
             await self._forwarding.catch_up(context)
         reject_pattern(request.namespace)
-        wanted = parse_filter(request)
-        candidates = await self._search.find_candidates(request.namespace, wanted.metadata, is_listing=True)
+        wanted, states = parse_filter(request), parse_states(request.states) or frozenset(State)
+        matches = await self._search.find_values(request.namespace, wanted.metadata.values(), is_listing=True)
+        candidates = matches or await self._search.find_dead(request.namespace, states)
         try:
             page = require_open(self._state.reader()).page(
                 request.namespace,
@@ -136,7 +137,7 @@ class TaskReads:
                 to_us,
                 limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
                 after=request.page_token or None,
-                states=parse_states(request.states) or frozenset(State),
+                states=states,
                 wanted=wanted,
                 candidates=candidates,
                 with_payload=request.with_payload,

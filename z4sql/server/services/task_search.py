@@ -1,0 +1,74 @@
+"""Finds the tasks that a request selects in the indexes, for ListTasks, ChangeTasks and CancelBatch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Set
+from math import isqrt
+from typing import Final
+
+from z4sql.fairness.bulk_turns import BulkTurns
+from z4sql.server.rpc.methods import require_open
+from z4sql.server.services.context import ServiceContext
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.dead_tasks import DeadTasks
+from z4sql.tasks.reading.reader import Candidates
+
+_MIN_TASKS: Final = 1_000
+"""The size of a namespace below which a scan is cheaper than a lookup."""
+_MAX_CANDIDATES: Final = 20_000
+"""The number of candidates above which a call scans instead, because each page repeats the lookup."""
+_FEW_CANDIDATES: Final = 2_000
+"""The number of candidates up to which a listing always uses the index."""
+_LISTING_FACTOR: Final = 128
+"""Listing N candidates, with a lookup for each page, costs about as much as scanning N * N / 128 tasks."""
+
+
+class TaskSearch:
+    """Runs lookups in a thread, one at a time, so that many calls cannot starve the event loop."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        self._state = context.state
+        self._turns = BulkTurns()
+        self._has_summaries: dict[str, bool] = {}
+        """Whether all dead tasks of a large namespace have summaries. Each task that dies later gets one."""
+
+    async def find_values(
+        self, namespace: str, values: Collection[str], *, is_listing: bool = False
+    ) -> Candidates | None:
+        """Return a superset of the tasks that have all these values, or None if the caller must scan.
+
+        Args:
+            is_listing: Whether the caller repeats the lookup for each page of the tasks.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        if not values or (size := self._count_tasks(namespace)) < _MIN_TASKS:
+            return None
+        limit = _MAX_CANDIDATES
+        if is_listing:
+            limit = min(limit, max(_FEW_CANDIDATES, isqrt(size * _LISTING_FACTOR)))
+        async with self._turns.take(namespace):
+            if (lookup := require_open(self._state.reader()).search_values(namespace, values)) is None:
+                return None
+            task_keys = await asyncio.to_thread(lookup.find_keys, limit)
+        return None if task_keys is None else Candidates(lookup.snapshot, task_keys)
+
+    async def find_dead(self, namespace: str, states: Set[State]) -> DeadTasks | None:
+        """Return the dead tasks if ``states`` selects only those, or None if the caller must scan.
+
+        Raises:
+            InvalidTask: If the namespace is invalid.
+        """
+        if states != {State.DEAD} or self._count_tasks(namespace) < _MIN_TASKS:
+            return None
+        if namespace not in self._has_summaries:
+            async with self._turns.take(namespace):
+                if (dead := require_open(self._state.reader()).dead_tasks()) is None:
+                    return None
+                self._has_summaries[namespace] = await asyncio.to_thread(dead.prepare_check(namespace))
+        return require_open(self._state.reader()).dead_tasks() if self._has_summaries[namespace] else None
+
+    def _count_tasks(self, namespace: str) -> int:
+        return sum(require_open(self._state.reader()).counts(namespace).values())

@@ -65,8 +65,8 @@ SEARCHING: Final = HelpTopic(
     """\
 Find a task by a whole argument or metadata value, ID, unique key or request ID, ignoring
 case and accents, and explain why it failed or waits. Errors, payloads that are not JSON,
-and the names of tasks, groups and batches are not searched. For those, filter all_tasks,
-as in the last two examples.
+and the names of typed tasks, groups and batches are not searched. For those, filter
+all_tasks, as in the last two examples.
 The table covers every namespace that you may read, and has one row for each task.
 Without ORDER BY, completed tasks come last, and the others are ordered by due time.
 """

@@ -155,6 +155,7 @@ async def test_new_leader_does_not_wait_for_the_clock_of_a_dead_host(
 
     host = Host(config_of(tmp_path), lambda *_: None)  # type: ignore[arg-type,return-value]  # never asked
     monkeypatch.setattr(host, "status", lambda _shard: status)
+    monkeypatch.setattr(host, "cluster_members", lambda: members)
     monkeypatch.setattr(host, "_request_clock", read_clock)
     async with asyncio.timeout(HANG_TIMEOUT_S):
         assert await host.request_clocks(60, send_time=lambda: False, urgent=True) == {"peer2": response}

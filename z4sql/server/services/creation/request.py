@@ -33,7 +33,10 @@ A follower rejects larger requests itself, because forwarding one could fail the
 batch.
 """
 _GRACE_S: Final = 0.1
-"""The time for the forwarder to report its own timeout, which may guarantee that nothing was written."""
+"""The time for the forwarder to report a batch's timeout, which may guarantee that nothing was written.
+
+Single tasks share a call that has its own deadline, so they need no such time.
+"""
 _read_copied_fields: Final = attrgetter(*NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :])
 
 CreateCallback = Callable[[pb.CreateTasksResponse | CallError], None]
@@ -70,13 +73,14 @@ class CreateRequest:
     """The key under which resent copies of the batch wait for its result, or empty if none can."""
     timer: asyncio.TimerHandle | None = None
     deadline_s: float = 0.0
-    """The event loop time at which `timer` expires."""
+    """The event loop time at which the request times out."""
 
     def start_timer(self, timeout_s: float) -> None:
         """Fail the request unless it finishes within `timeout_s` seconds."""
         loop = asyncio.get_running_loop()
         self.deadline_s = loop.time() + timeout_s
-        self.timer = loop.call_later(timeout_s, self._on_timeout)
+        grace_s = 0.0 if self.batch_id is None else _GRACE_S
+        self.timer = loop.call_later(timeout_s + grace_s, self._on_timeout)
 
     def finish(self, result: pb.CreateTasksResponse | CallError) -> None:
         """Pass `result` to `done`, unless the request has already finished."""
@@ -88,10 +92,7 @@ class CreateRequest:
         self.done(result)
 
     def _on_timeout(self) -> None:
-        if self.is_unsent:
-            self.finish(no_leader())
-        else:
-            self.timer = asyncio.get_running_loop().call_later(_GRACE_S, self.finish, outcome_unknown())
+        self.finish(no_leader() if self.is_unsent else outcome_unknown())
 
 
 def convert_task(

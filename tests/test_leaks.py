@@ -20,7 +20,11 @@ pytest_plugins = ["tests.leaks"]
 tests.leaks.EXIT_TIMEOUT_S = 0
 
 def start_process(name):
-    return subprocess.Popen(["sh", "-c", "read line", name], stdin=subprocess.PIPE)
+    command = ["sh", "-c", "echo; read line", name]
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    # Popen can return before the kernel shows the command line, without which the process is not listed.
+    process.stdout.readline()
+    return process
 
 def start_thread(name, event):
     threading.Thread(target=event.wait, name=name, daemon=True).start()
@@ -78,6 +82,6 @@ def test_only_modules_that_leak_fail(pytester: pytest.Pytester, monkeypatch: pyt
             "thread 'forgotten', started by test_1_thread.py::test_leaking (call), is at:",
             "*in wait",
             "test_2_process.py left threads or processes behind*",
-            "process *, started by test_2_process.py::test_leaking (call): sh -c read line forgotten",
+            "process *, started by test_2_process.py::test_leaking (call): sh -c echo; read line forgotten",
         ]
     )

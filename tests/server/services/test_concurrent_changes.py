@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +18,7 @@ from tests.api_errors import raises_api_error
 from tests.server.delivery.scaling import Client
 from tests.server.delivery.world import World
 from tests.server.services.contexts import build_context
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
@@ -25,6 +28,7 @@ from z4sql.tasks.formats.keys import SUMMARY
 from z4sql.tasks.formats.model import NewTask, id_key
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading import reader
+from z4sql.tasks.reading.dead_tasks import DeadTasks
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
@@ -119,6 +123,7 @@ async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
     world: World, monkeypatch: pytest.MonkeyPatch, has_summaries: bool, fields: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(change_tasks, "BULK_STEP_ITEMS", 2)
+    monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
     await world.execute_command(world.builder.start_index(b"secret"))
     ids = await world.create([NewTask("n")] * 60)
     await Client(world, ["n"], 60).receive(60)
@@ -133,6 +138,25 @@ async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
         assert await change_all(world, lambda: asyncio.sleep(0), dry_run=dry_run, **request) == 5
     assert world.reader.counts("n")[State.DEAD] == 0
     assert (world.applied_index() - before < 10) == bool(has_summaries or fields)
+
+
+async def test_slow_check_of_summaries_runs_once_and_blocks_no_call(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With a million failures on a busy leader, the check takes longer than the timeout of a call."""
+    await world.execute_command(world.builder.start_index(b"secret"))
+    await world.create([NewTask("n", ADA)])
+    search, finish = task_search.TaskSearch(build_context(reader=world.reader)), threading.Event()
+    monkeypatch.setattr(DeadTasks, "prepare_check", prepare := Mock(return_value=finish.wait))
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        try:
+            assert [await search.find_dead("n", {State.DEAD}) for _ in range(2)] == [None, None]
+            assert await search.find_values("n", ADA.values())
+        finally:
+            finish.set()
+        await search._summary_checks["n"]
+    assert await search.find_dead("n", {State.DEAD})
+    assert prepare.call_count == 1
 
 
 async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:

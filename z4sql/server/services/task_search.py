@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Set
+from contextlib import suppress
 from math import isqrt
 from typing import Final
 
+from raftcore import StorageError
 from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.server.rpc.methods import require_open
 from z4sql.server.services.context import ServiceContext
@@ -22,6 +24,8 @@ _FEW_CANDIDATES: Final = 2_000
 """The number of candidates up to which a listing always uses the index."""
 _LISTING_FACTOR: Final = 128
 """Listing N candidates, with a lookup for each page, costs about as much as scanning N * N / 128 tasks."""
+_CHECK_WAIT_S: Final = 0.25
+"""How long the call that starts a check of the summaries waits for it. Calls scan until it has finished."""
 
 
 class TaskSearch:
@@ -30,7 +34,8 @@ class TaskSearch:
     def __init__(self, context: ServiceContext) -> None:
         self._state = context.state
         self._turns = BulkTurns()
-        self._has_summaries: dict[str, bool] = {}
+        self._check_turns = BulkTurns()
+        self._summary_checks: dict[str, asyncio.Task[bool]] = {}
         """Whether all dead tasks of a large namespace have summaries. Each task that dies later gets one."""
 
     async def find_values(
@@ -63,12 +68,20 @@ class TaskSearch:
         """
         if states != {State.DEAD} or self._count_tasks(namespace) < _MIN_TASKS:
             return None
-        if namespace not in self._has_summaries:
-            async with self._turns.take(namespace):
-                if (dead := require_open(self._state.reader()).dead_tasks()) is None:
-                    return None
-                self._has_summaries[namespace] = await asyncio.to_thread(dead.prepare_check(namespace))
-        return require_open(self._state.reader()).dead_tasks() if self._has_summaries[namespace] else None
+        if (check := self._summary_checks.get(namespace)) is None:
+            # The check can take longer than a call's timeout, so it must outlive the call.
+            check = self._summary_checks[namespace] = asyncio.create_task(self._check_summaries(namespace))
+            await asyncio.wait([check], timeout=_CHECK_WAIT_S)
+        return require_open(self._state.reader()).dead_tasks() if check.done() and check.result() else None
+
+    async def _check_summaries(self, namespace: str) -> bool:
+        """Return True if each dead task has a summary. If that is unknown, the next call checks again."""
+        async with self._check_turns.take(namespace):
+            with suppress(StorageError):  # A snapshot may be replacing the store.
+                if (reader := self._state.reader()) and (dead := reader.dead_tasks()):
+                    return await asyncio.to_thread(dead.prepare_check(namespace))
+        del self._summary_checks[namespace]
+        return False
 
     def _count_tasks(self, namespace: str) -> int:
         return sum(require_open(self._state.reader()).counts(namespace).values())

@@ -76,6 +76,14 @@ async def test_timeout_applies_when_a_connected_peer_freezes(
     assert all(isinstance(error, OutcomeUnknown | Unavailable) for error in errors)
 
 
+@pytest.mark.parametrize("cluster_id", ["", "known"])
+def test_error_suggests_z4_dev_only_when_no_cluster_was_ever_reached(cluster_id: str) -> None:
+    discovery = Discovery(["127.0.0.1:1"], cluster_id)
+    refusal = AttemptFailed(Code.UNAVAILABLE, "refused", cause=ConnectionRefusedError())
+    discovery.on_probe_failed("127.0.0.1:1", refusal)
+    assert ("z4 dev" in str(discovery.search_error(1))) == (not cluster_id)
+
+
 def test_unresponsive_endpoints_leave_time_for_the_last_one() -> None:
     search, remaining_s, probed = Search(Discovery(["a:1", "b:1", "c:1"])), 0.75, []
     while step := search.start_next(1.0, remaining_s):

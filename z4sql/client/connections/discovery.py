@@ -136,7 +136,8 @@ class Discovery:
         failures = map(self.failures.get, self.endpoints)
         if all(failure and isinstance(failure.cause, ConnectionRefusedError) for failure in failures):
             cause, remedy = "connection refused", "check the endpoints, and that the peers are running"
-            if all(map(is_loopback, self.endpoints)):
+            # A client that has reached its cluster before must not be directed to a new, empty one.
+            if not self.cluster_id and all(map(is_loopback, self.endpoints)):
                 remedy = "start a local peer with `z4 dev`, or set the endpoints of your cluster"
         peers = ", ".join(sorted(self.endpoints))
         detail = f" ({cause})" if cause else ""

@@ -113,6 +113,7 @@ class ArchiveReader:
         """Yield the files that may contain tasks of ``namespaces``. They may also contain other tasks.
 
         Each call connects to the storage again, so it sees new files and renewed credentials.
+        ``namespaces`` is consumed one folder at a time, so the caller can enforce a time limit.
 
         Raises:
             ArchiveError: If the archive does not exist or its format is not supported.

@@ -59,6 +59,12 @@ _SUMMARY_STATE_AT: Final = keys.ID_CHARACTERS + len(SEPARATOR)
 _INDEXED_STATES: Final = frozenset({State.LEASED, State.DEAD})
 _ROWS_PER_FETCH: Final = 4
 """The number of tasks that a scan skips in the time that it takes to fetch one through an index."""
+_FEW_MATCHES: Final = 1_000
+_MAX_INDEXED_SHARE: Final = 0.02
+"""The share of matching tasks above which a filter scans, unless it has at most `_FEW_MATCHES` of them.
+
+The indexes must verify every match before the first row, but a scan can be cached and stops at a LIMIT.
+"""
 
 _Bounds = Mapping[bytes, list[tuple[bytes, bytes]]]
 """The ranges ``[lo, hi)`` of task keys that a scan reads, by the key prefix of their namespace."""
@@ -210,7 +216,7 @@ class StateFilterSource(_IndexSource):
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
         with self.translate_errors(), self._block_writes():
-            counts = self._count_tasks({one.namespace for one in request.ranges})
+            counts = self._count_tasks({one.namespace for one in request.ranges}, self._states)
             request = replace(request, ranges=tuple(one for one in request.ranges if one.namespace in counts))
             spaces = {keys.namespace_prefix(name.encode()) for name in counts}
             clock, snapshot = read_clock(self._store), self._store.snapshot()
@@ -231,19 +237,27 @@ class StateFilterSource(_IndexSource):
 
         return self.with_translated_errors(read_batches()), clock
 
-    def _count_tasks(self, namespaces: Set[str]) -> Counter[str]:
-        """Return the number of matching tasks in each of ``namespaces`` that has any."""
+    def needs_scan(self, request: ScanRequest) -> bool:
+        """Return whether the matching tasks have no index, or are too many to read through one."""
+        with self.translate_errors():
+            counts = self._count_tasks({one.namespace for one in request.ranges}, self._states)
+            stored = self._count_tasks(counts.keys(), set(State)).total()
+        max_count = min(max(stored * _MAX_INDEXED_SHARE, _FEW_MATCHES), _MAX_INDEXED_ROWS)
+        return counts.total() > (max_count if self._states <= _INDEXED_STATES else 0)
+
+    def _count_tasks(self, namespaces: Set[str], states: Set[State]) -> Counter[str]:
+        """Return the number of tasks with one of ``states`` in each of ``namespaces`` that has any."""
         counts = Counter[str]()
         for name, counters in TaskReader(self._store).counts_of_namespaces().items():
             if name in namespaces:
-                counts[name] = sum(counters[state] for state in self._states)
+                counts[name] = sum(counters[state] for state in states)
         return +counts
 
     def _list_candidates(
         self, request: ScanRequest, count: int, grants: Iterator[Item], summaries: Iterator[Item]
     ) -> Iterator[bytes]:
         """Yield the task keys of the indexes, but stop if a scan would find the ``count`` tasks sooner."""
-        if count > _MAX_INDEXED_ROWS or not self._states <= _INDEXED_STATES:
+        if self.needs_scan(request):
             return
         # The indexes cover whole namespaces, so their cost is compared with the size of the ranges.
         in_ranges = chain.from_iterable(

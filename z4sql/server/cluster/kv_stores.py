@@ -85,7 +85,8 @@ class KvStores:
 
     async def stop(self) -> None:
         """Stop all stores and close their watches."""
-        for store in self._stores.values():
+        # The host is still running, so a new replica or a call can open another store meanwhile.
+        for store in list(self._stores.values()):
             await store.stop()
 
     async def find(self, name: str) -> ShardId:

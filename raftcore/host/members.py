@@ -83,13 +83,7 @@ class Members:
             OutcomeUnknown: If leadership was lost, or a change was not committed in time. Check the
                 membership.
         """
-        status = self._leader_status()
-        for member in status.membership.members:
-            if name == member.name:
-                raise MembershipError(f"{name} is already a member, at {member.address}")
-            # Another shard may still list an address that its member has left.
-            if address == member.address and self._shard == FIRST_SHARD:
-                raise MembershipError(f"{address} is already a member, called {member.name}")
+        self._check_unused(name, address)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         found = await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))
@@ -364,6 +358,16 @@ class Members:
 
         return max(voters, key=fitness)[0] if voters else None
 
+    def _check_unused(self, name: str, address: str) -> None:
+        """Raise `MembershipError` if a member has the name or the address of a host that is being added."""
+        status = self._leader_status()
+        for member in status.membership.members:
+            if name == member.name:
+                raise MembershipError(f"{name} is already a member, at {member.address}")
+            # Another shard may still list an address that its member has left.
+            if address == member.address and self._shard == FIRST_SHARD:
+                raise MembershipError(f"{address} is already a member, called {member.name}")
+
     async def _probe(self, name: str, address: str, timeout_s: float) -> HostInfo:
         """Verify that the host at ``address`` can be the member ``name``, and return its description.
 
@@ -395,6 +399,9 @@ class Members:
         while True:
             async with self._context.runner(self._shard).changing_members:
                 status = self._leader_status()
+                if isinstance(change, AddLearner):
+                    # Another call may have added the host while this one was waiting.
+                    self._check_unused(change.name, change.address)
                 changed: asyncio.Future[Index] = asyncio.get_running_loop().create_future()
                 try:
                     self._replica().change_membership(change, status.membership_index, resolver(changed))

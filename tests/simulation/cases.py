@@ -167,3 +167,32 @@ async def peer_names_the_remedy_after_an_interrupted_addition(world: World) -> N
     await asyncio.sleep(1)
     report = await _run_on(added, added.peer._cluster.health.check_ready())
     assert "z4t add-peer" in report, report
+
+
+@case()
+async def store_opens_while_its_peer_stops(world: World) -> None:
+    """The peer receives the replica of a new shard while it waits for an older store to stop."""
+    machine = world.cluster.machines[1]
+    stores = machine.peer._cluster.stores
+    sweeping = stores.of(KEYS)._sweeping
+    machine.process.call_soon(sweeping.add_done_callback, lambda _: stores.open(ShardId(KEYS + 1)))
+    await machine.stop()
+    machine.start()
+
+
+@case(uses_join=False)
+async def peer_is_added_twice_at_the_same_time(world: World) -> None:
+    """An operator's addition and the peer's own request to join both find that its name is unused."""
+    leader, added = world.cluster.machines[0], world.cluster.add_machine()
+    added.start()
+    await _reach(lambda: added.readiness == "joining")
+    calls = [
+        leader.process.create_task(leader.peer.host.add_member(added.name, added.address, RECOVERY_S))
+        for _ in range(2)
+    ]
+    await _reach(lambda: any(call.done() for call in calls))
+    names = [member.name for member in leader.peer.host.cluster_members()]
+    assert names.count(added.name) == 1, names
+    await _reach(lambda: all(call.done() for call in calls))
+    (error,) = filter(None, [call.exception() for call in calls])
+    assert "already a member" in str(error), error

@@ -29,13 +29,21 @@ ADDRESS = "localhost:6355"
 PATH = f"{Path(sys.executable).parent}:{ROOT / '.tools'}:{os.environ['PATH']}"
 TOKEN = new_token()
 
-CHECK_RESPONSES = """
+FAIL = """
 def fail(method, request):
     try:
         write(method, request)
     except grpc.RpcError as error:
         return error.code().name
-
+"""
+CHECK_PERMISSIONS = """
+assert not write("ChangeTask", move).task.HasField("deliver_at")
+batch.tasks.add(namespace="forbidden")
+assert fail("CreateTasks", batch) == "PERMISSION_DENIED"
+get = z4_pb2.GetTaskRequest(namespace=task.namespace, task_id=task.id)
+assert stubs[0].GetTask.future(get).code().name == "PERMISSION_DENIED"
+"""
+CHECK_RESPONSES = """
 def duplicate(**fields):
     return z4_pb2.CreateTaskRequest(
         namespace=task.namespace, unique_key=task.unique_key, deliver_at=tomorrow, payload=b"new", **fields
@@ -46,6 +54,8 @@ def read_payload():
 
 existing = z4_pb2.Task(id=task.id, namespace=task.namespace, unique_key=task.unique_key)
 assert task.state == "scheduled"
+assert not welcome.request_id
+welcome.request_id = task.request_id
 assert write("CreateTask", welcome).task == existing
 assert fail("CreateTask", duplicate(request_id=welcome.request_id)) == "ALREADY_EXISTS"
 assert fail("CreateTask", duplicate(on_existing="refuse")) == "ALREADY_EXISTS"
@@ -156,9 +166,10 @@ def test_retries_and_existing_keys_get_the_documented_responses(
     directory: Path, peers: list[PeerProcess]
 ) -> None:
     connect = CONNECT.replace(ADDRESS, peers[0].service_address)
-    run(directory, "python", connect + CREATE.replace("welcome_emails", "duplicates") + CHECK_RESPONSES)
+    create = CREATE.replace("welcome_emails", "duplicates")
+    run(directory, "python", connect + create + FAIL + CHECK_RESPONSES)
 
 
 def test_stubs_send_a_token(directory: Path, secured_peer: PeerProcess) -> None:
     connect = CONNECT.replace(ADDRESS, secured_peer.service_address)
-    run(directory, "python", connect + AUTHENTICATE + CREATE + BATCH + CHANGE)
+    run(directory, "python", connect + AUTHENTICATE + CREATE + BATCH + CHANGE + FAIL + CHECK_PERMISSIONS)

@@ -22,6 +22,15 @@ def test_many(seed):
 def test_failing():
     raise AssertionError
 """
+PROPERTY = """
+from hypothesis import Phase, given, settings, strategies
+
+@settings(phases=[Phase.generate], derandomize=False, deadline=None)
+@given(strategies.binary(min_size=16))
+def test_property(value):
+    print("example", value.hex())
+    assert len(set(value)) < 8
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -56,3 +65,12 @@ def test_parallel_run_stops_at_the_deadline(pytester: pytest.Pytester) -> None:
     output = run(pytester, "--time-limit=0", "-n2")
     assert "seed 70: ran 2 of 4 tests" in output
     assert "continue with: make test-long SEED=70 START=1" in output
+
+
+def test_replay_generates_the_same_hypothesis_examples(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_sample=PROPERTY)
+    search = run(pytester, "--time-limit=1h")
+    (arguments,) = re.findall(r"replay: .* pytest (.*)", search)
+    replay = pytester.runpytest_subprocess(*arguments.split()).stdout.str()
+    examples = [re.findall(r"^example (.+)", output, re.MULTILINE) for output in (search, replay)]
+    assert examples[0] and examples[0] == examples[1]

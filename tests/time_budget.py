@@ -25,7 +25,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--start", type=int, default=0, help="position of the first test to run (default: 0)")
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    config.option.hypothesis_seed = first_seed()
     config.pluginmanager.register(TimeBudget(config))
 
 
@@ -82,7 +84,8 @@ class TimeBudget:
             write(f"{started[folder]:5} of {count:<5} {folder}")
         times = os.environ.get("Z4_EXAMPLES_TIMES", "0")
         for test in dict.fromkeys(self._failed):
-            write(f"replay: Z4_SEED={seed} Z4_EXAMPLES_TIMES={times} pytest {shlex.quote(test)}")
+            command = f"pytest {shlex.quote(test)} --hypothesis-seed={seed}"
+            write(f"replay: Z4_SEED={seed} Z4_EXAMPLES_TIMES={times} {command}")
         omitted = [at for at, test in enumerate(self._planned) if test not in self._started]
         if omitted:
             write(f"continue with: make test-long SEED={seed} START={self._config.option.start + omitted[0]}")

@@ -37,6 +37,7 @@ from playwright.sync_api import (
     sync_playwright,
 )
 
+from tests.samples import first_seed
 from tests.server.web.console.browser import (
     AXE,
     CHROMIUM,
@@ -1064,6 +1065,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.randomized
 def test_search_matches_arbitrary_values_and_errors_literally(
     env: ConsoleCluster, console: ConsoleBrowser
 ) -> None:
@@ -1072,7 +1074,7 @@ def test_search_matches_arbitrary_values_and_errors_literally(
 
     The test uses random strings in addition to ones that were encountered in practice.
     """
-    seed = random.randrange(1 << 32)
+    seed = first_seed()
     print(f"seed {seed}")
     rng = random.Random(seed)
     known = [

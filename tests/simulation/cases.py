@@ -196,3 +196,19 @@ async def peer_is_added_twice_at_the_same_time(world: World) -> None:
     await _reach(lambda: all(call.done() for call in calls))
     (error,) = filter(None, [call.exception() for call in calls])
     assert "already a member" in str(error), error
+
+
+@case()
+async def all_members_move_before_a_replacement_has_joined(world: World) -> None:
+    """Neither side knows an address of the other, so the operator must update the peer's ``Z4_JOIN``."""
+    *members, replaced = world.cluster.machines
+    for machine in world.cluster.machines:
+        machine.kill()
+    replaced.erase()
+    replaced.move()
+    replaced.start()
+    await _reach(lambda: replaced.readiness == "joining")
+    for machine in members:
+        machine.move()
+    for machine in members:
+        machine.start()

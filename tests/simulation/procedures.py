@@ -178,6 +178,7 @@ class Operator:
             if CLOCK.now_s >= deadline_s:
                 return False
             await self._finish_abandoned_changes()
+            await self._update_join_lists()
             await self._end_drains()
             await asyncio.sleep(0.2)
         return True
@@ -194,6 +195,18 @@ class Operator:
             has_no_replica = host.is_removed or not host.cluster_id
             if not is_listed or (has_no_replica and await self.remove_peer(machine)):
                 await self.add_peer(machine)
+
+    async def _update_join_lists(self) -> None:
+        """Restart each empty peer whose ``Z4_JOIN`` has only addresses that the other peers have left."""
+        for machine in self._cluster.machines:
+            if machine.readiness != "joining" or machine.maintenance.locked():
+                continue
+            host = machine.peer.host
+            others = {other.address for other in self._cluster.machines if other is not machine}
+            if host.config.join and not host.cluster_id and others.isdisjoint(host.config.join):
+                async with machine.maintenance:
+                    await machine.stop()
+                    machine.start()
 
     async def _end_drains(self) -> bool:
         """Return the drained peers to service, and return True if there were any."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -58,7 +58,8 @@ class Application:
         if self._cluster.plan.is_dense:
             await self._finishing.wait()
         consumer = self._cluster.journal.watch(asyncio.create_task(self._consume()))
-        async with client.keys.mirror(_PREFIX) as mirror:
+        async with AsyncExitStack() as stack:
+            mirror = await self._open_mirror(stack)
             while not self._finishing.is_set():
                 await asyncio.gather(self._create_task(self._rng.choice((0, 0, 2))), self._set_key())
                 await poll(self._finishing.is_set, self._rng.uniform(0, 3))
@@ -72,6 +73,15 @@ class Application:
         consumer.cancel()
         await asyncio.wait([consumer])
         await client.close()
+
+    async def _open_mirror(self, stack: AsyncExitStack) -> Any:
+        """Open the mirror of the keys. An outage may already have begun, and may outlast the timeout."""
+        while True:
+            try:
+                return await stack.enter_async_context(self._client.keys.mirror(_PREFIX))
+            except Unavailable:
+                if self._cluster.plan.is_dense:  # Its faults have ended before the mirror opens.
+                    raise
 
     async def _write_until_acknowledged(self) -> None:
         while not all(await asyncio.gather(self._create_task(0), self._set_key())):

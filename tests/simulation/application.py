@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter, defaultdict
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from itertools import count
 from typing import Any
@@ -58,8 +59,7 @@ class Application:
         if self._cluster.plan.is_dense:
             await self._finishing.wait()
         consumer = self._cluster.journal.watch(asyncio.create_task(self._consume()))
-        async with AsyncExitStack() as stack:
-            mirror = await self._open_mirror(stack)
+        async with self._open_stream(lambda: client.keys.mirror(_PREFIX)) as mirror:
             while not self._finishing.is_set():
                 await asyncio.gather(self._create_task(self._rng.choice((0, 0, 2))), self._set_key())
                 await poll(self._finishing.is_set, self._rng.uniform(0, 3))
@@ -74,14 +74,18 @@ class Application:
         await asyncio.wait([consumer])
         await client.close()
 
-    async def _open_mirror(self, stack: AsyncExitStack) -> Any:
-        """Open the mirror of the keys. An outage may already have begun, and may outlast the timeout."""
-        while True:
-            try:
-                return await stack.enter_async_context(self._client.keys.mirror(_PREFIX))
-            except Unavailable:
-                if self._cluster.plan.is_dense:  # Its faults have ended before the mirror opens.
-                    raise
+    @asynccontextmanager
+    async def _open_stream(self, create: Callable[[], Any]) -> AsyncIterator[Any]:
+        """Open a mirror or a consumer. An outage may already have begun, and may outlast the timeout."""
+        async with AsyncExitStack() as stack:
+            stream = None
+            while stream is None:
+                try:
+                    stream = await stack.enter_async_context(create())
+                except Unavailable:
+                    if self._cluster.plan.is_dense:  # Its faults have ended before the streams open.
+                        raise
+            yield stream
 
     async def _write_until_acknowledged(self) -> None:
         while not all(await asyncio.gather(self._create_task(0), self._set_key())):
@@ -112,8 +116,8 @@ class Application:
         return self._client.keys.in_shard(shard) if shard else self._client.keys
 
     async def _consume(self) -> None:
-        async with self._client.consume(
-            _NAMESPACE, prefetch=5, ack_deadline=timedelta(seconds=10)
+        async with self._open_stream(
+            lambda: self._client.consume(_NAMESPACE, prefetch=5, ack_deadline=timedelta(seconds=10))
         ) as consumer:
             async for delivery in consumer:
                 payload, attempt = delivery.task.payload, delivery.task.attempts

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
-from raftcore import ShardId
+from raftcore import FIRST_SHARD, ShardId
 from tests.simulation.machine import Machine
 from tests.simulation.plan import Plan
 from tests.simulation.waiting import RECOVERY_S, poll
@@ -212,3 +212,15 @@ async def all_members_move_before_a_replacement_has_joined(world: World) -> None
         machine.move()
     for machine in members:
         machine.start()
+
+
+@case(uses_join=False)
+async def repeated_addition_is_interrupted_before_its_invitation(world: World) -> None:
+    """The peer keeps the replica of the first attempt, so the operator must remove it and add it again."""
+    await peer_names_the_remedy_after_an_interrupted_addition(world)
+    leader, witness, *_, added = world.cluster.machines
+    leader.process.create_task(leader.peer.host.add_member(added.name, added.address, RECOVERY_S))
+    await _reach(lambda: _get_role(witness, FIRST_SHARD, added) == "learner")
+    added.kill()
+    await world.faults.kill(leader, 0)
+    added.start()

@@ -10,7 +10,6 @@ from tests.simulation.cluster import BUILT_IN_SHARDS, Cluster
 from tests.simulation.machine import Machine
 from tests.simulation.waiting import describe_wait
 
-DEDICATED_VOTERS = 3
 TRAILING_ENTRIES = 5
 """The number of applied entries that a short log retains."""
 _MAX_CONNECTIONS_PER_ADDRESS = 3
@@ -41,9 +40,13 @@ def _find_misplacement(cluster: Cluster, shard: ShardId, cluster_leader: Machine
         return f"has members that differ from its replicas: {sorted(difference)}"
     if any(view.membership != membership or view.commit < view.membership_index for view in views.values()):
         return "has a replica that has not committed the membership"
-    voters = DEDICATED_VOTERS
-    if shard in BUILT_IN_SHARDS:
-        voters = cluster_leader.peer._cluster.registry.desired_state().voters or len(cluster.machines)
+    desired = cluster_leader.peer._cluster.registry.desired_state()
+    if shard not in BUILT_IN_SHARDS:
+        if shard not in desired.shards:
+            return "is missing in the leader's registry"
+        voters = min(desired.shards[shard].replica_count, len(cluster.machines))
+    else:
+        voters = desired.voters or len(cluster.machines)
         if len(views) != len(cluster.machines):
             return "is missing on a peer"
         if leader is not cluster_leader:

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
-from tests.simulation.checks import DEDICATED_VOTERS, find_degradation
+from tests.simulation.checks import find_degradation
 from tests.simulation.cluster import Cluster
 from tests.simulation.machine import Machine
 from tests.simulation.virtual.clock import CLOCK
@@ -164,9 +164,7 @@ class Operator:
                 shard=shard, member_id=machine.name, undo=self._rng.random() < 0.5
             )
             await self._call(Rpc.PLACE_REPLICA, request)
-        elif await self._call(
-            Rpc.CREATE_SHARD, pb.CreateShardRequest(name="extra", replicas=DEDICATED_VOTERS)
-        ):
+        elif await self._call(Rpc.CREATE_SHARD, pb.CreateShardRequest(name="extra", replicas=_MIN_PEERS)):
             self._cluster.dedicated_shard = "extra"
 
     # Cleaning up
@@ -192,9 +190,16 @@ class Operator:
             if self._cluster.plan.uses_join and not (host.cluster_id and machine.name in self._commanded):
                 continue
             is_listed = machine.name in self._cluster.list_members()
-            has_no_replica = host.is_removed or not host.cluster_id
+            has_no_replica = host.is_removed or not host.cluster_id or self._has_missed_invitation(machine)
             if not is_listed or (has_no_replica and await self.remove_peer(machine)):
                 await self.add_peer(machine)
+
+    def _has_missed_invitation(self, machine: Machine) -> bool:
+        """Return True if a peer without ``Z4_JOIN`` still waits for an earlier attempt of ``add-peer``."""
+        status, members = machine.status(), self._cluster.find_leader().peer.host.cluster_members()
+        if self._cluster.plan.uses_join or status is None or not status.is_awaiting_membership:
+            return False
+        return all(member.id != status.node for member in members)
 
     async def _update_join_lists(self) -> None:
         """Restart each empty peer whose ``Z4_JOIN`` has only addresses that the other peers have left."""

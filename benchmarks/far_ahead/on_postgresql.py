@@ -106,6 +106,9 @@ class PostgreSql:
         while self._idle:
             await self._idle.pop().close()
 
+    async def find_leader(self) -> str:
+        return self.searched
+
     async def create(self, tasks: Sequence[Task]) -> None:
         rows = [(task.namespace, task.key, task.due_ms, task.metadata, task.payload) for task in tasks]
         await self.execute(_CREATE, json.dumps(rows))

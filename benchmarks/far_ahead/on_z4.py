@@ -97,6 +97,9 @@ class Z4:
     def list_servers(self) -> Mapping[str, Server]:
         return {peer.name: Server(peer.pid, peer.directory) for peer in self._cluster.peers if peer.pid}
 
+    async def find_leader(self) -> str:
+        return (await self.client.cluster_info()).leader_id
+
     async def create(self, tasks: Sequence[Task]) -> None:
         results = await self.client.create_many(
             NewTask(
@@ -178,7 +181,7 @@ class Z4:
         return Summary(int(count), int(checksum))
 
     async def restart(self) -> None:
-        leader = self._find_peer((await self.client.cluster_info()).leader_id)
+        leader = self._find_peer(await self.find_leader())
         self.searched = leader.name
         leader.kill()
         leader.start()

@@ -40,6 +40,8 @@ _MAX_BACKLOG_S: Final = 5.0
 _MAX_WRITE_MS: Final = 250
 """The time within which 99% of the writes must finish at a rate that a system sustains."""
 _MAX_CAPACITY_STEPS: Final = 12
+_OPERATIONS_PER_RATE: Final = 6
+"""The steady load has two creates, a move, a cancellation and two deliveries for each unit of its rate."""
 _IDLE_CREATES: Final = 50
 _IDLE_PAUSE_S: Final = 0.02
 _LIGHT_PER_SECOND: Final = 10
@@ -160,25 +162,29 @@ class Run:
     async def steady(self) -> Figures:
         plan = self._plan
         await self._load_due_tasks(int(plan.per_second * plan.steady_s), plan.steady_s)
-        started_s, cpu_s = time.monotonic(), self._read_cpu_s()
+        leader = self._system.list_servers()[await self._system.find_leader()]
+        started_s, cpu_s, leader_cpu_s = time.monotonic(), self._read_cpu_s(), read_cpu_s([leader])
         minutes: list[Figures] = []
         all_s: defaultdict[str, list[float]] = defaultdict(list)
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._apply_load(plan.per_second, started_s + plan.steady_s))
+            writes = group.create_task(self._apply_load(plan.per_second, started_s + plan.steady_s))
             for minute in range(1, math.ceil(plan.steady_s / _MINUTE_S)):
                 await asyncio.sleep(started_s + minute * _MINUTE_S - time.monotonic())
                 minutes.append(self._finish_minute(minute, all_s))
         elapsed_s = time.monotonic() - started_s
         cores = (self._read_cpu_s() - cpu_s) / elapsed_s
         await self.wait_until_delivered()
+        leader_cpu_s = read_cpu_s([leader]) - leader_cpu_s
         minutes.append(self._finish_minute(len(minutes) + 1, all_s))
-        moves, cancels = (sum(map(math.isfinite, all_s[name])) for name in ("Move", "Cancel"))
+        operations = sum(sum(map(math.isfinite, all_s[name])) for name in (*writes.result(), "Lateness"))
+        cancels = sum(map(math.isfinite, all_s["Cancel"]))
         finished, retained = cancels + len(all_s["Lateness"]), await self._count_finished()
         self._print("steady", f"retention has left {retained:,.0f} of {finished:,} finished tasks")
         figures = {
-            "Moves per second": moves / max(elapsed_s, plan.steady_s),
+            "Operations per second": operations / max(elapsed_s, plan.steady_s),
             **_describe_steady_load(all_s),
             "CPU with the client, % of a core": cores * 100,
+            "Leader's CPU per operation, us": leader_cpu_s / operations * 1e6,
         }
         if len(minutes) >= _AGED_MINUTE:
             for name in ("Create", "Lateness", _FIND):
@@ -214,9 +220,8 @@ class Run:
         return {"Tasks per second": batches * _BATCH_TASKS / (time.monotonic() - started_s)}
 
     async def capacity(self) -> Figures:
-        return {
-            "Operations of each kind per second": await find_capacity(self._sustains, self._plan.per_second)
-        }
+        per_second = await find_capacity(self._sustains, self._plan.per_second)
+        return {"Operations per second": per_second * _OPERATIONS_PER_RATE}
 
     async def restart(self) -> Figures:
         self.ledger.lateness_s.clear()

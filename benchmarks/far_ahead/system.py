@@ -29,6 +29,9 @@ class System(Protocol):
     def list_servers(self) -> Mapping[str, Server]:
         """Return the running servers by name."""
 
+    async def find_leader(self) -> str:
+        """Return the name of the server that executes the writes."""
+
     async def create(self, tasks: Sequence[Task]) -> None:
         """Create each task, unless an unfinished task holds its key."""
 

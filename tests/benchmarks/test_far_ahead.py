@@ -52,5 +52,5 @@ async def test_run_passes_its_checks_until_tasks_are_changed_behind_the_ledger(
             await impatient.wait_until_delivered()
     output = capsys.readouterr().out
     assert "minute 7: Create" in output and "% of minute 1" in output
-    assert "capacity Operations of each kind per second" in output
+    assert "capacity Operations per second" in output and "Leader's CPU per operation" in output
     assert "stream_rejected" not in output

@@ -56,18 +56,23 @@ _OSV = Need("the vulnerability database OSV", f"{_PYTHON} -c {shlex.quote(_QUERY
 _HELM = Need("Helm", 'make .tools && PATH=".tools:$PATH" helm version')
 _ENGINE = Need("a container engine", '"${CONTAINER_ENGINE:-docker}" info')
 
+_SEED = 20_000
+"""The first seed of the search before the freeze. The checks repeat the start of that search."""
+
 STEPS = (
     Step("version", "make check-version"),
-    Step("ci", ".ci/run"),
-    Step("docs", "make docs", (_INDEX,)),
-    Step("dist", "make dist", (_INDEX,)),
-    Step("audit", "make audit", (_INDEX, _OSV)),
     Step("chart", "make chart", (_HELM,)),
+    Step("audit", "make audit", (_INDEX, _OSV)),
+    Step("docs", "make docs", (_INDEX,)),
+    Step("sim", f"make sim SEED={_SEED} DURATION=3m"),
+    Step("sim-peers", f"make sim-peers SEED={_SEED} DURATION=3m"),
+    Step("dist", "make dist", (_INDEX,)),
     Step("image", "make image", (_ENGINE, _INDEX)),
+    Step("seeds", f"make test-long SEED={_SEED} DURATION=15m"),
+    Step("ci", ".ci/run"),
     Step("scenarios", "make test-scenarios"),
-    Step("seeds", "make test-long DURATION=15m ARGS='tests/tasks tests/server/delivery'"),
-    Step("sim", "make sim DURATION=5m"),
 )
+"""The checks, with the cheapest first."""
 
 
 def read_commit() -> str:

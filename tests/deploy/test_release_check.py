@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -148,3 +149,10 @@ def test_every_step_has_an_existing_command() -> None:
     for step in STEPS:
         program, *arguments = shlex.split(step.command)
         assert arguments[0] in targets if program == "make" else os.access(ROOT / program, os.X_OK), step
+
+
+def test_no_step_takes_its_seed_from_the_clock() -> None:
+    seeded = re.findall(r"^([a-z-]+):.*\n\t.*\$\(SEED\)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    commands = [step.command for step in STEPS if set(step.command.split()) & set(seeded)]
+    assert len(commands) == len(seeded) > 0
+    assert all(re.search(r" SEED=\d+", command) for command in commands)

@@ -935,6 +935,20 @@ def test_blocking_groups_and_limits_are_shown_and_limits_can_be_changed(
     expect(page.locator(".top")).to_contain_text("paused by concurrency limit")
 
 
+def test_search_covers_a_namespace_that_was_created_just_after_another_search(
+    env: ConsoleCluster, console: ConsoleBrowser
+) -> None:
+    page = console.open("#/cluster")
+    find_by_id = """async id => {
+      const { src } = document.querySelector("script[type=module]");
+      return (await import(new URL("search.js", src))).findTaskById(id);
+    }"""
+    for namespace in ("new_first", "new_second", "new_third"):
+        task_id = env.client.create(namespace, delay=HOUR)
+        assert env.count("TRUE", namespace) == 1
+        assert page.evaluate(find_by_id, task_id) == {"namespace": namespace, "id": task_id}
+
+
 def test_search_accepts_metadata_errors_ids_and_links(env: ConsoleCluster, console: ConsoleBrowser) -> None:
     note = "dial tcp: lookup db:5432 failed"
     metadata = {"user_id": "finder@example.com", "city": "New York", "note": note}

@@ -180,14 +180,14 @@ const STATE_CONDITIONS = {
 export const stateFilter = (name) =>
   !name ? "" : ` AND ${STATE_CONDITIONS[name] ?? (STATES.includes(name) ? `state = '${name}'` : "TRUE")}`;
 
-// Return all namespaces, largest first.
+// Return all namespaces, largest first. The list is not cached, because a search would then omit a new namespace.
 export async function fetchNamespaces() {
   const results = [];
   for (let after = ""; after !== null;) {
     const [page, more] = await queryPage(
       `SELECT name, tasks_scheduled + tasks_leased + tasks_dead AS size, tasks_done FROM namespaces WHERE name > ? ORDER BY name LIMIT ${PAGE_SIZE}`,
       [after],
-      { max_rows: PAGE_SIZE, max_age_ms: 4000, timeout_ms: 10_000 },
+      { max_rows: PAGE_SIZE, timeout_ms: 10_000 },
     );
     results.push(...page);
     after = more || page.length === PAGE_SIZE ? page.at(-1).name : null;

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftcore import Batch
+from raftcore import Batch, JobGuard
 from tests.api_errors import raises_api_error
 from tests.server.delivery.scaling import Client
 from tests.server.delivery.world import World
@@ -157,6 +157,21 @@ async def test_slow_check_of_summaries_runs_once_and_blocks_no_call(
         await search._summary_checks["n"]
     assert await search.find_dead("n", {State.DEAD})
     assert prepare.call_count == 1
+
+
+async def test_failed_check_of_summaries_is_reported_and_repeated(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(JobGuard, "on_failure", on_failure := Mock())
+    await world.execute_command(world.builder.start_index(b"secret"))
+    await world.create([NewTask("n")])
+    search = task_search.TaskSearch(build_context(reader=world.reader))
+    with monkeypatch.context() as patch:
+        patch.setattr(DeadTasks, "prepare_check", Mock(side_effect=MemoryError))
+        assert await search.find_dead("n", {State.DEAD}) is None
+    assert await search.find_dead("n", {State.DEAD})
+    assert on_failure.call_count == 1
 
 
 async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Set
-from contextlib import suppress
 from math import isqrt
 from typing import Final
 
-from raftcore import StorageError
+from raftcore import JobGuard
 from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.server.rpc.methods import require_open
 from z4sql.server.services.context import ServiceContext
@@ -35,6 +34,7 @@ class TaskSearch:
         self._state = context.state
         self._turns = BulkTurns()
         self._check_turns = BulkTurns()
+        self._check_guard = JobGuard("summary check")
         self._summary_checks: dict[str, asyncio.Task[bool]] = {}
         """Whether all dead tasks of a large namespace have summaries. Each task that dies later gets one."""
 
@@ -77,7 +77,7 @@ class TaskSearch:
     async def _check_summaries(self, namespace: str) -> bool:
         """Return True if each dead task has a summary. If that is unknown, the next call checks again."""
         async with self._check_turns.take(namespace):
-            with suppress(StorageError):  # A snapshot may be replacing the store.
+            with self._check_guard:
                 if (reader := self._state.reader()) and (dead := reader.dead_tasks()):
                     return await asyncio.to_thread(dead.prepare_check(namespace))
         del self._summary_checks[namespace]

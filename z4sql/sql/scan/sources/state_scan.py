@@ -216,7 +216,7 @@ class StateFilterSource(_IndexSource):
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
         with self.translate_errors(), self._block_writes():
-            counts = self._count_tasks({one.namespace for one in request.ranges}, self._states)
+            counts, stored = self._count_tasks(request)
             request = replace(request, ranges=tuple(one for one in request.ranges if one.namespace in counts))
             spaces = {keys.namespace_prefix(name.encode()) for name in counts}
             clock, snapshot = read_clock(self._store), self._store.snapshot()
@@ -225,7 +225,8 @@ class StateFilterSource(_IndexSource):
             scan = self._open_ranges(request, clock)
 
         def read_batches() -> Generator[pa.RecordBatch, None, None]:
-            listed = self._list_candidates(request, counts.total(), grants, summaries)
+            is_indexed = counts.total() <= self._get_max_indexed(stored)
+            listed = self._list_candidates(request, counts.total(), grants, summaries) if is_indexed else ()
             candidates = {TASK + key for key in listed if key[:-SUFFIX_BYTES] in spaces}
             found = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
             if len(found) == counts.total():
@@ -240,25 +241,29 @@ class StateFilterSource(_IndexSource):
     def needs_scan(self, request: ScanRequest) -> bool:
         """Return whether the matching tasks have no index, or are too many to read through one."""
         with self.translate_errors():
-            counts = self._count_tasks({one.namespace for one in request.ranges}, self._states)
-            stored = self._count_tasks(counts.keys(), set(State)).total()
-        max_count = min(max(stored * _MAX_INDEXED_SHARE, _FEW_MATCHES), _MAX_INDEXED_ROWS)
-        return counts.total() > (max_count if self._states <= _INDEXED_STATES else 0)
+            counts, stored = self._count_tasks(request)
+        return counts.total() > self._get_max_indexed(stored)
 
-    def _count_tasks(self, namespaces: Set[str], states: Set[State]) -> Counter[str]:
-        """Return the number of tasks with one of ``states`` in each of ``namespaces`` that has any."""
-        counts = Counter[str]()
+    def _get_max_indexed(self, stored: int) -> float:
+        """Return the number of matches among ``stored`` tasks up to which the indexes are used."""
+        if not self._states <= _INDEXED_STATES:
+            return 0
+        return min(max(stored * _MAX_INDEXED_SHARE, _FEW_MATCHES), _MAX_INDEXED_ROWS)
+
+    def _count_tasks(self, request: ScanRequest) -> tuple[Counter[str], int]:
+        """Return the number of matches in each namespace that has any, and those namespaces' total size."""
+        namespaces = {one.namespace for one in request.ranges}
+        counts, stored = Counter[str](), 0
         for name, counters in TaskReader(self._store).counts_of_namespaces().items():
-            if name in namespaces:
-                counts[name] = sum(counters[state] for state in states)
-        return +counts
+            if name in namespaces and (count := sum(counters[state] for state in self._states)):
+                counts[name] = count
+                stored += sum(counters.values())
+        return counts, stored
 
     def _list_candidates(
         self, request: ScanRequest, count: int, grants: Iterator[Item], summaries: Iterator[Item]
     ) -> Iterator[bytes]:
         """Yield the task keys of the indexes, but stop if a scan would find the ``count`` tasks sooner."""
-        if self.needs_scan(request):
-            return
         # The indexes cover whole namespaces, so their cost is compared with the size of the ranges.
         in_ranges = chain.from_iterable(
             self._store.keys(*task_bounds(one.namespace, one.from_us, one.to_us), backwards=True)

@@ -497,7 +497,11 @@ class _AcceptedSocket:
         """True once a transport owns the socket."""
 
     def abort(self) -> None:
-        if self._opening is not None:
+        if self._is_handed_over and self._tls is None:
+            # On cancellation, uvloop would close the transport without calling `connection_lost`.
+            with suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
+        elif self._opening is not None:
             self._opening.cancel()
         elif self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket)

@@ -757,6 +757,25 @@ async def resets() -> None:
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.parametrize("iterations", range(10))
+def test_connection_that_is_dropped_while_it_opens_is_not_leaked(
+    iterations: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A shutdown or a flood can drop a connection in any iteration of the loop."""
+
+    async def drop_connection() -> None:
+        async with serving() as listener:
+            with socket.create_connection(("127.0.0.1", listener.port)) as client:
+                client.sendall(OPENING)
+                for _ in range(iterations):
+                    await asyncio.sleep(0)
+                listener._drop_oldest_unauthenticated()
+        assert listener.connections_count == 0
+
+    uvloop.run(drop_connection())
+    assert not caplog.records
+
+
 async def test_stop_closes_a_client_that_violates_the_protocol_and_does_not_read() -> None:
     async with serving() as listener:
         with socket.create_connection(("127.0.0.1", listener.port)) as client:

@@ -10,7 +10,7 @@ from typing import Final
 
 from z4sql.mysql.errors import SqlError, mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.mysql.wire.packets import MAX_PAYLOAD, Frames, frame
+from z4sql.mysql.wire.packets import MAX_PAYLOAD, Buffer, Frames, frame
 
 
 @dataclass(slots=True, frozen=True)
@@ -159,7 +159,7 @@ class PacketStream:
             return
         self._release()
         self.sequence = self.sequence + frames.packets & 0xFF
-        self._writer.write(frames.data)
+        self._write(frames.data)
         await self._drain()
 
     def release_soon(self) -> None:
@@ -183,8 +183,13 @@ class PacketStream:
     def _release(self) -> None:
         self._stop_timer()
         if self._buffer:
-            self._writer.write(bytes(self._buffer))
+            self._write(bytes(self._buffer))
             self._buffer.clear()
+
+    def _write(self, data: Buffer) -> None:
+        # uvloop raises `RuntimeError` on a closed connection, whereas the next `_drain` raises `ClientLost`.
+        if not self._writer.is_closing():
+            self._writer.write(data)
 
     def _stop_timer(self) -> None:
         if self._release_timer is not None:
@@ -207,7 +212,7 @@ class PacketStream:
         """
         discarded = 0
         try:
-            if self._writer.can_write_eof():
+            if not self._writer.is_closing() and self._writer.can_write_eof():
                 self._writer.write_eof()
             async with asyncio.timeout(timeout_s):
                 while discarded < _MAX_LINGER_BYTES and (piece := await self._reader.read(1 << 16)):

@@ -85,6 +85,7 @@ class Application:
                 except Unavailable:
                     if self._cluster.plan.is_dense:  # Its faults have ended before the streams open.
                         raise
+                    await asyncio.sleep(1)
             yield stream
 
     async def _write_until_acknowledged(self) -> None:

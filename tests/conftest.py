@@ -16,6 +16,8 @@ from zlib import crc32
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
+from hypothesis.internal.constants_ast import Constants
 
 import z4sql.grpc_defaults  # noqa: F401 - Test modules import gRPC before any entry point of the server.
 from h2rpc.sockets import raise_open_file_limit
@@ -41,6 +43,9 @@ settings.register_profile(
     derandomize="Z4_EXAMPLES_TIMES" not in os.environ,
 )
 settings.load_profile("any machine")
+# Hypothesis also draws the literals of all imported modules, and has no setting to prevent that. A seed would
+# then generate other examples in a replay, and after any change of the code.
+providers._get_local_constants = Constants
 
 pytest_plugins = ["tests.leaks"]
 

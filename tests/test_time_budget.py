@@ -31,6 +31,15 @@ def test_property(value):
     print("example", value.hex())
     assert len(set(value)) < 8
 """
+NUMBERS = """
+import limits
+import tests.conftest
+from hypothesis import given, strategies
+
+@given(strategies.lists(strategies.integers(), min_size=10))
+def test_property(numbers):
+    print("example", numbers)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -73,4 +82,14 @@ def test_replay_generates_the_same_hypothesis_examples(pytester: pytest.Pytester
     (arguments,) = re.findall(r"replay: .* pytest (.*)", search)
     replay = pytester.runpytest_subprocess(*arguments.split()).stdout.str()
     examples = [re.findall(r"^example (.+)", output, re.MULTILINE) for output in (search, replay)]
+    assert examples[0] and examples[0] == examples[1]
+
+
+def test_examples_do_not_depend_on_the_imported_modules(pytester: pytest.Pytester) -> None:
+    """A replay imports fewer modules than the search, and a fix changes their constants."""
+    examples = []
+    for start in (1_000, 2_000):
+        pytester.makepyfile(limits=f"LIMITS = {[*range(start, start + 100)]}", test_sample=NUMBERS)
+        output = run(pytester, "--time-limit=1h", "-s")
+        examples.append(re.findall(r"^example (.+)", output, re.MULTILINE))
     assert examples[0] and examples[0] == examples[1]

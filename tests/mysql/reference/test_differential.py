@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from tests.mysql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from tests.mysql.reference.expressions import queries
 from tests.samples import repeats
+from z4sql.mysql.lowering.functions.numbers import _MARKS_OF
 
 pytestmark = pytest.mark.system
 
@@ -71,6 +72,12 @@ def test_unsigned_argument_above_the_signed_range_matches_mysql(
     for number in (2**63, 2**63 + 65, 2**64 - 1, "~190"):
         sql = f"SELECT {call.format(number)}"
         assert difference(ours, theirs, sql) is None and ours.error is None, sql
+
+
+@pytest.mark.parametrize("arguments", ["0, 4", "-123456789.123456789, 9", "1234567e0, 0", "1234.5e0, 6"])
+def test_format_matches_mysql_in_every_locale(ours: Z4Runner, theirs: MySqlRunner, arguments: str) -> None:
+    calls = ", ".join(f"FORMAT({arguments}, '{locale}')" for locale in _MARKS_OF)
+    assert difference(ours, theirs, f"SELECT {calls}") is None and ours.error is None
 
 
 @pytest.mark.skipif("Z4_SQL" not in os.environ, reason="Z4_SQL names no query to replay")

@@ -291,7 +291,8 @@ def _written(value: Decimal, locale: str) -> str:
     if name not in _MARKS_OF:
         warn_once(ErrorCode.UNKNOWN_LOCALE, f"Unknown locale: '{locale}'")
     if name in _INDIAN:
-        return re.sub(r"(?<=\d)(?=(\d\d)*\d{3}(\.|$))", ",", f"{value:f}")
+        whole, point, fraction = f"{value:f}".partition(".")
+        return re.sub(r"(?<=\d)(?=(\d\d)*\d{3}$)", ",", whole) + point + fraction
     marks = _MARKS_OF.get(name, ",.")
     return f"{value:,f}".translate({ord(","): marks[:-1], ord("."): marks[-1]})
 

@@ -500,16 +500,19 @@ MEASURE_VIEW_JS = """async (address) => {
     const watching = new MutationObserver(() => isThere() && resolve(performance.now()));
     watching.observe(main, { childList: true, attributes: true, subtree: true });
   });
-  performance.clearResourceTimings();
-  location.hash = address;
-  const end = await shown, asked = [];
-  for (const { name, startTime, responseEnd } of performance.getEntriesByType("resource"))
+  // A request can depend only on responses that the page has seen. The network's timestamps would make
+  // parallel requests look sequential if the browser is preempted while it sends them.
+  const send = window.fetch, rounds = [];
+  window.fetch = async (url, options) => {
+    const round = 1 + Math.max(0, ...rounds), response = await send(url, options);
     // The leader is polled independently of the view.
-    if (startTime >= begun && responseEnd <= end && !/GetClusterInfo|icon/.test(name)) {
-      const before = asked.filter((other) => other.responseEnd <= startTime);
-      asked.push({ responseEnd, round: 1 + Math.max(0, ...before.map(({ round }) => round)) });
-    }
-  return [Math.max(0, ...asked.map(({ round }) => round)), asked.length, end - begun];
+    if (!/GetClusterInfo/.test(url)) rounds.push(round);
+    return response;
+  };
+  location.hash = address;
+  const end = await shown;
+  window.fetch = send;
+  return [Math.max(0, ...rounds), rounds.length, end - begun];
 }"""
 """JavaScript that opens a console view and measures how it loads.
 

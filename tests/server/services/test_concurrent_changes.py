@@ -140,6 +140,32 @@ async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
     assert (world.applied_index() - before < 10) == bool(has_summaries or fields)
 
 
+async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_history(world: World) -> None:
+    """Both removals receive the same page tokens, which are offsets into their IDs."""
+    ids = await world.create([NewTask("n")] * 12)
+    calls: list[bytes] = []
+
+    async def execute(build: Callable[[], bytes], _context: object, call: bytes) -> object:
+        calls.append(call)
+        return await world.execute_command(build())
+
+    forwarding = SimpleNamespace(execute_change=execute, catch_up=lambda _: asyncio.sleep(0))
+    service = change_tasks.TaskChanges(
+        build_context(
+            reader=world.reader, builder=world.builder, forwarding=forwarding, metrics=world.observed
+        )
+    )
+    requests = [
+        pb.ChangeTasksRequest(namespace="n", change="cancel", task_ids=part, allow_partial=True)
+        for part in (ids[:6], ids[6:])
+    ]
+    for request in requests * 3:
+        request.page_token = (await service.change_tasks(request, LocalCall((), None))).next_page_token
+    assert world.reader.counts("n")[State.CANCELED] == 12
+    assert [call == calls[0] for call in calls] == [True, True, False, False] * 3
+    assert len(set(calls)) == 2
+
+
 async def test_slow_check_of_summaries_runs_once_and_blocks_no_call(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -207,8 +207,8 @@ class TaskChanges:
         self._window = WriteWindow()
         """Limits single changes by the weight of the stored task, which their requests do not show."""
         self._commands = LifecycleCommands(context.builder)
-        self._partial_calls: dict[tuple[str, str, str], bytes] = {}
-        """The bulk call that each page token continues, by user, namespace and token.
+        self._partial_calls: dict[tuple[str, ...], bytes] = {}
+        """The bulk call that each page token continues, by user, namespace, first listed ID and token.
 
         All parts of a call share one row of the history, unless the leader changes between them.
         """
@@ -287,7 +287,8 @@ class TaskChanges:
             return pb.ChangeTasksResponse()
         if kind is RangeKind.REDRIVE and State.DEAD in states_to_change and not request.dry_run:
             self._check_hook_space(request.namespace)
-        caller = read_author(context).user, request.namespace
+        # Different lists of IDs can have the same token, because it may be only an offset.
+        caller = read_author(context).user, request.namespace, *request.task_ids[:1]
         call = self._partial_calls.pop((*caller, request.page_token), None) or os.urandom(_CALL_BYTES)
         if request.task_ids or request.metadata:
             steps = self._change_by_ids(request, kind, states_to_change, context, call)

@@ -220,6 +220,14 @@ class Connection(Socket):
     def setblocking(self, _flag: bool) -> None:
         """Do nothing, because the socket never blocks."""
 
+    def shutdown(self, _how: int) -> None:
+        """End both directions. As on Linux, the data that has already arrived can still be read."""
+        if self.is_closed:
+            raise OSError(errno.EBADF, "Bad file descriptor")
+        self._send(_END)
+        self.inbox.append(_END)
+        self.notify()
+
     def getpeername(self) -> Address:
         if self.is_closed:
             raise OSError(errno.EBADF, "Bad file descriptor")

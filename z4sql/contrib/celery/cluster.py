@@ -13,6 +13,7 @@ from celery import current_task
 from google.protobuf.message import Message
 
 from z4sql.client.access import Access, Tls, TokenFile, change_reason, resolve_endpoints
+from z4sql.client.connections.batcher import BatchSender
 from z4sql.client.connections.connection import R
 from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
 from z4sql.client.errors import (
@@ -22,6 +23,7 @@ from z4sql.client.errors import (
     Overloaded,
     QuotaExceeded,
     Unavailable,
+    Z4Error,
     error_from_status,
 )
 from z4sql.proto import z4_pb2 as pb
@@ -144,6 +146,17 @@ class Cluster:
         (result,) = self.call(Rpc.CREATE_TASKS, request, pb.CreateTasksResponse).results
         if result.status:
             raise error_from_status(result.status, result.message, result.reason, result.field)
+
+    def create_tasks(self, tasks: Sequence[pb.CreateTaskRequest]) -> None:
+        """Create tasks as `Client.create_many` does, which waits longer for a leader that is only slow.
+
+        Raises:
+            Z4Error: The error of the first task that was not confirmed. The other tasks may exist.
+        """
+        sender = BatchSender(self.connection, self.timeout_s)
+        for result in run_blocking(sender.send_all(tasks, nullcontext)):
+            if isinstance(result, Z4Error):
+                raise result
 
     def get_task(self, namespace: str, task_id: str) -> pb.Task:
         request = pb.GetTaskRequest(namespace=namespace, task_id=task_id, linearizable=True)

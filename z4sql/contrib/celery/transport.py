@@ -33,6 +33,7 @@ from z4sql.contrib.celery.leases import Leases
 from z4sql.contrib.celery.message import LEASE, DeliveredMessage
 from z4sql.contrib.celery.options import KOMBU_OPTIONS, warn_about_ignored, warn_once
 from z4sql.contrib.celery.prefetcher import MAX_TASKS, Prefetcher
+from z4sql.contrib.celery.publish_batch import PublishBatch, can_wait_in_batch
 from z4sql.contrib.celery.redelivery import InterruptedRun, open_delivery
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.failures import ErrorKind, classify
@@ -57,6 +58,12 @@ def _binding_key(*names: str) -> str:
     `names` are the exchange, the queue and the routing key. Passing fewer names returns a key prefix.
     """
     return _BINDINGS + "".join(f"{quote(name, safe='')}/" for name in names)
+
+
+def _flush(batch: PublishBatch | None) -> None:
+    """Send the messages that wait in `batch`, if there is one, so that the next one cannot overtake them."""
+    if batch is not None:
+        batch.flush()
 
 
 class Channel(virtual.Channel):
@@ -203,29 +210,48 @@ class Channel(virtual.Channel):
 
     # Publishing
 
-    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **_: Any) -> None:
+    def create_publish_batch(self, max_size: int) -> PublishBatch:
+        return PublishBatch(self, max_size)
+
+    def basic_publish(
+        self, message: Envelope, exchange: str, routing_key: str, batch: PublishBatch | None = None, **_: Any
+    ) -> None:
         # A request whose outcome is unknown is repeated unchanged, so that the task is created only once.
         requests: Requests = message["properties"].pop(_REQUESTS, {})
         self._inplace_augment_message(message, exchange, routing_key)
         try:
-            self._publish(message, exchange, routing_key, requests)
+            self._publish(message, exchange, routing_key, requests, batch)
         except TRANSIENT_ERRORS:
             message["properties"][_REQUESTS] = requests
             raise
 
-    def _publish(self, message: Envelope, exchange: str, routing_key: str, requests: Requests) -> None:
+    def _publish(
+        self,
+        message: Envelope,
+        exchange: str,
+        routing_key: str,
+        requests: Requests,
+        batch: PublishBatch | None,
+    ) -> None:
         if not exchange:
-            self._put(routing_key, message, requests)
+            self._put(routing_key, message, requests, batch)
         elif is_event(message) and self._pid == os.getpid():
             self._events.add(exchange, message)
         else:
             if task_ids := revocations.read_revoked_ids(exchange, message):
+                _flush(batch)
                 namespaces = {self.cluster.prefix + binding.queue for _, binding in self._list_bindings()}
                 for task_id in task_ids:
                     revocations.revoke(self.cluster, task_id, namespaces)
-            self.route(exchange, [message], requests)
+            self.route(exchange, [message], requests, batch)
 
-    def route(self, exchange: str, messages: Sequence[Envelope], requests: Requests | None = None) -> None:
+    def route(
+        self,
+        exchange: str,
+        messages: Sequence[Envelope],
+        requests: Requests | None = None,
+        batch: PublishBatch | None = None,
+    ) -> None:
         """Add each message to the durable queues that are bound to `exchange` with a matching routing key.
 
         If no queue matches, or the exchange type is fanout, broadcast the message to in-memory queues.
@@ -242,14 +268,23 @@ class Channel(virtual.Channel):
                 if self.exchange_types[kind].lookup([binding], exchange, routing_key, None)
             }
             for queue in queues:
-                self._put(queue, message, requests)
+                self._put(queue, message, requests, batch)
             if not queues or bindings[0][0] == "fanout":
                 broadcasts.append(message)
         if broadcasts:
+            _flush(batch)
             broadcast(self.cluster, exchange, broadcasts)
 
-    def _put(self, queue: str, message: Envelope, requests: Requests | None = None, **_: Any) -> None:
+    def _put(
+        self,
+        queue: str,
+        message: Envelope,
+        requests: Requests | None = None,
+        batch: PublishBatch | None = None,
+        **_: Any,
+    ) -> None:
         if queue in self.connection.transient_queues:
+            _flush(batch)
             self._get_waiting(queue).append(envelopes.decode(envelopes.encode(message)))
             self._inbox.wake()
             return
@@ -260,13 +295,28 @@ class Channel(virtual.Channel):
                 "z4 runs priority 9 first, as RabbitMQ does, but Redis runs priority 0 first. "
                 "Set zero_is_highest in broker_transport_options to True or False."
             )
+
+        if batch is not None and not can_wait_in_batch(message):
+            batch.flush()
+            batch = None
+
         if queue not in requests:
             if retries.reuse_task(self.cluster, message, namespace, priority):
                 return
             task = add_origin(envelopes.to_task(message, namespace, priority))
-            if len(task.payload) > large_values.MAX_BYTES:
+            is_large = len(task.payload) > large_values.MAX_BYTES
+
+            # A task with a unique key may need a second request, and a discarded large one would leave its
+            # chunks behind. Both are therefore sent alone.
+            if batch is not None and not (task.unique_key or is_large):
+                batch.add(task)
+                return
+            _flush(batch)
+
+            if is_large:
                 envelopes.move_body_to_chunks(self.cluster, message, task)
             requests[queue] = task, new_request_id()
+
         try:
             self.cluster.create_task(*requests[queue])
         except Conflict:
@@ -457,7 +507,7 @@ class Transport(virtual.Transport):
     connection_errors = (*virtual.Transport.connection_errors, *TRANSIENT_ERRORS)
     # Without `asynchronous`, the prefork pool would fall back to a blocking loop.
     implements = virtual.Transport.implements.extend(
-        asynchronous=True, exchange_type=frozenset({"direct", "topic", "fanout"})
+        asynchronous=True, batch_publish=True, exchange_type=frozenset({"direct", "topic", "fanout"})
     )
 
     cluster: Cluster

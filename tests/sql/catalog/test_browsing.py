@@ -116,6 +116,17 @@ async def test_star_omits_exactly_the_invisible_columns(server: Server) -> None:
     assert await server.rows("SHOW TABLES LIKE 'recent_tasks'") == []
 
 
+async def test_no_readable_column_of_a_view_follows_a_blob(server: Server) -> None:
+    """DBeaver exports a BLOB to CSV without quotes, so its commas shift the values that follow it."""
+    views = await server.rows("SELECT table_name FROM information_schema.views WHERE table_schema = 'z4'")
+    blob_counts = {}
+    for view in (*(name for (name,) in views), "recent_tasks", "search"):
+        is_blob = ["blob" in str(column[1]) for column in await server.rows(f"DESCRIBE {view}")]
+        assert is_blob == sorted(is_blob), view
+        blob_counts[view] = sum(is_blob)
+    assert blob_counts["all_tasks"] == 2
+
+
 async def test_natural_join_ignores_invisible_columns(server: Server) -> None:
     sql = f"SELECT COUNT(*) FROM tasks {{}} WHERE {ALL}"
     assert await server.rows(sql.format("NATURAL JOIN (SELECT -1 priority) p")) == await server.rows(

@@ -19,7 +19,9 @@ COMMON_STATES: Final = frozenset({State.SCHEDULED, State.DONE})
 _FIRST_COLUMNS: Final = (
     *("namespace", "id", "task_id", "arguments", "state", "last_error", "error", "deliver_at"),
 )
-_LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_json", "payload")
+_LAST_COLUMNS: Final = ("result_json", "argument_values", "keywords", "payload_json", "result", "payload")
+"""The long columns. The BLOBs come last, because DBeaver exports them to CSV without quotes, which moves
+all following values under the wrong headers."""
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)

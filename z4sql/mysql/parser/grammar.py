@@ -876,11 +876,11 @@ class MySQL(mysql.MySQL):
                 this: _Node = exp.Subquery(this=self._query())
             else:
                 this = self._operation()
-                if isinstance(this, exp.Subquery):
+                if self._match(T.COMMA):
+                    this = exp.Tuple(expressions=[this, *self._comma_list(self._operation, most)])
+                elif isinstance(this, exp.Subquery):
                     continues = self._curr.token_type in _AFTER_QUERY
                     this = exp.Subquery(this=self._query(this) if continues else this)
-                elif self._match(T.COMMA):
-                    this = exp.Tuple(expressions=[this, *self._comma_list(self._operation, most)])
                 else:
                     this = exp.Paren(this=this)
             self._expect(T.R_PAREN)

@@ -9,6 +9,7 @@ import re
 from datetime import datetime
 from typing import Final
 
+from z4sql.mysql.values.digits import read_digits
 from z4sql.mysql.values.temporal import (
     DAY_US,
     EPOCH,
@@ -37,11 +38,12 @@ def read_time(text: str) -> tuple[int | None, bool]:
     dated = _FULL.match(stripped)
     if dated or _LONG.match(stripped):
         found = read_temporal(stripped)
-        if found is not None and not found.has_trailing_text:
-            return (found.moment - EPOCH) // MICROSECOND % DAY_US, True
-        if found is None and dated:
+        if found is not None:
+            # Trailing text, such as the zone in "2026-03-03 14:02:03 UTC", only causes a warning.
+            return (found.moment - EPOCH) // MICROSECOND % DAY_US, not found.has_trailing_text
+        if dated:
             # MySQL checks the length of the month only for dates, so February 30 still has a valid time.
-            if int(dated[1]) > 12 or int(dated[2]) > 31 or int(dated[3]) > 23:
+            if int(dated[1]) > 12 or int(dated[2]) > 31 or read_digits(dated[3]) > 23:
                 return None, False
             stripped = stripped[dated.start(3) :]
     negative = stripped.startswith("-")
@@ -59,10 +61,12 @@ def _unsigned_time(text: str) -> tuple[int | None, int]:
     match = _TIME.match(text)
     if match is None:
         return None, 0
-    days, hours, minutes, seconds, fraction = match.groups()
-    if days is None and minutes is None:
+    days, hours, minutes, seconds, fraction = match.groups(default="")
+    if not days and not minutes:
         return _packed(int(hours[:18]), _micros(fraction)), match.end()
-    total = _clock(int(days or 0), int(hours), int(minutes or 0), int(seconds or 0), _micros(fraction))
+    total = _clock(
+        read_digits(days), read_digits(hours), read_digits(minutes), read_digits(seconds), _micros(fraction)
+    )
     return total, match.end()
 
 
@@ -128,13 +132,13 @@ def parse_compound_interval(unit: str, text: str) -> int | None:
         fields than the unit or the interval is too long.
     """
     units = get_interval_fields(unit)
-    numbers = re.findall(r"\d+", text)
+    numbers = re.findall("[0-9]+", text)
     if len(numbers) > len(units):
         return None
     total = 0
     for digits, each in zip(numbers, units[len(units) - len(numbers) :], strict=True):
         # Microseconds are written as a decimal fraction, so "5" means 500000.
-        count = int(digits.ljust(6, "0") if each == "MICROSECOND" else digits)
+        count = read_digits(digits.ljust(6, "0") if each == "MICROSECOND" else digits)
         total += count * (UNIT_MONTHS.get(each) or UNIT_US[each])
     if total > (MAX_MONTHS if unit == "YEAR_MONTH" else MAX_MICROSECONDS):
         return None

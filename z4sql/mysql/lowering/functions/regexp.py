@@ -220,6 +220,22 @@ def _require_position(position: int, name: str) -> None:
 _REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}|(\$)", re.DOTALL)
 
 
+def _expand_numbered_reference(match: regex.Match[str], digits: str) -> str:
+    """Return the group that the leading `digits` select, followed by the remaining digits."""
+    group = int(digits[0])
+    if group > match.re.groups:
+        raise udf_error(ErrorCode.REGEXP_INDEX_OUTOFBOUNDS_ERROR)
+
+    used = 1
+    for digit in digits[1:]:
+        longer_group = 10 * group + int(digit)
+        if longer_group > match.re.groups:
+            break
+        group = longer_group
+        used += 1
+    return (match[group] or "") + digits[used:]
+
+
 def _replacement(match: regex.Match[str], new: str) -> str:
     """Expand the group references and escapes in the replacement string ``new``.
 
@@ -232,10 +248,7 @@ def _replacement(match: regex.Match[str], new: str) -> str:
         if code is not None or letter is not None:
             return chr(int(code, 16)) if code else letter
         if number is not None:
-            digits = next((n for n in range(len(number), 1, -1) if int(number[:n]) <= match.re.groups), 1)
-            if int(number[:digits]) > match.re.groups:
-                raise udf_error(ErrorCode.REGEXP_INDEX_OUTOFBOUNDS_ERROR)
-            return (match[int(number[:digits])] or "") + number[digits:]
+            return _expand_numbered_reference(match, number)
         if name not in match.re.groupindex:
             raise udf_error(ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME)
         return match[name] or ""

@@ -89,6 +89,7 @@ def test_older_data_names_the_release_that_upgrades_it(
     for name, value in (("RELEASES", releases), ("OLDEST", 11), ("NEWEST", 11)):
         monkeypatch.setattr(versions, name, value)
     assert f"upgrade to z4 {successor} first" in describe_required_release(version)
+    assert "run each peer with z4 0.12.0 " in describe_required_release(version)
     assert f"Restore it with z4 {successor}," in describe_required_release(version, is_backup=True)
 
 

@@ -10,7 +10,7 @@ from z4sql.client.errors import PreconditionFailed
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 from z4sql.proto.since import find_unsupported
-from z4sql.versions import OLDEST, RELEASE, RELEASES
+from z4sql.versions import OLDEST, RELEASE, find_first_release
 
 UPGRADE_INCOMPLETE: Final = "UPGRADE_INCOMPLETE"
 """The reason of the error for a feature that requires every peer to be upgraded."""
@@ -44,5 +44,6 @@ def has_new_option(request: pb.CreateTaskRequest | pb.CreateTasksRequest) -> boo
 def check_cluster_version(cluster_version: int) -> None:
     """Raise `PreconditionFailed` if a cluster is too old for a consumer, whose reports it would ignore."""
     if cluster_version < OLDEST:
-        problem = f"a consumer of z4 {RELEASE} requires every member to run z4 {RELEASES[-2].name} or newer"
+        required = find_first_release(OLDEST).name
+        problem = f"a consumer of z4 {RELEASE} requires every member to run z4 {required} or newer"
         raise PreconditionFailed(f"{problem}. Upgrade the cluster first", reason=UPGRADE_INCOMPLETE)

@@ -30,7 +30,7 @@ from benchmarks.support.cluster import (
 from benchmarks.support.load import Measurement, run_closed_loop
 from benchmarks.support.one_client import run_one_client
 from benchmarks.support.processes import CpuMeter
-from benchmarks.support.report import Report, alternate, describe_latencies, print_environment
+from benchmarks.support.report import Report, describe_latencies, print_environment, rotate
 from benchmarks.support.workload import UNIQUE_ID, build_tasks, encode_value, repeat_with_fresh_ids, split
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -230,7 +230,7 @@ def main() -> None:
     runs = [partial(_measure_z4, report, system) for system in list_configurations(options)]
     if has_etcd:
         runs.insert(0, partial(_measure_etcd, report))
-    for run in alternate(runs, options.passes):
+    for run in rotate(runs, options.passes):
         run(loads, options.seconds)
     report.print_summary("etcd", *(release.name for release in options.releases))
     report.save(options.json)

@@ -1,6 +1,8 @@
 """Compares typed tasks and Celery on z4 with Awa, PgQueuer, and Celery on RabbitMQ.
 
-Blocking producers enqueue one task at a time, and one worker runs handlers that take 10 ms.
+In the loads light, medium, peak and coroutines, producers enqueue one task at a time, and one worker runs
+handlers that take 10 ms. In drain, a worker with default settings runs a backlog of empty tasks. In bulk, one
+producer enqueues batches of 1,000 tasks, which Celery sends as groups.
 All servers of one cluster size run for the whole comparison, and each pass measures one system at a time.
 """
 
@@ -8,17 +10,26 @@ from __future__ import annotations
 
 import argparse
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 from benchmarks.apps import servers
-from benchmarks.apps.deployment import Application, Deployment, Load, Servers
+from benchmarks.apps.deployment import (
+    Application,
+    BulkEnqueues,
+    DefaultDrain,
+    Deployment,
+    Load,
+    Servers,
+    SingleEnqueues,
+)
 from benchmarks.support.cluster import start_cluster
 from benchmarks.support.releases import CURRENT, Release, add_release_argument
-from benchmarks.support.report import Report, alternate, print_environment
+from benchmarks.support.report import Report, print_environment, rotate
 
 TYPED = Application("z4", "z4")
 CELERY = Application("Celery on z4", "celery")
@@ -34,11 +45,17 @@ SYSTEMS = {
     "pgqueuer": PGQUEUER,
     "rabbitmq": RABBITMQ,
 }
-LOADS = {
-    "light": Load(producers=1, concurrency=10, pause_s=0.02),
-    "medium": Load(producers=8, concurrency=10),
-    "peak": Load(producers=64, concurrency=200),
+LOADS: dict[str, Callable[[Application, Servers], Deployment]] = {
+    "light": partial(SingleEnqueues, load=Load(producers=1, concurrency=10, pause_s=0.02)),
+    "medium": partial(SingleEnqueues, load=Load(producers=8, concurrency=10)),
+    "peak": partial(SingleEnqueues, load=Load(producers=64, concurrency=200)),
+    "coroutines": partial(SingleEnqueues, load=Load(producers=64, concurrency=200, role="coroutines")),
+    "drain": DefaultDrain,
+    "bulk": BulkEnqueues,
 }
+"""The loads in the order in which they run. The last one leaves its tasks in the queues."""
+_MIN_PASS_S = 5
+"""The shortest pass. The rates of shorter ones differ by up to 80% for one system."""
 _PROGRAMS = {AWA: "postgres", AWA_CANONICAL: "postgres", PGQUEUER: "postgres", RABBITMQ: "rabbitmq-server"}
 """The server of each system that does not run on z4."""
 
@@ -82,13 +99,16 @@ def _start_servers(kind: Application | Release, size: int) -> Iterator[Servers]:
 
 
 @contextmanager
-def _deploy(clusters: dict[Application, Servers], load: Load) -> Iterator[list[Deployment]]:
+def _deploy(clusters: dict[Application, Servers], load: str) -> Iterator[list[Deployment]]:
     with ExitStack() as stack:
-        deployments = [stack.enter_context(closing(Deployment(*pair, load))) for pair in clusters.items()]
+        deployments = []
+        for application, cluster in clusters.items():
+            if load == "coroutines" and application.library == CELERY.library:
+                continue  # Celery has no asynchronous interface.
+            deployments.append(stack.enter_context(closing(LOADS[load](application, cluster))))
+
         for deployment in deployments:
-            deployment.start_worker()
-        for deployment in deployments:
-            deployment.drain()
+            deployment.warm_up()
         yield deployments
 
 
@@ -98,14 +118,14 @@ def _compare(report: Report, applications: list[Application], size: int, options
     with ExitStack() as stack:
         running = {kind: stack.enter_context(_start_servers(kind, size)) for kind in set(kinds.values())}
         clusters = {application: running[kind] for application, kind in kinds.items()}
-        for load in options.loads:
+        for load in (name for name in LOADS if name in options.loads):
             title = f"{'One server' if size == 1 else 'Three servers'}, {load} load"
-            with _deploy(clusters, LOADS[load]) as deployments:
-                for deployment in alternate(deployments, options.passes):
+            with _deploy(clusters, load) as deployments:
+                for deployment in rotate(deployments, options.passes):
                     name, figures = deployment.application.name, deployment.measure(options.seconds)
                     report.record(title, name, figures)
                     print(
-                        f"{title:<27} {name:<28}",
+                        f"{title:<31} {name:<28}",
                         *(f"{value:8.1f}" for value in figures.values()),
                         flush=True,
                     )
@@ -124,6 +144,9 @@ def main() -> None:
     add("--json", type=Path, metavar="FILE", help="file to which all samples are written")
     add_release_argument(parser)
     options = parser.parse_args()
+    if options.seconds < _MIN_PASS_S:
+        parser.error(f"--seconds must be at least {_MIN_PASS_S}, because shorter passes vary too much")
+
     # The servers are in other process groups, and would outlive a benchmark that is terminated.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     applications = _select_applications(options.systems, options.releases)

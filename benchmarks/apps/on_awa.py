@@ -17,10 +17,21 @@ import awa
 import psycopg
 import uvloop
 
-from benchmarks.apps import HANDLER_S, PAYLOAD, URL_VARIABLE, VARIANT_VARIABLE, report_start
+from benchmarks.apps import (
+    CONNECTIONS,
+    HANDLER_S,
+    PAYLOAD,
+    URL_VARIABLE,
+    VARIANT_VARIABLE,
+    AsyncProducer,
+    report_start,
+)
 
 _URL = os.environ[URL_VARIABLE]
+_IS_CANONICAL = os.environ[VARIANT_VARIABLE] == "canonical"
 _QUEUE = "jobs"
+_DEFAULT_CONCURRENCY = 10
+"""Awa has no default concurrency, so it gets that of z4."""
 _ENQUEUE_SHARDS = 8
 """The fastest value for concurrent producers in configuration.md, "Sharding the enqueue head per queue"."""
 _WORKER_CONNECTIONS = 24
@@ -38,7 +49,7 @@ class Call:
 def prepare() -> None:
     # The producers are forked afterward, so this process must not start the library's threads.
     subprocess.run([sys.executable, "-c", f"import awa; awa.Client({_URL!r}).migrate()"], check=True)
-    if os.environ[VARIANT_VARIABLE] == "canonical":
+    if _IS_CANONICAL:
         return
     with psycopg.connect(_URL) as connection:
         # The producers start before the worker, so the database would otherwise keep the canonical engine.
@@ -63,7 +74,28 @@ def connect() -> Callable[[float], object]:
     return enqueue
 
 
-def work(concurrency: int) -> None:
+class _AsyncProducer:
+    def __init__(self) -> None:
+        self._client = awa.AsyncClient(_URL, max_connections=CONNECTIONS)
+
+    async def enqueue(self, now_s: float) -> None:
+        while True:
+            # `connect` explains this conflict.
+            with suppress(awa.UniqueConflict):
+                await self._client.insert(Call(repr(now_s), PAYLOAD), queue=_QUEUE)
+                return
+
+    async def enqueue_many(self, times_s: list[float]) -> None:
+        # Each storage engine has a method that uses COPY. See configuration.md, "Producer path choice".
+        copy = self._client.insert_many_copy if _IS_CANONICAL else self._client.enqueue_many_copy
+        await copy([Call(repr(time_s), PAYLOAD) for time_s in times_s], queue=_QUEUE)
+
+
+async def connect_async() -> AsyncProducer:
+    return _AsyncProducer()
+
+
+def work(concurrency: int | None) -> None:
     async def serve() -> None:
         client, stopped = awa.AsyncClient(_URL, max_connections=_WORKER_CONNECTIONS), asyncio.Event()
 
@@ -71,11 +103,12 @@ def work(concurrency: int) -> None:
         async def job(task: awa.Job) -> None:
             report_start(float(task.args.enqueued_s))
             # Awa stores no results.
-            await asyncio.sleep(HANDLER_S)
+            if HANDLER_S:
+                await asyncio.sleep(HANDLER_S)
 
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
         # The defaults for claims and completions follow configuration.md, "Hot-Queue Claim Control".
-        await client.start([(_QUEUE, concurrency)])
+        await client.start([(_QUEUE, concurrency or _DEFAULT_CONCURRENCY)])
         await stopped.wait()
         await client.shutdown()
 

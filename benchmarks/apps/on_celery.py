@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable
 
-from celery import Celery
+from celery import Celery, group
 
 from benchmarks.apps import HANDLER_S, INSTANCE_VARIABLE, PAYLOAD, RESULT, URL_VARIABLE, report_start
 
@@ -29,6 +29,8 @@ app.conf.broker_connection_timeout = 120
 @app.task(name="job")
 def job(enqueued_s: float, payload: str) -> object:
     report_start(enqueued_s)
+    if not HANDLER_S:
+        return None
     time.sleep(HANDLER_S)
     return RESULT
 
@@ -42,8 +44,22 @@ def connect() -> Callable[[float], object]:
     return lambda now_s: job.delay(now_s, PAYLOAD)
 
 
-def work(concurrency: int) -> None:
-    processes = min(concurrency, _MAX_PROCESSES)
-    app.conf.worker_prefetch_multiplier = max(4, concurrency // processes)
-    alone = ["--without-mingle", "--without-gossip", "--without-heartbeat"]
-    app.start(["--quiet", "worker", f"--concurrency={processes}", *alone])
+class _GroupProducer:
+    async def enqueue_many(self, times_s: list[float]) -> None:
+        tasks = group(job.s(time_s, PAYLOAD) for time_s in times_s)
+        # A transport that has no batches publishes each message immediately.
+        with app.producer_or_acquire() as producer, producer.batch():
+            tasks.apply_async(producer=producer)
+
+
+async def connect_async() -> _GroupProducer:
+    return _GroupProducer()
+
+
+def work(concurrency: int | None) -> None:
+    options = ["--without-mingle", "--without-gossip", "--without-heartbeat"]
+    if concurrency is not None:
+        processes = min(concurrency, _MAX_PROCESSES)
+        options.append(f"--concurrency={processes}")
+        app.conf.worker_prefetch_multiplier = max(4, concurrency // processes)
+    app.start(["--quiet", "worker", *options])

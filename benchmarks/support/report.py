@@ -53,9 +53,14 @@ def describe_latencies(name: str, latencies_s: Sequence[float], *percents: float
     }
 
 
-def alternate(systems: Sequence[Item], passes: int) -> list[Item]:
-    """Return `systems` once for each pass. Every second pass is reversed, which cancels a steady drift."""
-    return [system for number in range(passes) for system in systems[:: -1 if number % 2 else 1]]
+def rotate(systems: Sequence[Item], passes: int) -> list[Item]:
+    """Return `systems` once for each pass. The passes start at evenly spaced systems."""
+    order: list[Item] = []
+    for number in range(passes):
+        first = number * len(systems) // passes
+        order += systems[first:]
+        order += systems[:first]
+    return order
 
 
 class Report:

@@ -8,7 +8,16 @@ from functools import partial
 
 import pytest
 
-from benchmarks.apps.deployment import Application, Deployment, Load, ProcessFailed, Servers, TaskRepeated
+from benchmarks.apps.deployment import (
+    Application,
+    BulkEnqueues,
+    DefaultDrain,
+    Load,
+    ProcessFailed,
+    Servers,
+    SingleEnqueues,
+    TaskRepeated,
+)
 from benchmarks.support.blocking_load import GrpcCaller, HttpCaller, run_blocking_load
 from benchmarks.support.cluster import BenchmarkCluster, start_cluster
 from benchmarks.support.http2 import CallFailed
@@ -49,23 +58,43 @@ async def test_blocking_load_counts_only_stored_tasks(
     assert failure.group_contains(CallFailed)
 
 
-@pytest.mark.parametrize("load", [Load(1, 10, pause_s=0.01), Load(2, 50)], ids=["paced", "saturated"])
+@pytest.mark.parametrize(
+    "load",
+    [Load(1, 10, pause_s=0.01), Load(2, 50), Load(8, 50, role="coroutines")],
+    ids=["paced", "saturated", "coroutines"],
+)
 def test_application_reports_the_cpu_time_of_each_role(cluster: BenchmarkCluster, load: Load) -> None:
     servers = Servers(cluster.address, [cluster.pids["leader"]])
-    with closing(Deployment(Application("z4", "z4"), servers, load)) as deployment:
-        deployment.start_worker()
+    with closing(SingleEnqueues(Application("z4", "z4"), servers, load)) as deployment:
+        deployment.warm_up()
         figures = deployment.measure(0.1)
     assert min(figures.values()) > 0
     assert figures["Total CPU, us"] > figures["Leader CPU, us"] + figures["Worker CPU, us"]
+
+
+@pytest.mark.parametrize(("load", "state"), [(BulkEnqueues, "scheduled"), (DefaultDrain, "done")])
+def test_batched_load_leaves_all_tasks_in_one_state(
+    cluster: BenchmarkCluster, load: type[BulkEnqueues], state: str
+) -> None:
+    servers = Servers(cluster.address, [cluster.pids["leader"]])
+    with Client(cluster.address) as client:
+        others = {namespace.name for namespace in client.namespaces.list()}
+        with closing(load(Application("z4", "z4"), servers)) as deployment:
+            deployment.warm_up()
+            figures = deployment.measure(0.01)
+        (namespace,) = (one for one in client.namespaces.list() if one.name not in others)
+
+    assert min(figures.values()) > 0
+    assert namespace.tasks[state] == sum(namespace.tasks.values())
+    assert namespace.tasks[state] > 1_000
 
 
 def test_repeated_task_is_reported_with_its_events_and_the_log(cluster: BenchmarkCluster) -> None:
     servers = Servers(cluster.address, [cluster.pids["leader"]])
     with Client(cluster.address) as client:
         others = {namespace.name for namespace in client.namespaces.list()}
-        with closing(Deployment(Application("z4", "z4"), servers, Load(1, 1))) as deployment:
-            deployment.start_worker()
-            deployment.drain()
+        with closing(SingleEnqueues(Application("z4", "z4"), servers, Load(1, 1))) as deployment:
+            deployment.warm_up()
             (name,) = {namespace.name for namespace in client.namespaces.list()} - others
             first = next(iter(client.list(name, with_payload=True)))
             copy_id = client.create(name, payload=first.payload, metadata=first.metadata)
@@ -77,7 +106,7 @@ def test_repeated_task_is_reported_with_its_events_and_the_log(cluster: Benchmar
 
 def test_failure_of_a_producer_is_reported_with_its_output() -> None:
     with (
-        closing(Deployment(Application("missing", "missing"), Servers("", []), Load(1, 1))) as deployment,
+        closing(SingleEnqueues(Application("missing", "missing"), Servers("", []), Load(1, 1))) as deployment,
         pytest.raises(ProcessFailed, match="ModuleNotFoundError"),
     ):
-        deployment.start_worker()
+        deployment.warm_up()

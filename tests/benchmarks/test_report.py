@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.support.report import Report, alternate, describe_latencies
+from benchmarks.support.report import Report, describe_latencies, rotate
 
 
 def test_ratio_is_above_one_for_the_better_system_despite_drift(
@@ -23,8 +23,9 @@ def test_ratio_is_above_one_for_the_better_system_despite_drift(
     assert json.loads((tmp_path / "samples.json").read_text())["Load"]["slow"]["Latency, ms"] == [20, 2, 10]
 
 
-def test_every_second_pass_is_reversed() -> None:
-    assert "".join(alternate("abc", 3)) == "abccbaabc"
+def test_each_pass_starts_with_another_system() -> None:
+    assert "".join(rotate("abc", 3)) == "abcbcacab"
+    assert "".join(rotate("abcdef", 2)) == "abcdefdefabc"
 
 
 def test_percentiles_are_in_milliseconds() -> None:

@@ -1,7 +1,8 @@
 """Presents an HTTP/2 request to an ASGI 3 application as a scope with `receive` and `send`.
 
 ASGI leaves cancellation to the server. This server cancels the application if the client disconnects before
-the response is complete, and when the server stops. It supports the `http.response.trailers` extension.
+the response is complete, and when the server stops. It supports the `http.response.trailers` extension,
+and one event of its own, `HEADERS_ONLY`.
 """
 
 from __future__ import annotations
@@ -29,6 +30,11 @@ MAX_UNREAD_BYTES = 512 << 20
 """Process-wide limit on buffered request bodies, in bytes.
 
 When it is exceeded, the request whose body has gone unread the longest is reset.
+"""
+HEADERS_ONLY: Final = "h2rpc.response.headers_only"
+"""The type of an event that is like ``http.response.start``, but also completes the response.
+
+The response is a single HEADERS frame, which the standard events cannot express.
 """
 _COLON: Final = 58
 
@@ -129,9 +135,7 @@ class Request:
             case "http.response.start":
                 self._started = True
                 self._with_trailers = event.get("trailers", False)
-                # HTTP/2 forbids this header (RFC 9113 §8.2.2).
-                headers = (field for field in event.get("headers", ()) if field[0] != b"connection")
-                connection.engine.respond(stream_id, ((b":status", b"%d" % event["status"]), *headers))
+                connection.engine.respond(stream_id, _build_response_headers(event))
             case "http.response.body":
                 data = b"" if self._without_body else event.get("body", b"")
                 ends = not (event.get("more_body", False) or self._with_trailers)
@@ -148,6 +152,9 @@ class Request:
             case "http.response.trailers":
                 connection.engine.send_trailers(stream_id, event["headers"])
                 self._complete = True
+            case other if other == HEADERS_ONLY:
+                self._started = self._complete = True
+                connection.engine.respond(stream_id, _build_response_headers(event), end_stream=True)
             case other:
                 raise RuntimeError(f"unsupported ASGI event type {other!r}")
         if self._complete and self._has_more_body:
@@ -300,6 +307,12 @@ def tls_extension(transport: asyncio.Transport) -> dict[str, Any]:
 
     name = x509.load_der_x509_certificate(certificate).subject.rfc4514_string()
     return {"tls": {"client_cert_name": name, "client_cert_chain": (ssl.DER_cert_to_PEM_cert(certificate),)}}
+
+
+def _build_response_headers(event: Event) -> Headers:
+    # HTTP/2 forbids this header (RFC 9113 §8.2.2).
+    headers = (field for field in event.get("headers", ()) if field[0] != b"connection")
+    return ((b":status", b"%d" % event["status"]), *headers)
 
 
 def _wake(waiter: asyncio.Future[None] | None) -> None:

@@ -17,7 +17,7 @@ import grpc
 import structlog
 from grpc import StatusCode
 
-from h2rpc.asgi import Event, Receive, Scope, Send
+from h2rpc.asgi import HEADERS_ONLY, Event, Receive, Scope, Send
 from h2rpc.grpc_messages import (
     CONTENT_TYPE,
     MAX_QUOTED_CHARACTERS,
@@ -167,7 +167,11 @@ class ServerCall:
         return max(0.0, self._deadline_s - asyncio.get_running_loop().time())
 
     async def read(self) -> Any:
-        """Return the next request message, or `grpc.aio.EOF` after the last one."""
+        """Return the next request message, or `grpc.aio.EOF` after the last one.
+
+        Raises:
+            CallEnded: If the message is truncated, is too large or cannot be decoded.
+        """
         self._messages_since_yield += 1
         if self._messages_since_yield >= _MESSAGES_PER_ITERATION:
             self._messages_since_yield = 0
@@ -189,7 +193,13 @@ class ServerCall:
         if isinstance(data, CompressedMessage):
             data = await data.decompress_in_background()
         self._messages_since_yield += len(data) >> 10
-        return data if self._decode is None else self._decode(data)
+        if self._decode is None:
+            return data
+        try:
+            return self._decode(data)
+        except Exception:
+            # Each codec has its own exceptions. The fault is the client's, so nothing is logged.
+            raise CallEnded(StatusCode.INTERNAL, "cannot decode the request message") from None
 
     async def write(self, message: Any) -> None:
         if not self._started:
@@ -245,14 +255,19 @@ class ServerCall:
                 timer.cancel()
 
     async def end(self, code: StatusCode, details: str, metadata: Metadata = ()) -> None:
-        """Finish the response by sending the call's status in the trailers.
+        """Finish the response by sending the call's status.
 
         Raises:
             OSError: If the client has disconnected.
         """
+        if not self._started:
+            # A client's retry policy no longer applies once the response headers have arrived. The status
+            # therefore goes into the only HEADERS frame, which the specification calls "Trailers-Only".
+            headers = (*_HEADERS, *status_fields(CallEnded(code, details, metadata)))
+            await self._send({"type": HEADERS_ONLY, "status": 200, "headers": headers})
+            return
+
         if not self._body_ended:
-            if not self._started:
-                await self._send(_START)
             await self._send({"type": "http.response.body"})
         if code is StatusCode.OK:
             await self._send(_OK)

@@ -13,6 +13,7 @@ import grpc
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
 
+CALL_KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 SEEN: list[str] = []
 """The events that the long-running test handlers record when they start and stop."""
 
@@ -28,6 +29,11 @@ async def echo(data: bytes, context: Any) -> bytes:
 async def reject(data: bytes, context: Any) -> bytes:
     await context.abort(grpc.StatusCode.NOT_FOUND, data.decode(errors="replace"), (("x-why-bin", b"\0\xff"),))
     raise AssertionError
+
+
+async def unavailable(_request: object, context: Any) -> None:
+    SEEN.append("Unavailable")
+    await context.abort(grpc.StatusCode.UNAVAILABLE, "no leader", (("x-why-bin", b"\0\xff"),))
 
 
 async def fail(_data: bytes, _context: Any) -> bytes:
@@ -88,6 +94,11 @@ HANDLERS = grpc.method_handlers_generic_handler(
         "Flood": grpc.unary_stream_rpc_method_handler(flood),
         "Twice": grpc.unary_stream_rpc_method_handler(twice),
         "Count": grpc.stream_unary_rpc_method_handler(count),
+        "Number": grpc.unary_unary_rpc_method_handler(echo, int),
+        **{
+            f"Unavailable_{kind}": getattr(grpc, f"{kind}_rpc_method_handler")(unavailable)
+            for kind in CALL_KINDS
+        },
     },
 )
 

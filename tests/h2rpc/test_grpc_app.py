@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 
 import grpc
 import pytest
 from grpc import StatusCode
+from structlog.testing import capture_logs
 
 from tests.h2rpc.frames import (
     DATA,
@@ -19,7 +21,7 @@ from tests.h2rpc.frames import (
     message,
     request,
 )
-from tests.h2rpc.serving import SEEN, served_by
+from tests.h2rpc.serving import CALL_KINDS, SEEN, served_by
 from tests.waiting import HANG_TIMEOUT_S
 
 OPTIONS = (("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1))
@@ -69,6 +71,37 @@ async def test_error_status_carries_details_and_trailing_metadata(
     rejected = await read_error(method(channel, "Reject")(details.encode(), timeout=HANG_TIMEOUT_S))
     assert (rejected.code(), rejected.details()) == (StatusCode.NOT_FOUND, details)
     assert dict(rejected.trailing_metadata())["x-why-bin"] == b"\0\xff"
+
+
+@pytest.mark.parametrize("server", ["own", "grpcio"])
+@pytest.mark.parametrize("kind", CALL_KINDS)
+async def test_retry_policy_applies_to_an_error_before_the_first_message(server: str, kind: str) -> None:
+    """A client retries only if the status arrives without earlier headers, as "Trailers-Only"."""
+    policy = {
+        "maxAttempts": 4,
+        "initialBackoff": "0.05s",
+        "maxBackoff": "0.05s",
+        "backoffMultiplier": 1,
+        "retryableStatusCodes": ["UNAVAILABLE"],
+    }
+    config = json.dumps({"methodConfig": [{"name": [{}], "retryPolicy": policy}]})
+    options = (*OPTIONS, ("grpc.service_config", config))
+    SEEN.clear()
+
+    async with served_by(server) as address, grpc.aio.insecure_channel(address, options) as channel:
+        start = getattr(channel, kind)(f"/test.Service/Unavailable_{kind}")
+        request = None if kind.startswith("stream") else bytes(20_000)
+        call = start(request, timeout=HANG_TIMEOUT_S)
+        assert (await call.code(), await call.details()) == (StatusCode.UNAVAILABLE, "no leader")
+        assert (await call.trailing_metadata())["x-why-bin"] == b"\0\xff"
+    assert SEEN.count("Unavailable") == 4
+
+
+async def test_undecodable_request_fails_without_a_log_entry() -> None:
+    async with served_by("own") as address, grpc.aio.insecure_channel(address, OPTIONS) as channel:
+        with capture_logs() as logs:
+            error = await read_error(method(channel, "Number")(b"not a number", timeout=HANG_TIMEOUT_S))
+    assert (error.code(), logs) == (StatusCode.INTERNAL, [])
 
 
 async def test_unknown_failing_and_oversized_calls_get_distinct_status_codes(

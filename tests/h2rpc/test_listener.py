@@ -916,7 +916,6 @@ async def test_early_response_is_sent_well_before_the_stream_reset() -> None:
         conversation(listener.port) as client,
     ):
         client.send(header(1, request(b"/test.Service/Nothing")) + frame(DATA, 0, 1, message(b"more")[:7]))
-        await client.until(HEADERS)
         assert (await client.until(HEADERS))[0] == 1, "the status"
         client.send(frame(PING, 0, 0, b"12345678"))
         await client.until(PING, b"12345678")

@@ -1,4 +1,4 @@
-"""Tests that idle or stalled connections are closed and do not delay other clients."""
+"""Tests the standard gRPC services, and that stalled connections are closed and delay no other client."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from itertools import cycle, islice
 import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_app import GrpcApp
@@ -101,6 +102,29 @@ async def call_health(port: int) -> None:
                 continue
             assert response.status == health_pb2.HealthCheckResponse.SERVING
             return
+
+
+@pytest.mark.parametrize("version", ["v1", "v1alpha"])
+async def test_reflection_describes_every_service_that_it_lists(version: str) -> None:
+    async with serve(ListenerConfig()) as port, grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        call = channel.stream_stream(
+            f"/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo",
+            ServerReflectionRequest.SerializeToString,
+            ServerReflectionResponse.FromString,
+        )(timeout=HANG_TIMEOUT_S)
+        await call.write(ServerReflectionRequest(list_services=""))
+        names = [service.name for service in (await call.read()).list_services_response.service]
+        assert "z4.Collection" in names
+
+        for name in names:
+            await call.write(ServerReflectionRequest(file_containing_symbol=name))
+            assert (await call.read()).file_descriptor_response.file_descriptor_proto, name
+
+
+async def test_listing_of_health_statuses_is_unimplemented() -> None:
+    async with serve(ListenerConfig()) as port, grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        call = channel.unary_unary("/grpc.health.v1.Health/List")(b"", timeout=HANG_TIMEOUT_S)
+        assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
 @pytest.mark.parametrize("prefix", PREFIXES.values(), ids=PREFIXES)

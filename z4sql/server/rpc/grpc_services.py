@@ -6,10 +6,13 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+import grpc
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import FileDescriptor
-from grpc_health.v1 import health, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_health.v1 import health
+from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_reflection.v1alpha import reflection
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 from h2rpc.engine import Headers
 from h2rpc.grpc_app import MAX_MESSAGE_BYTES, GrpcApp
@@ -37,6 +40,12 @@ _STANDARD_SERVICES: Final = "/grpc."
 
 Their requests are limited to `_MAX_UNAUTHENTICATED_MESSAGE_BYTES`, even if the caller is authenticated.
 """
+_REFLECTION_V1: Final = "grpc.reflection.v1.ServerReflection"
+_MALFORMED_HEADERS: Final = (
+    "malformed request headers. HTTP/2 requires a host (`:authority`), which a proxy's health check may "
+    "omit. It forbids uppercase names, leading or trailing whitespace in a value, and connection-specific "
+    "headers such as `connection`"
+)
 
 
 class Services:
@@ -48,11 +57,8 @@ class Services:
 
     def add_to(self, server: GrpcApp) -> None:
         server.add_generic_rpc_handlers((self._methods,))
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        names = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
-        reflection_pb2_grpc.add_ServerReflectionServicer_to_server(
-            reflection.aio.ReflectionServicer(names, _Symbols()), server
-        )
+        self._add_health(server)
+        _add_reflection(server)
 
     def set_serving(self, serving: bool) -> None:
         """Set whether the gRPC health service reports this peer as ready for calls."""
@@ -61,6 +67,30 @@ class Services:
     def set_stopping(self) -> None:
         """Make the gRPC health service report NOT_SERVING permanently."""
         self._health.set_stopping()
+
+    def _add_health(self, server: GrpcApp) -> None:
+        """Register `Check` and `Watch`. The optional method `List` is UNIMPLEMENTED, like any unknown one."""
+        decode = HealthCheckRequest.FromString
+        encode = HealthCheckResponse.SerializeToString
+        handlers = {
+            "Check": grpc.unary_unary_rpc_method_handler(self._health.Check, decode, encode),
+            "Watch": grpc.unary_stream_rpc_method_handler(self._health.Watch, decode, encode),
+        }
+        server.add_registered_method_handlers(health.SERVICE_NAME, handlers)
+
+
+def _add_reflection(server: GrpcApp) -> None:
+    """Register both versions of the reflection service, which have identical messages."""
+    # Tools describe every listed service, and grpcio-reflection has a descriptor only for v1alpha.
+    listed = (*SERVICES, health.SERVICE_NAME, reflection.SERVICE_NAME)
+    servicer = reflection.aio.ReflectionServicer(listed, _Symbols())
+    handler = grpc.stream_stream_rpc_method_handler(
+        servicer.ServerReflectionInfo,
+        ServerReflectionRequest.FromString,
+        ServerReflectionResponse.SerializeToString,
+    )
+    for service in (_REFLECTION_V1, reflection.SERVICE_NAME):
+        server.add_registered_method_handlers(service, {"ServerReflectionInfo": handler})
 
 
 class _Symbols:
@@ -162,13 +192,12 @@ def malformed_response(*, guarded: bool) -> Headers:
     The status is 400 if authentication is disabled. If it is enabled (`guarded`), the status is 401, because
     no token can be read from malformed headers.
     """
-    error = (
-        token_required()
-        if guarded
-        else malformed(
-            "malformed request header: HTTP/2 does not allow leading or trailing whitespace in a value"
-        )
-    )
+    error = malformed(_MALFORMED_HEADERS)
+    if guarded:
+        missing = token_required()
+        message = f"{missing.message}. No token can be read from {_MALFORMED_HEADERS}"
+        error = CallError(missing.code, message, reason=missing.reason, field=missing.field)
+
     return (
         (b":status", b"401" if guarded else b"400"),
         CONTENT_TYPE,

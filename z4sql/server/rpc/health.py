@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import structlog
 from grpc import StatusCode
-from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftcore import FIRST_SHARD, Host, JobGuard, RaftError, ReplicaStatus, ShardId
@@ -86,7 +85,7 @@ _REMEDIES: Final = {
 }
 
 
-class HealthService(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # grpc carries no types
+class HealthService:
     """Implements ``grpc.health.v1`` with a single status for all `services`.
 
     This class replaces grpcio's implementation, which notifies all watching clients in one event loop

@@ -21,6 +21,7 @@ import structlog
 from google.protobuf.message import Message
 from grpc import StatusCode
 
+from h2rpc.grpc_messages import CallEnded
 from raftcore import RaftError, Stalled, StorageError, StoreClosed, require
 from z4sql.access.shares import is_exempt
 from z4sql.access.users import PEER, User
@@ -594,6 +595,9 @@ def as_call_error(problem: Exception, path: str) -> CallError:
     """
     if isinstance(problem, CallError):
         return problem
+    if isinstance(problem, CallEnded):
+        # The handler of a stream has read a message that is truncated, corrupt or too large.
+        return CallError(problem.code, problem.details)
     if isinstance(problem, InvalidTask):
         return invalid(problem.field, problem.problem)
     if isinstance(problem, RequestIdReused):

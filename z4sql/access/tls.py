@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -28,6 +29,7 @@ of its time on small records.
 """
 _SMALL_RECORDS_PER_CHECK: Final = 512
 _WINDOW_S: Final = 0.1
+_WATCH_INTERVAL_S: Final = 1.0
 
 _log = structlog.get_logger()
 
@@ -55,21 +57,6 @@ class TlsFiles:
         found = [path.stat() for path in files if path is not None]
         return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
 
-    def read_expiry_us(self) -> int:
-        """Return the certificate's expiry time in microseconds since the Unix epoch.
-
-        Raises:
-            OSError: If the file cannot be read.
-            ValueError: If the file contains no certificate.
-        """
-        # Imported lazily, because it is slow to import and the SQL process does not need it.
-        from cryptography import x509
-
-        return (
-            int(x509.load_pem_x509_certificate(self.certificate.read_bytes()).not_valid_after_utc.timestamp())
-            * 1_000_000
-        )
-
     def has_separate_client_ca(self) -> bool:
         """Return True if client certificates come from a CA that is independent of the peers' CA.
 
@@ -88,11 +75,20 @@ class TlsFiles:
         client_cas = x509.load_pem_x509_certificates(self.client_ca.read_bytes())
         return all(peer_cas.isdisjoint((ca.subject, ca.issuer)) for ca in client_cas)
 
+    def load_certificate(self, context: ssl.SSLContext) -> None:
+        """Load the certificate and its key into `context`.
+
+        Raises:
+            OSError: If a file is unreadable or invalid, or the key is encrypted or does not match.
+        """
+        # Without a password, OpenSSL would prompt for one on the terminal, and block the event loop.
+        context.load_cert_chain(self.certificate, self.key, password="")
+
     def check(self) -> None:
         """Check that the certificate, key and CA files can be loaded, and log the result."""
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.load_cert_chain(self.certificate, self.key)
+            self.load_certificate(context)
             for ca in filter(None, (self.ca, self.client_ca)):
                 context.load_verify_locations(ca)
             _log.info("certificates_checked", certificate=str(self.certificate))
@@ -108,7 +104,7 @@ CLIENT_AUTH_MODES: Final = {
 """The `ssl` verification mode for each client certificate policy."""
 
 
-def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str] = ()) -> ssl.SSLContext:
+def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str] = ()) -> ServerContext:
     """Create a server TLS context that uses the current certificate files for each new connection.
 
     If changed files cannot be loaded, the previous ones stay in use.
@@ -127,7 +123,7 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.sslobject_class = _Connection
         context.minimum_version = ssl.TLSVersion.TLSv1_2
-        context.load_cert_chain(files.certificate, files.key)
+        files.load_certificate(context)
         if alpn:
             context.set_alpn_protocols(alpn)
         for ca in filter(None, (files.ca, files.client_ca)):
@@ -135,12 +131,12 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
         context.verify_mode = CLIENT_AUTH_MODES[clients]
         return context
 
-    context = _ServerContext(ssl.PROTOCOL_TLS_SERVER)
-    context.choose = _cache_until_changed(files, read)
+    context = ServerContext(ssl.PROTOCOL_TLS_SERVER)
+    context.source = ContextSource(files, read)
     return context
 
 
-def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl.SSLContext]:
+def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> ContextSource:
     """Return a function that provides the TLS context for connecting to another peer.
 
     The context presents this peer's certificate, and is rebuilt when the files change. Errors are handled as
@@ -151,46 +147,84 @@ def client_contexts(files: TlsFiles, *, alpn: Sequence[str]) -> Callable[[], ssl
         context = ssl.create_default_context(cafile=files.ca)
         # Since Python 3.13, this flag rejects the CAs that OpenSSL creates by default, which gRPC accepts.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        context.load_cert_chain(files.certificate, files.key)
+        files.load_certificate(context)
         context.set_alpn_protocols(alpn)
         return context
 
-    return _cache_until_changed(files, read)
+    return ContextSource(files, read)
 
 
-def _cache_until_changed(files: TlsFiles, read: Callable[[], ssl.SSLContext]) -> Callable[[], ssl.SSLContext]:
-    """Return a function that caches the context from `read` and rebuilds it when the files change.
+@dataclass(slots=True, frozen=True)
+class LoadedContext:
+    """A TLS context and the certificates in it, which can differ from the current content of the files."""
 
-    If the changed files cannot be loaded, the function returns the last good context.
+    context: ssl.SSLContext
+    certificate_pem: bytes
+    ca_pem: bytes
+    client_ca_pem: bytes
+
+
+class ContextSource:
+    """A function that returns the context that `build` creates, and rebuilds it when the files change.
+
+    If the changed files cannot be loaded, the last good context stays in use.
+
+    Raises:
+        OSError: If the files cannot be loaded initially.
     """
-    mark, latest, last_error = files.fingerprint(), read(), ""
 
-    def choose() -> ssl.SSLContext:
-        nonlocal mark, latest, last_error
+    def __init__(self, files: TlsFiles, build: Callable[[], ssl.SSLContext]) -> None:
+        self._files = files
+        self._build = build
+        self._fingerprint: object = files.fingerprint()
+        self._loaded = self._load()
+        self.load_error = ""
+        """Why the current files could not be loaded. It is empty if they are in use."""
+
+    def __call__(self) -> ssl.SSLContext:
+        return self.refresh().context
+
+    def refresh(self) -> LoadedContext:
+        """Reload the files if they have changed, and return the context that is now in use."""
         try:
-            now = files.fingerprint()
-            if now != mark:
-                mark = now
-                latest = read()
-                _log.info("certificates_loaded", certificate=str(files.certificate))
-            last_error = ""
-        except (OSError, ssl.SSLError) as problem:
-            # A missing file fails on every connection, so log only when the error changes.
-            if last_error != (last_error := str(problem)):
-                _log.error("certificates_load_failed", reason=last_error)
-        return latest
+            fingerprint = self._files.fingerprint()
+            if fingerprint != self._fingerprint:
+                self._fingerprint = fingerprint
+                self._loaded = self._load()
+                self.load_error = ""
+                _log.info("certificates_loaded", certificate=str(self._files.certificate))
+        except OSError as error:
+            if not isinstance(error, ssl.SSLError):
+                # The cause may pass without a change of the files, as a lack of file descriptors does.
+                self._fingerprint = None
+            if str(error) != self.load_error:
+                _log.error("certificates_load_failed", reason=str(error))
+            self.load_error = str(error)
+        return self._loaded
 
-    return choose
+    async def watch(self) -> None:
+        """Reload changed files periodically, so that an idle port does not skip a renewal."""
+        while True:
+            self.refresh()
+            await asyncio.sleep(_WATCH_INTERVAL_S)
+
+    def _load(self) -> LoadedContext:
+        # If a file changes after it was read here, so does the fingerprint, and everything is loaded again.
+        files = self._files
+        certificate_pem = files.certificate.read_bytes()
+        ca_pem = files.ca.read_bytes()
+        client_ca_pem = files.client_ca.read_bytes() if files.client_ca else b""
+        return LoadedContext(self._build(), certificate_pem, ca_pem, client_ca_pem)
 
 
-class _ServerContext(ssl.SSLContext):
-    """A server TLS context that calls `choose` to get the actual context for each new connection.
+class ServerContext(ssl.SSLContext):
+    """A server TLS context that gets the actual context for each new connection from `source`.
 
     This lets the server replace its context when the certificate files change. If the server kept a single
     context, a client could resume a TLS session even though the client's CA is no longer trusted.
     """
 
-    choose: Callable[[], ssl.SSLContext]
+    source: ContextSource
 
     def wrap_bio(
         self,
@@ -201,7 +235,7 @@ class _ServerContext(ssl.SSLContext):
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLObject:
         records = ssl.MemoryBIO()
-        connection = self.choose().wrap_bio(records, outgoing, server_side, server_hostname, session)
+        connection = self.source().wrap_bio(records, outgoing, server_side, server_hostname, session)
         assert isinstance(connection, _Connection)
         connection.incoming, connection.records = incoming, records
         return connection
@@ -315,7 +349,7 @@ def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None)
     import grpc
 
     # Check that the key matches the certificate. gRPC would accept a mismatch and then fail every call.
-    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(files.certificate, files.key)
+    files.load_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     chain = files.certificate.read_bytes()
     if pinned is None:
         trusted = files.ca.read_bytes()

@@ -237,7 +237,8 @@ class Metrics:
         )
         self._certificate_expiry = Gauge(
             "z4_certificate_expiry_timestamp_seconds",
-            "Unix time at which this peer's certificate expires, or 0 if it has none",
+            "Unix time from which this peer's loaded certificate or one of its CAs makes new connections "
+            "fail, or 0 if it has none",
         )
         Gauge(
             "z4_build_info", "constant 1, labeled with the z4 and Python versions", ["version", "python"]

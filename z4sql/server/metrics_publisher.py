@@ -9,22 +9,16 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 from raftcore import JobGuard, RaftError, StorageError, directory_bytes
 from raftcore.kv.machine import KvMachine
 from z4sql.runtime.memory import RELEASE_INTERVAL_S, measure_memory, release_unused_memory
 from z4sql.server.backup.record import RECORD_KEY, parse_record
 from z4sql.server.cluster.shards import KEYS
-from z4sql.server.security import Security
 from z4sql.server.wiring import ClusterComponents
 
 _POLL_S: Final = 1.0
 _DISK_INTERVAL_S: Final = 10
 _LABELS_INTERVAL_S: Final = 2
-_CERTIFICATE_INTERVAL_S: Final = 60
-
-_log = structlog.get_logger()
 
 
 class MetricsPublisher:
@@ -33,19 +27,14 @@ class MetricsPublisher:
     It also releases unused memory.
     """
 
-    def __init__(self, cluster: ClusterComponents, security: Security, state_dir: Path) -> None:
+    def __init__(self, cluster: ClusterComponents, state_dir: Path) -> None:
         self._cluster = cluster
         self._state = cluster.state
         self._metrics = cluster.metrics
-        self._security = security
         self._state_dir = state_dir
 
     async def run(self) -> None:
-        """Update the metrics once a second until cancelled.
-
-        If this peer's certificate is invalid, the problem is also logged once a minute. Clients that reject
-        the certificate do not report why.
-        """
+        """Update the metrics once a second until cancelled."""
         had_state = False
         guard = JobGuard("metrics")
         for second in count():
@@ -60,10 +49,6 @@ class MetricsPublisher:
                 self._read_backup_time()
                 if second % _LABELS_INTERVAL_S == 0 and (reader := self._state.reader()) is not None:
                     self._metrics.release_deleted_namespaces(reader)
-                if second % _CERTIFICATE_INTERVAL_S == 0 and (
-                    problem := self._security.certificate_problem()
-                ):
-                    _log.error("certificate_rejected", own=True, reason=problem)
                 self._metrics.record_sample_time("peer", started_at_s)
             had_state = has_state
             await asyncio.sleep(_POLL_S)
@@ -74,7 +59,7 @@ class MetricsPublisher:
             self._metrics.record_log_indexes(status)
         self._metrics.record_memory("peer", measure_memory({"raft_log": self._cluster.host.cached_log_bytes}))
         self._metrics.record_snapshot_time(self._state.snapshot_at_s())
-        self._metrics.record_certificate_expiry(self._security.certificate_expiry_us())
+        self._metrics.record_certificate_expiry(self._cluster.certificates.expiry_us)
         self._metrics.record_consumers(
             dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit
         )

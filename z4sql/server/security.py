@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
-from ssl import SSLContext
+from functools import cached_property
 
 import structlog
 
-from h2rpc.certificates import describe_validity_problem
 from h2rpc.listener import ALPN
-from z4sql.access.tls import TlsFiles, client_contexts, server_context
+from z4sql.access.tls import ContextSource, ServerContext, TlsFiles, client_contexts, server_context
 from z4sql.access.users import AccessFileError, UserStore
 from z4sql.server.config import PREFIX, Settings
 from z4sql.server.rpc.auth import Guard
@@ -96,31 +94,16 @@ class Security:
         if (tls := self._service_files()) is not None:
             tls.check()
 
-    def certificate_expiry_us(self) -> int:
-        """Return the expiry time of this peer's certificate in microseconds since the epoch.
+    def list_tls_sources(self) -> list[ContextSource]:
+        """Return the sources of all TLS contexts. The list is empty if TLS is disabled."""
+        if self.peer_client_tls is None:
+            return []
+        servers = filter(None, (self.peer_server_tls, self.service_tls))
+        return [self.peer_client_tls, *(server.source for server in servers)]
 
-        The result is 0 if TLS is disabled or the certificate cannot be read.
-        """
-        tls = self._settings.tls
-        if tls is None:
-            return 0
-        with suppress(OSError, ValueError):
-            return tls.read_expiry_us()
-        return 0
-
-    def certificate_problem(self) -> str:
-        """Return why clients would reject this peer's certificate, or an empty string if no problem is
-        found.
-        """
-        tls = self._settings.tls
-        if tls is None:
-            return ""
-        with suppress(OSError, ValueError):
-            return describe_validity_problem(tls.certificate.read_bytes())
-        return ""
-
-    def service_tls(self) -> SSLContext | None:
-        """Return the TLS context of the service port, or None if TLS is disabled.
+    @cached_property
+    def service_tls(self) -> ServerContext | None:
+        """The TLS context of the service port, or None if TLS is disabled.
 
         Raises:
             OSError: If a certificate cannot be read.

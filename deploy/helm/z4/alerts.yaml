@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ or $labels.pod $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          action: "Replace the certificate files, which peers reload automatically. Connections fail after expiry."
+          action: "Renew the certificate or its CA. Peers reload the files, and z4t status shows whether they are usable."
 
       - alert: Z4FrequentLeaderChanges
         expr: max by (job) (increase(z4_raft_leader_changes_total[15m])) > 4

@@ -77,9 +77,7 @@ def build_reports(host: Any, disks: Disks) -> MemberReports:
 
     The fake `host` also stands in for the peer's leader and for the cluster registry.
     """
-    peer: Any = SimpleNamespace(
-        latest=None, state="", certificate_expiry_us=lambda: 0, describe=tuple, running=False
-    )
+    peer: Any = SimpleNamespace(latest=None, state="", expiry_us=0, problem="", describe=tuple, running=False)
     return MemberReports(
         host,
         host,

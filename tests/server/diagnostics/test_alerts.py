@@ -82,6 +82,9 @@ def test_unreachable_or_at_risk_peers_raise_alerts() -> None:
         "has a clock 2 h behind cluster time: check NTP"
     ]
     assert message(PeerHealth("a", clock_ahead=timedelta(milliseconds=-57))) == []
+    assert message(PeerHealth("a", certificate_expires_at=NOW, certificate_problem="Replace it.")) == [
+        "has an unusable certificate. Replace it"
+    ]
     assert (
         "certificate that expires"
         in message(PeerHealth("a", certificate_expires_at=NOW + timedelta(days=13)))[0]

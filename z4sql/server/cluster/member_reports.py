@@ -70,10 +70,10 @@ _log = structlog.get_logger()
 
 
 class Certificates(Protocol):
-    """This peer's TLS certificates. `z4sql.server.security.Security` implements it."""
+    """This peer's TLS certificates. `z4sql.server.certificate_monitor.CertificateMonitor` implements it."""
 
-    def certificate_expiry_us(self) -> int:
-        """Return when this peer's certificate expires, in microseconds since the epoch, or 0 without TLS."""
+    expiry_us: int
+    problem: str
 
 
 class InjectedFaults(Protocol):
@@ -283,8 +283,9 @@ class MemberReports:
             sql_down=self._sql is not None and not self._sql.running,
             state_damage=self._describe_damage(),
             stall=self._host.stall,
+            certificate_problem=self._certificates.problem,
         )
-        if expires_us := self._certificates.certificate_expiry_us():
+        if expires_us := self._certificates.expiry_us:
             set_timestamp(report.certificate_expires_at, expires_us)
         self._store_report(report)
         status = self._host.status()

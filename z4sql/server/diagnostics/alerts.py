@@ -139,6 +139,8 @@ class PeerHealth:
     """A description of the peer's damaged shards and the first error. It is empty if no shard is damaged."""
     stall: str = ""
     """The reason why the peer makes no progress. It is empty if the peer is not stalled."""
+    certificate_problem: str = ""
+    """Why the peer's certificate files are unusable, with the remedy. It is empty if they are usable."""
 
 
 def _quote_phrase(text: str) -> str:
@@ -412,7 +414,10 @@ def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datet
             text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} cluster time: check NTP"
             alerts.append(Alert("peer", peer.name, text, 0))
         expires_at = peer.certificate_expires_at
-        if expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
+        if peer.certificate_problem:
+            text = f"has an unusable certificate. {peer.certificate_problem.removesuffix('.')}"
+            alerts.append(Alert("peer", peer.name, text, 0))
+        elif expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
             text = f"has a certificate that expires at {format_timestamp(expires_at)}: renew it"
             alerts.append(Alert("peer", peer.name, text, 0))
     return alerts

@@ -250,4 +250,5 @@ def _to_peer_status(name: str, peer: _Peer) -> PeerHealth:
         disk_error,
         report.state_damage,
         report.stall,
+        report.certificate_problem,
     )

@@ -18,6 +18,7 @@ from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX, MAX_REASON_BYTES
 from z4sql.urls import Redactor
 
+CA_FILE_VARIABLE: Final = "Z4_TLS_CA_FILE"
 DEFAULT_ENDPOINT: Final = "127.0.0.1:6355"
 
 Metadata = tuple[tuple[str, str], ...]
@@ -173,7 +174,7 @@ class Access:
             token = os.environ.get("Z4_TOKEN", "")
             if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
                 token = TokenFile(token_file, lazy=True)
-        if tls is None and (ca_file := os.environ.get("Z4_TLS_CA_FILE")):
+        if tls is None and (ca_file := os.environ.get(CA_FILE_VARIABLE)):
             tls = Tls(ca_file)
         return cls(token, tls or None)
 

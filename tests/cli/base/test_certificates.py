@@ -82,3 +82,9 @@ def test_loop_exception_handler_suppresses_only_unretrieved_tls_errors() -> None
     loop.close()
     assert logged == [reset]
     assert [event["exc_info"] for event in events] == [fault]
+
+
+@pytest.mark.parametrize("flag", ["--cert", "--key"])
+def test_z4t_rejects_a_client_certificate_without_tls(ended: TlsFiles, flag: str) -> None:
+    rejected = run_cli("z4t", flag, ended.certificate, "-t", "127.0.0.1:1", "info")
+    assert rejected.returncode == 2 and "--ca" in rejected.stderr

@@ -7,7 +7,7 @@ import signal
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -37,7 +37,7 @@ from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports
-from z4sql.client import Client, UnknownToken
+from z4sql.client import Client, UnknownToken, Z4Error
 from z4sql.contrib.celery import envelopes
 from z4sql.contrib.celery.cluster import Cluster
 from z4sql.testing import TestCluster
@@ -216,7 +216,9 @@ def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) ->
             assert ping(app)
 
 
-def test_application_works_with_tls_and_a_token_for_its_name(tmp_path: Path) -> None:
+def test_application_works_with_tls_and_a_token_for_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     token, access = new_token(), tmp_path / "access.toml"
     create_certificates(tmp_path / "tls", ["peer1"], ["127.0.0.1"])
     access.write_text(
@@ -242,6 +244,15 @@ def test_application_works_with_tls_and_a_token_for_its_name(tmp_path: Path) -> 
             assert token not in repr(reports) + (tmp_path / "log").read_text()
         with create_app(f"z4://:wrong@{address}"), pytest.raises(UnknownToken):
             add.delay(1, 2)
+
+        # A client certificate keeps the CA from the environment, unless the URL asks for the system's CAs.
+        monkeypatch.setenv("Z4_TLS_CA_FILE", str(tmp_path / "tls/ca.crt"))
+        identity = f"certificate_file={tmp_path / 'tls/peer1.crt'}&key_file={tmp_path / 'tls/peer1.key'}"
+        url = f"z4://:{token}@{peer.service_address}/shop?{identity}"
+        with closing(Cluster(url)) as connected:
+            assert connected.read_key("missing") is None
+        with closing(Cluster(f"{url}&tls=true&timeout=1")) as connected, pytest.raises(Z4Error):
+            connected.read_key("missing")
 
 
 @pytest.mark.parametrize(("zero_is_highest", "expected"), [(False, [8, 5, 1]), (True, [1, 5, 8])])

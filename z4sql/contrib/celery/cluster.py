@@ -12,7 +12,7 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from celery import current_task
 from google.protobuf.message import Message
 
-from z4sql.client.access import Access, Tls, TokenFile, change_reason, resolve_endpoints
+from z4sql.client.access import CA_FILE_VARIABLE, Access, Tls, TokenFile, change_reason, resolve_endpoints
 from z4sql.client.connections.batcher import BatchSender
 from z4sql.client.connections.connection import R
 from z4sql.client.connections.http_connection import BlockingConnection, run_blocking
@@ -49,6 +49,17 @@ _KEYS_PER_PAGE: Final = 1_000
 
 def new_request_id() -> str:
     return os.urandom(12).hex()
+
+
+def _choose_tls(options: dict[str, str]) -> Tls | None:
+    """Return the TLS configuration for the parameters of a URL, or None if they do not mention TLS."""
+    if options.keys().isdisjoint(("tls", *_TLS_FILES)):
+        return None
+
+    ca_file = options.get("ca_file")
+    if ca_file is None and "tls" not in options:
+        ca_file = os.environ.get(CA_FILE_VARIABLE) or None
+    return Tls(ca_file, options.get("certificate_file"), options.get("key_file"))
 
 
 class Cluster:
@@ -88,7 +99,7 @@ class Cluster:
         token = unquote(parts.password or "") or token
         access = Access.resolve(
             TokenFile(options["token_file"]) if "token_file" in options else token or None,
-            Tls(*map(options.get, _TLS_FILES)) if options.keys() & {"tls", *_TLS_FILES} else None,
+            _choose_tls(options),
         )
         name = unquote(parts.path.strip("/"))
         self.prefix = f"{name}." if name else ""

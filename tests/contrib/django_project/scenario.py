@@ -26,7 +26,7 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async  #
 from django.contrib.contenttypes.models import ContentType  # noqa: E402
 from django.core.management import call_command  # noqa: E402
 from django.db import transaction  # noqa: E402
-from django.test import TestCase  # noqa: E402
+from django.test import TestCase, override_settings  # noqa: E402
 from django.utils import timezone  # noqa: E402
 from django.utils.html import escape  # noqa: E402
 
@@ -83,6 +83,21 @@ def check_results():
     assert not any(map(exists, ["", "nonsense", "x:default", f"{'0' * 32}:default", f"{'0' * 32}:*"]))
     run_after = timezone.now() + timedelta(seconds=1)
     assert finish(jobs.add.using(run_after=run_after).enqueue(0)).started_at >= run_after
+
+
+def check_naive_times():
+    """Without USE_TZ, naive times are in TIME_ZONE, whichever zone the request has activated."""
+    with override_settings(USE_TZ=False, TIME_ZONE="America/Chicago"), timezone.override("Asia/Tokyo"):
+        run_after = timezone.now() + timedelta(hours=8)
+        result = jobs.add.using(run_after=run_after).enqueue(0)
+
+        client = task_backends["default"].client
+        stored = client.get("django.default", unique_key=result.id)
+        assert stored.deliver_at == run_after.astimezone()
+
+        loaded = jobs.add.get_result(result.id)
+        assert loaded.enqueued_at.astimezone() == stored.created_at
+        client.delete("django.default", stored.id)
 
 
 def check_failures():
@@ -268,6 +283,7 @@ with subprocess.Popen(
     try:
         check_priorities(*waiting)
         check_results()
+        check_naive_times()
         check_failures()
         check_transactions()
         check_several_databases()

@@ -174,12 +174,15 @@ class Z4Backend(BaseTaskBackend):
             payload = to_json({"args": _normalize(args, "args"), "kwargs": _normalize(kwargs, "kwargs")})
         except ValueError as error:
             raise TypeError(f"invalid arguments for {task.module_path}: {error}") from None
+
         run_after = task.run_after
+        if run_after and timezone.is_naive(run_after):
+            # Like `timezone.now`, naive times are in TIME_ZONE, whichever zone the request has activated.
+            run_after = timezone.make_aware(run_after, timezone.get_default_timezone())
+
         new_task = NewTask(
             self.prefix + task.queue_name,
-            deliver_at=timezone.make_aware(run_after)
-            if run_after and timezone.is_naive(run_after)
-            else run_after,
+            deliver_at=run_after,
             metadata={"task": task.module_path, "priority": str(int(task.priority))},
             payload=payload,
             priority=convert_priority(task.priority),
@@ -452,7 +455,9 @@ def _list_errors(stored: StoredTask) -> list[TaskError]:
 
 def _localize(at: datetime | None) -> datetime | None:
     """Return `at` as a naive datetime if ``USE_TZ`` is off, to match Django's ``timezone.now``."""
-    return timezone.make_naive(at) if at is not None and not settings.USE_TZ else at
+    if at is None or settings.USE_TZ:
+        return at
+    return timezone.make_naive(at, timezone.get_default_timezone())
 
 
 def _update(result: TaskResult, **values: object) -> None:

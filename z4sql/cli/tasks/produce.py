@@ -10,8 +10,9 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal, InvalidOperation
 from difflib import get_close_matches
-from typing import IO, TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import IO, TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from z4sql.cli.base.connection import create_async_client, order_endpoints
 from z4sql.cli.base.errors import FAILED, INTERRUPTED, OK, USAGE, CommandError
@@ -56,6 +57,13 @@ _OUTPUT_ONLY_FIELDS: Final = frozenset(
 
 `_check_history` and `_read_due_time` handle those that decide whether or when the task runs.
 """
+
+
+class _InexactNumber:
+    """A JSON number that a float would change. It is harmless in a field that is not imported."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
 
 
 def add(commands: Commands) -> None:
@@ -114,7 +122,7 @@ def read_line(
     from z4sql.client import NewTask
 
     try:
-        fields = json.loads(text)
+        fields = json.loads(text, parse_float=_parse_float)
     except ValueError as problem:
         raise ValueError(f"invalid JSON: {problem}") from None
     if not isinstance(fields, dict):
@@ -141,6 +149,22 @@ def read_line(
             for row in TASK_OPTIONS
             if fields.get(row.name) is not None
         },
+    )
+
+
+def _parse_float(text: str) -> float | _InexactNumber:
+    number = float(text)
+    # `repr` is the form in which the number would be stored. Decimal rejects enormous exponents.
+    with suppress(InvalidOperation):
+        if Decimal(repr(number)) == Decimal(text):
+            return number
+    return _InexactNumber(text)
+
+
+def _reject_number(number: _InexactNumber) -> NoReturn:
+    raise ValueError(
+        f"payload: the number {number.text} would change to {float(number.text)!r}. Pass the payload as a "
+        "string, which is stored unchanged."
     )
 
 
@@ -256,7 +280,7 @@ def _parse_payload(fields: dict[str, object]) -> bytes:
     text = (
         payload
         if isinstance(payload, str)
-        else json.dumps(payload, separators=(",", ":"), ensure_ascii=False)
+        else json.dumps(payload, separators=(",", ":"), ensure_ascii=False, default=_reject_number)
     )
     try:
         return text.encode()

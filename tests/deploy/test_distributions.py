@@ -13,9 +13,12 @@ import subprocess
 import sys
 import tomllib
 import zipfile
+from itertools import chain
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.version import Version
 
 from tests.documents.quickstart import Quickstart
 from z4sql.testing import TestCluster
@@ -28,6 +31,7 @@ CLIENT = ROOT / "clients" / "python"
 CLIENT_PROJECT = tomllib.loads((CLIENT / "pyproject.toml").read_text())
 APPLICATION = Path(__file__).with_name("client_application.py")
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("GRPC_", "PYTHON"))}
+FIRST_SAFE_VERSIONS = {"cryptography": "48.0.1", "protobuf": "5.29.6", "PyMySQL": "1.1.1", "urllib3": "2.7"}
 
 REPORT_IMPORTS = """
 import importlib, json, os, pkgutil, sys
@@ -118,6 +122,19 @@ def test_client_imports_only_its_own_files_grpcio_and_protobuf() -> None:
 def test_entry_points_of_the_server_configure_grpc(package: str) -> None:
     _, variables = json.loads(run(sys.executable, "-c", REPORT_IMPORTS, package, cwd=ROOT))
     assert variables.items() >= {"GRPC_ENABLE_FORK_SUPPORT": "0", "GRPC_VERBOSITY": "ERROR"}.items()
+
+
+@pytest.mark.parametrize("project", [ROOT, CLIENT], ids=["server", "client"])
+def test_requirements_exclude_releases_with_known_vulnerabilities(project: Path) -> None:
+    metadata = tomllib.loads((project / "pyproject.toml").read_text())["project"]
+    lines = chain(metadata["dependencies"], *metadata["optional-dependencies"].values())
+    requirements = [Requirement(line) for line in lines]
+
+    checked = [requirement for requirement in requirements if requirement.name in FIRST_SAFE_VERSIONS]
+    assert checked
+    for requirement in checked:
+        (minimum,) = (bound.version for bound in requirement.specifier if bound.operator == ">=")
+        assert Version(minimum) >= Version(FIRST_SAFE_VERSIONS[requirement.name]), requirement
 
 
 @pytest.fixture(scope="module")

@@ -25,6 +25,8 @@ from raftcore.storage.log_store import RocksLogStore
 from tests.cli.runner import run_cli
 from tests.metrics import read_metrics
 from tests.system.support.backups import restored
+from tests.system.support.clocked_server import ERRORS, ERRORS_FILE
+from tests.system.support.peers import FaultyCluster
 from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
@@ -190,6 +192,40 @@ def test_paused_restore_pauses_all_namespaces_and_releases_leases(
             pauses = {(namespace.paused, namespace.paused_until) for namespace in client.namespaces.list()}
             assert pauses == {(True, None)}
             assert {task.state for task in client.list("held")} == {"scheduled"}
+
+
+def test_retention_expiry_and_schedules_continue_after_a_paused_restore(tmp_path: Path) -> None:
+    """The guide to backups states these effects. The source's clock makes the backup three days old."""
+    file = tmp_path / "backup"
+    errors = tmp_path / "clock"
+    errors.write_bytes(ERRORS.pack(-3 * DAY // timedelta(seconds=1) * 10**9, 0, 0, 0))
+    taken_at = datetime.now(UTC) - 3 * DAY
+
+    with FaultyCluster(tmp_path / "old", 1) as old:
+        (source,) = old.members
+        source.environment |= {ERRORS_FILE: str(errors), "PYTHONPATH": str(Path(__file__).parents[2])}
+        source.program = [sys.executable, "-m", "tests.system.support.clocked_server"]
+        old.form()
+        with Client(source.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            client.namespaces.set("long", retention=30 * DAY)
+            for namespace in ("default", "long"):
+                client.cancel(namespace, client.create(namespace))
+            expiring = client.create("long", expire_at=taken_at + DAY)
+            client.schedules.set("daily", every=DAY, catch_up="all", overlap="all")
+            assert run_cli("z4t", "-t", source.service_address, "backup", file).returncode == 0
+            assert [task.state for task in client.list("default")] == ["canceled"]
+            assert len(list(client.list("daily"))) <= 1
+
+    with LocalCluster(tmp_path / "new", free_ports(1), sql=False) as copy:
+        copy.peers[0].bootstrap = False
+        restored(file, copy.peers[0], "--paused").check_returncode()
+        copy.form()
+        with Client(copy.peers[0].service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            wait_for(lambda: not list(client.list("default")), "the deletion of the finished task")
+            wait_for(lambda: client.get("long", expiring).state == "expired", "the expiry")
+            wait_for(lambda: len(list(client.list("daily"))) >= 2, "the missed occurrences")
+            assert {task.state for task in client.list("long")} == {"canceled", "expired"}
+            assert all(namespace.paused for namespace in client.namespaces.list())
 
 
 def test_restore_rejects_an_invalid_backup_before_writing_anything(

@@ -75,11 +75,13 @@ def test_bad_renewal_of_a_follower_is_reported_until_it_is_corrected(
         wait_for(lambda: 0 < read_expiry_s() <= time.time(), "the metric to report the failure")
         assert "clientAuth" in read_members()[follower.name]["certificate_problem"]
 
-        logged = follower.log_text().count("do not permit clientAuth")
+        logged = follower.log.read_text().count("do not permit clientAuth")
         assert logged
         follower.kill()
         follower.start()
-        wait_for(lambda: follower.log_text().count("do not permit clientAuth") > logged, "the log at startup")
+        wait_for(
+            lambda: follower.log.read_text().count("do not permit clientAuth") > logged, "the log at startup"
+        )
         wait_for_status(1, "do not permit clientAuth")
 
         new = issue("peer", root)

@@ -260,3 +260,33 @@ def test_removed_payload_is_erased_from_all_files_of_an_idle_cluster(tmp_path: P
         for peer in cluster.members:
             wait_for(lambda peer=peer: payload_bytes(peer, "mail") == 300 or None, "the SQL copy")
             assert files_with(retained[100:132], peer.directory)
+
+
+@pytest.mark.scenario
+def test_rewrite_frees_the_space_of_deleted_tasks(tmp_path: Path) -> None:
+    """The guide to sizing recommends a rewrite to get the space back after a purge."""
+    random = Random(1)
+    payloads = [random.randbytes(100_000) for _ in range(200)]
+    payload_total_bytes = sum(map(len, payloads))
+
+    with FaultyCluster(tmp_path, 1) as cluster:
+        cluster.form()
+        (peer,) = cluster.members
+        with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+            task_ids = [client.create("mail", payload=payload) for payload in payloads]
+            for task_id in task_ids[1:]:
+                client.delete("mail", task_id)
+
+        def measure_data_bytes() -> int:
+            # The ballast is excluded, because its size is fixed.
+            files = (path for path in peer.directory.rglob("*") if path.suffix in (".sst", ".blob", ".log"))
+            return sum(path.stat().st_size for path in files)
+
+        peer.stop()
+        assert measure_data_bytes() > payload_total_bytes
+
+        peer.environment["Z4_REWRITE_INTERVAL"] = "1s"
+        cluster.revive()
+        wait_for(lambda: peer.log_text().count("files_rewritten") >= 2, "a complete rewrite")
+        peer.stop()
+        assert measure_data_bytes() < payload_total_bytes / 10

@@ -22,6 +22,7 @@ from celery.result import AsyncResult, GroupResult
 
 from tests.contrib.celery import application as tasks
 from tests.contrib.celery.application import add, echo, fail, read_lines, total
+from tests.documents.pages import DOCS, Page
 from tests.servers import run_redis
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
@@ -341,18 +342,45 @@ def test_scenario_has_the_same_outcome_on_each_broker(app: Celery, tmp_path: Pat
 
 
 @pytest.mark.scenario
-def test_migrate_moves_delayed_tasks_from_redis_with_their_etas(cluster: TestCluster, tmp_path: Path) -> None:
-    """A worker on Redis holds the delayed tasks, and returns them to their queues when it stops."""
+def test_guide_migrates_all_queues_from_redis_and_detects_a_forgotten_one(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
+    """The application declares no queues. Its worker holds the delayed tasks until it stops."""
+    blocks = Page(DOCS / "how-to/run-celery-on-z4.md").find_examples("bash")
+    (migrate,) = (block.code for block in blocks if " migrate " in block.code)
+    (check,) = (block.code for block in blocks if "redis-cli" in block.code)
     shop, eta = tasks.Shop(cluster), datetime.now(UTC).replace(microsecond=0) + timedelta(days=90)
-    with run_redis() as url, tasks.create_app(url) as old:
+    queues = ("celery", "mail", "billing")
+
+    with run_redis() as url, Celery(broker=url, backend=url, set_as_current=False) as old:
+        (tmp_path / "tasks.py").write_text("from celery import Celery\napp = Celery()")
+
+        def run(script: str) -> str:
+            script = script.replace("redis://localhost", url).replace("z4:///shop", shop.url)
+            environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+            done = subprocess.run(
+                ["sh", "-c", script],
+                cwd=tmp_path,
+                env=environment,
+                capture_output=True,
+                text=True,
+                timeout=HANG_TIMEOUT_S,
+            )
+            assert not done.stderr
+            return done.stdout
+
         with tasks.run_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle") as worker:
-            for queue in ("celery", "other"):
+            assert old.send_task(add.name, (1, 2)).get(HANG_TIMEOUT_S) == 3
+            for queue in queues:
                 old.send_task(add.name, (1, 2), eta=eta, queue=queue, ignore_result=True)
-            wait_for(lambda: (tmp_path / "log").read_text().count("] received") == 2, "the prefetch")
+            wait_for(lambda: "unacked" in run(check).split(), "the prefetch")
             worker.terminate()
             worker.wait(HANG_TIMEOUT_S)
-        command = [sys.executable, "-m", "celery", "-A", tasks.__name__, "migrate", url, shop.url]
-        # Without -t, the command waits for further tasks forever.
-        subprocess.run([*command, "-a", "-t", "5"], check=True, timeout=HANG_TIMEOUT_S)
-    for queue in ("celery", "other"):
+
+        run(migrate.replace(",billing", ""))
+        assert run(check).split() == ["billing"]
+        run(migrate)
+        assert run(check) == ""
+
+    for queue in queues:
         assert [task.deliver_at for task in shop.client.list(f"{shop.name}.{queue}")] == [eta]

@@ -84,7 +84,7 @@ class CertificateMonitor:
 
     def _check(self, loaded: Sequence[LoadedContext]) -> None:
         # Imported lazily, because it is slow to import and a peer without TLS does not need it.
-        from z4sql.access.certificate_checks import describe_rejection, find_expiry
+        from z4sql.server.certificate_checks import describe_rejection, find_expiry
 
         server = self._security.peer_server_tls
         client = self._security.peer_client_tls

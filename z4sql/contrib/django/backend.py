@@ -457,7 +457,7 @@ def _localize(at: datetime | None) -> datetime | None:
     """Return `at` as a naive datetime if ``USE_TZ`` is off, to match Django's ``timezone.now``."""
     if at is None or settings.USE_TZ:
         return at
-    return timezone.make_naive(at, timezone.get_default_timezone())
+    return at.astimezone(timezone.get_default_timezone()).replace(tzinfo=None)
 
 
 def _update(result: TaskResult, **values: object) -> None:

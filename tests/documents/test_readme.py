@@ -22,7 +22,7 @@ import pytest
 from tests.documents.pages import DOCS, README, ROOT
 from tests.documents.quickstart import INSTALLED, mask_output
 from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
 from z4sql.cli.dev.demo_flights import count_flights
 from z4sql.server.config import without_settings
@@ -95,6 +95,7 @@ class Terminal:
 def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
     """Start the demo, run the README's programs, and wait until the typed task is dead."""
     terminal = Terminal(tmp_path_factory.mktemp("readme"))
+    terminal.environment["Z4_SQL_STATEMENT_TIMEOUT"] = f"{UNREACHED_TIMEOUT_S}s"
     with ExitStack() as stack:
         # The demo chooses free ports if one of its default ports is in use.
         with suppress(OSError):
@@ -149,7 +150,10 @@ def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None
 def test_jdbc_url_opens_the_view(terminal: Terminal) -> None:
     (url,) = (terminal.replace_ports(span) for span in README.spans if span.startswith("jdbc:"))
     assert url in terminal.demo_output
-    assert "name='Marie'" in terminal.run(f"java -cp {JDBC_JAR} {PROGRAMS}/Browse.java '{url}'")
+
+    arguments = terminal.run(f"java -cp {JDBC_JAR} {PROGRAMS}/Browse.java '{url}'")
+    assert "name='Marie'" in arguments
+    assert arguments.count("year='2013'") == count_flights(whole_year=False)
 
 
 def test_demo_shows_the_same_steps_on_two_screens(terminal: Terminal) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
 import shutil
 import signal
@@ -33,6 +34,7 @@ _CALLERS = 4
 _SCREEN_COLUMNS = 100
 _ERROR_LINES = 2
 _INCIDENT_TIMEOUT_S = 120
+_STATEMENT_TIMEOUT_VARIABLE = "Z4_SQL_STATEMENT_TIMEOUT"
 
 _FIND_EMAILS = """SELECT id, deliver_at, state FROM tasks
 WHERE namespace = 'welcome_emails' AND deliver_at BETWEEN '2022-04-16' AND '2022-04-17'
@@ -113,6 +115,11 @@ def _demonstrate(directory: Path, *, once: bool, whole_year: bool) -> None:
         print(f"ports in use: {', '.join(map(str, busy))}; using free ports instead")
         ports = free_ports(_PEERS)
     with LocalCluster(directory, ports) as cluster:
+        # Local peers ignore the settings in the environment, but error 3024 advises raising this one.
+        if timeout := os.environ.get(_STATEMENT_TIMEOUT_VARIABLE):
+            for peer in cluster.peers:
+                peer.environment[_STATEMENT_TIMEOUT_VARIABLE] = timeout
+
         print(f"starting {_PEERS} peers; logs in {directory}/peer*/log")
         cluster.form()
         endpoints = [peer.service_address for peer in cluster.peers]

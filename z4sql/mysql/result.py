@@ -6,12 +6,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
+import numpy as np
 import pyarrow as pa
 
 from z4sql.mysql.values.types import Kind, ResultColumn, arrow_type
 from z4sql.mysql.values.warnings import Warnings
 
 _SMALL_BYTES: Final = 64 << 10
+_VIEW_TYPES: Final = frozenset({pa.string_view(), pa.binary_view()})
+_VIEW: Final = np.dtype([("length", np.int32), ("location", "V12")])
+_OFFSET_BYTES: Final = 4
+"""The overhead of each value in a column of plain strings, so that both forms have the same size."""
 
 
 def size_bytes(batch: pa.RecordBatch) -> int:
@@ -20,7 +25,21 @@ def size_bytes(batch: pa.RecordBatch) -> int:
     The slower per-column calculation is used only if the batch's buffers are large.
     """
     most = int(batch.get_total_buffer_size())
-    return most if most <= _SMALL_BYTES else int(batch.nbytes)
+    return most if most <= _SMALL_BYTES else sum(map(_measure_column_bytes, batch.columns))
+
+
+def _measure_column_bytes(column: pa.Array) -> int:
+    """Return the size of a column's values, however many other values its buffers hold."""
+    if column.type not in _VIEW_TYPES or not len(column):
+        return int(column.nbytes)
+
+    # For views, `nbytes` includes each buffer that the column refers to, in full and once per reference. A
+    # slice refers to all buffers of its origin. Add up the lengths instead, with which the views start.
+    views = np.frombuffer(column.buffers()[1], _VIEW, len(column), _VIEW.itemsize * column.offset)
+    lengths = views["length"]
+    if column.null_count:
+        lengths = lengths[column.is_valid().to_numpy(zero_copy_only=False)]
+    return int(lengths.sum()) + _OFFSET_BYTES * len(column)
 
 
 def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:

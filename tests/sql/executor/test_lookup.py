@@ -11,16 +11,18 @@ import json
 import random
 import threading
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import closing
-from dataclasses import replace
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, replace
 from datetime import timedelta, timezone
 from pathlib import Path
 from typing import Any
 
 import duckdb
+import pymysql
 import pytest
 
+from h2rpc.sockets import listening_sockets, socket_name
 from raftcore import StoreSnapshot
 from tests.celery_payloads import celery_payload
 from tests.mysql.front_driver import rows_of
@@ -38,11 +40,13 @@ from z4sql.mysql.statements.frontend import Front
 from z4sql.mysql.values.types import Collation
 from z4sql.mysql.wire.connections import ConnectionRegistry
 from z4sql.mysql.wire.resultset import encode_binary_rows, encode_text_rows
+from z4sql.mysql.wire.server import WireServer
 from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.executor import lookup_values
 from z4sql.sql.executor.executor import QueryService
 from z4sql.sql.executor.explanations import LiveRows
 from z4sql.sql.executor.query_run import QueryRun
+from z4sql.sql.json_queries import JsonQueries
 from z4sql.sql.planner.requests import INDEXED_COLUMNS, AccessPath
 from z4sql.sql.scan.sources import lookup_scan
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
@@ -177,6 +181,109 @@ async def test_lookup_equals_the_engine_for_any_user_value_and_change(
             expected = await respond(world.plain, sql, context, None)
             assert await respond(world.service, sql, context, seen) == expected, (sql, context)
     assert seen["direct"] >= 60 and seen["cached"] >= 15 and seen["warned"], seen
+
+
+@dataclass
+class Endpoints:
+    """The MySQL port of a query service, and the socket to which a peer forwards requests to ``/v1/sql``."""
+
+    port: int
+    json_path: Path
+
+    async def query_mysql(self, sql: str) -> Sequence[tuple[object, ...]]:
+        def fetch() -> Sequence[tuple[object, ...]]:
+            with pymysql.connect(host="127.0.0.1", port=self.port, user="root", database="z4") as connection:
+                cursor = connection.cursor()
+                cursor.execute(sql)
+                return cursor.fetchall()
+
+        return await asyncio.to_thread(fetch)
+
+    async def query_json(self, sql: str, max_rows: int) -> tuple[list[object], bool]:
+        """Return the rows, and whether they are truncated."""
+        body = json.dumps({"query": sql, "max_rows": max_rows}).encode()
+        with socket_name(self.json_path) as name:
+            reader, writer = await asyncio.open_unix_connection(name)
+        with closing(writer):
+            writer.write(json.dumps(["root", "", len(body)]).encode() + b"\n" + body)
+            await reader.readline()
+            response = json.loads(await reader.read())
+        assert "rows" in response, response
+        return response["rows"], response["truncated"]
+
+
+@asynccontextmanager
+async def serve(service: QueryService, now_us: int, json_path: Path) -> AsyncIterator[Endpoints]:
+    connections = ConnectionRegistry()
+    front = Front(service, Z4Catalog(), connections, lambda: now_us)
+    wire = WireServer(front, None, connections=connections)
+    json_queries = JsonQueries(front, connections, StatementContext(now_us).position)
+    await json_queries.start(json_path)
+    try:
+        yield Endpoints(await wire.start(listening_sockets("127.0.0.1", 0)), json_path)
+    finally:
+        await json_queries.stop()
+        await wire.stop(HANG_TIMEOUT_S)
+
+
+CUSTOMER = "metadata->>'$.customer' = '{}'"
+OF_CUSTOMER = f"FROM tasks WHERE namespace IN ('a', 'b') AND deliver_at >= '2000-01-01' AND {CUSTOMER}"
+LARGE_FORMS = (
+    f"SELECT * {OF_CUSTOMER} ORDER BY deliver_at DESC, id DESC",
+    f"SELECT * FROM all_tasks WHERE {CUSTOMER} ORDER BY task_name, id DESC LIMIT 3, 1000",
+    f"SELECT payload, metadata, arguments, last_error {OF_CUSTOMER} AND task_name = 'even' ORDER BY id",
+)
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.long_after(1)
+@pytest.mark.system
+async def test_lookup_equals_the_engine_around_its_limits_over_both_protocols(
+    world: World, tmp_path: Path, seed: int
+) -> None:
+    choose = random.Random(seed)
+    max_tasks, max_bytes = lookup_scan.MAX_LOOKUP_TASKS, lookup_scan.MAX_LOOKUP_BYTES
+    some_tasks = choose.randrange(60, max_tasks)
+    # Each customer has a number of tasks, a total size of their payloads, and whether a lookup applies.
+    customers = {
+        "most_tasks": (max_tasks, max_bytes // 4, True),
+        "too_many_tasks": (max_tasks + 1, max_bytes // 4, False),
+        "most_bytes": (some_tasks, max_bytes * 9 // 10, True),
+        "too_many_bytes": (some_tasks, max_bytes * 11 // 10, False),
+        "random": (choose.randrange(8, 2 * max_tasks), choose.randrange(2 * max_bytes), None),
+    }
+
+    tasks = [NewTask("ab"[n % 2], {"customer": f"c{n}"}, b"", FIRST_US) for n in range(1_500)]
+    for customer, (count, total_bytes, _) in customers.items():
+        for number in range(count):
+            metadata = {"customer": customer, "task": ("even", "odd")[number % 2]}
+            payload = json.dumps([number, "x" * (total_bytes // count)]).encode()
+            tasks.append(NewTask(choose.choice("ab"), metadata, payload, FIRST_US + choose.randrange(10**9)))
+    choose.shuffle(tasks)
+    for first in range(0, len(tasks), 500):
+        world.log.create(world.machine, tasks[first : first + 500])
+    catch_up(world.machine, world.log)
+
+    async with (
+        serve(world.service, world.log.now_us, tmp_path / "direct") as direct,
+        serve(world.plain, world.log.now_us, tmp_path / "engine") as engine,
+    ):
+        for customer, (count, _, is_direct) in customers.items():
+            statements = [form.format(customer) for form in LARGE_FORMS]
+            steps = await world.service.explain(
+                parse(statements[0]), statements[0], StatementContext(0), True
+            )
+            assert is_direct in (None, "direct lookup" in dict(steps)["used"]), customer
+
+            for sql, row_count in zip(statements, (count, count - 3, (count + 1) // 2), strict=True):
+                rows = await direct.query_mysql(sql)
+                assert len(rows) == row_count, sql
+                assert rows == await engine.query_mysql(sql), sql
+
+                max_rows = choose.choice((51, row_count, 1_000))
+                json_rows, is_truncated = await direct.query_json(sql, max_rows)
+                assert (len(json_rows), is_truncated) == (min(row_count, max_rows), row_count > max_rows), sql
+                assert (json_rows, is_truncated) == await engine.query_json(sql, max_rows), sql
 
 
 @pytest.mark.parametrize(

@@ -285,6 +285,52 @@ def test_charts_adapt_their_bars_to_a_few_minutes_of_data(browser: Browser) -> N
             expect(page.locator("main"), address).to_contain_text("tasks per 10 min")
 
 
+def list_all_pages(page: Page) -> list[list[str]]:
+    """Follow the link to the next page as long as there is one, and return the IDs on each page."""
+    pages = []
+    while True:
+        links = rows(page).locator("a").evaluate_all("links => links.map(({ hash }) => hash)")
+        pages.append([link.rpartition("/")[2] for link in links])
+
+        next_page = page.get_by_role("link", name="Next page")
+        if not next_page.count():
+            return pages
+        next_page.click()
+        expect(rows(page).locator("a").first).not_to_have_attribute("href", links[0])
+
+
+def test_empty_list_leads_to_old_tasks_and_a_search_has_full_pages(browser: Browser) -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster, open_console(browser, cluster) as page:
+        first_due = cluster.clock.now() - timedelta(days=30)
+        tasks = [
+            NewTask(
+                "ab"[number // 8 % 2],
+                first_due + number * MINUTE,
+                metadata={"customer": "bo" if number % 8 else "ana"},
+                payload=b"x" * 1_000,
+            )
+            for number in range(2_000)
+        ]
+        ids = cluster.client.create_many(tasks)
+
+        open_view(page, "#/tasks")
+        expect(page.locator(".empty")).to_contain_text("No matching tasks")
+        page.get_by_role("link", name="Search all time").click()
+        expect(page.get_by_role("button", name=re.compile("^All"))).to_contain_text("2,000")
+        expect(page.get_by_label("Due from")).to_have_value("")
+
+        # The range remains open if the user submits the form, or selects a state.
+        page.get_by_label("Namespace").fill("a")
+        press(page, "Search")
+        page.get_by_role("button", name=re.compile("^scheduled.*1,000")).click()
+        expect(rows(page).locator("a").first).to_have_attribute("href", f"#/tasks/a/{ids[0]}")
+
+        # A direct lookup finds and sorts these 250 tasks.
+        open_view(page, "#/tasks?q=" + quote('customer:"ana"'))
+        newest_first = ids[::8][::-1]
+        assert list_all_pages(page) == [newest_first[at : at + 50] for at in range(0, 250, 50)]
+
+
 BROKEN_WORDS_JS = """() => {
   const walker = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT);
   const broken = [], range = new Range();

@@ -12,7 +12,7 @@ export const SUMMARY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS },
   SUMMARY_REFRESH_S = 15;
 
 // Return the URL parameters as an object. Invalid time bounds are removed from `query`.
-/** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string, recent?: string, errors?: string}} */
+/** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string, recent?: string, anytime?: string, errors?: string}} */
 export function readFilters(query) {
   for (const name of ["from", "to"]) if (parseTimeInput(query.get(name)) === null) query.delete(name);
   return { ...Object.fromEntries(query), q: query.getAll("q").filter((text) => text.trim()) };

@@ -233,15 +233,15 @@ export class Search {
 }
 
 // Plan a search as one query per batch of namespaces, largest first. On a large cluster, a search by state alone reads
-// only the tasks closest to now, unless `all` is set. A search for text covers all time by default. Without a time
-// range, the parameter `recent` selects the tasks that the SQL view `recent_failures` covers. With the parameter
-// `errors`, plain text also matches a part of the last error.
+// only the tasks closest to now, unless `all` is set. A search for text, or with the parameter `anytime`, covers all
+// time by default. Without a time range, the parameter `recent` selects the tasks that the SQL view `recent_failures`
+// covers. With the parameter `errors`, plain text also matches a part of the last error.
 export async function planSearch(query, { all: isExhaustive = false } = {}) {
   const now = Date.now(),
     texts = query.getAll("q").filter((text) => text.trim()),
     filter = query.get("state") === "overdue" && !query.get("ns") ? NOT_PAUSED : "";
   const isRecent = query.has("recent") && !query.get("from") && !query.get("to"),
-    isOpen = texts.length > 0 || query.has("recent");
+    isOpen = texts.length > 0 || query.has("recent") || query.has("anytime");
   const from = parseTimeInput(query.get("from"), now) ?? (isOpen ? EARLIEST : now - 4 * 36e5);
   const to = parseTimeInput(query.get("to"), now) ?? (isOpen ? LATEST : now + 36e5);
   const requested = query.get("ns") ? decodeList(query.get("ns")) : ["*"],

@@ -496,7 +496,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
             "Export",
           ),
       ),
-      filterForm({ ...(!filters.q.length && { from: "-4h", to: "+1h" }), ...baseFilters }, toTasks),
+      filterForm({ ...(!filters.q.length && !filters.anytime && { from: "-4h", to: "+1h" }), ...baseFilters }, toTasks),
       h(
         "section",
         { class: "panel" },
@@ -580,7 +580,7 @@ export async function taskListView({ query }, { hasRole, runAction, force, reloa
       isExhaustive &&
         !more &&
         !list.stopped &&
-        (filters.q.length > 0 || filters.from) &&
+        (filters.q.length > 0 || filters.from || filters.anytime) &&
         archivedTasksPanel(parts, filters.state, results),
     ],
   };
@@ -614,13 +614,12 @@ function noResults(filters, names, from, to, baseFilters, similar) {
     part = typed && !others.length && /^[^":*][^:*]{2,}$/.test(typed) && `*${typed}*`;
   const suggestions = [
     part && [`Search for values that contain ${typed}`, { ...baseFilters, q: part }],
+    range && ["Search all time", { ...baseFilters, from: undefined, to: undefined, recent: undefined, anytime: "1" }],
     range &&
-      (typed
-        ? ["Search all time", { ...baseFilters, from: undefined, to: undefined }]
-        : [
-            "Widen the time range by a week in each direction",
-            { ...baseFilters, ...toUrlRange(from - 7 * 864e5, to + 7 * 864e5) },
-          ]),
+      !typed && [
+        "Widen the time range by a week in each direction",
+        { ...baseFilters, ...toUrlRange(from - 7 * 864e5, to + 7 * 864e5) },
+      ],
     (typed || filters.state) && [
       range ? "Show all tasks in this time range" : "Show recent tasks",
       { ns: filters.ns, from: filters.from, to: filters.to },

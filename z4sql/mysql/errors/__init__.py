@@ -137,7 +137,11 @@ class Interrupted(SqlError):
 
 class TimedOut(SqlError):
     code = ErrorCode.QUERY_TIMEOUT
-    text = "Query execution was interrupted, maximum statement execution time exceeded"
+    text = "Query execution was interrupted, maximum statement execution time exceeded{}"
+
+    def __init__(self, *, advice: str = "") -> None:
+        """Create the error. ``advice`` is a sentence about this query, which precedes the general remedy."""
+        super().__init__(f". {advice}" if advice else "")
 
 
 class ReplicaUnavailable(SqlError):

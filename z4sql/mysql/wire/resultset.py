@@ -227,7 +227,7 @@ class RowBuilder:
 
     def __init__(self, rows: int) -> None:
         self._rows = rows
-        self._arrays: list[pa.Array] = []
+        self._arrays: list[pa.Array | pa.Scalar] = []
         self._lengths: Lengths = np.zeros(rows, np.int64)
 
     def add_cells(self, cells: pa.Array, null: bytes) -> bool:
@@ -236,14 +236,23 @@ class RowBuilder:
         Returns:
             False if a value is too long for vectorized encoding, in which case nothing is appended.
         """
+        # Most columns of a wide table are entirely NULL. The join in `frames` repeats a scalar for each row.
+        if cells.null_count == self._rows:
+            self._arrays.append(pa.scalar(null, pa.binary()))
+            self._lengths += len(null)
+            return True
+
         lengths = pc.binary_length(cells)
         if (pc.max(lengths).as_py() or 0) > _MAX_CELL_BYTES:
             return False
-        value_lengths = pc.fill_null(lengths, 0).to_numpy(zero_copy_only=False)
-        indexes = value_lengths
+
         if cells.null_count:
+            value_lengths = pc.fill_null(lengths, 0).to_numpy(zero_copy_only=False)
             indexes = pc.fill_null(lengths, _NULL_INDEX).to_numpy(zero_copy_only=False)
             cells = pc.fill_null(cells, b"")
+        else:
+            indexes = value_lengths = lengths.to_numpy(zero_copy_only=False)
+
         prefixes, prefix_lengths = _prefixes(null)
         self._arrays += (prefixes.take(pa.array(indexes)), cells)
         self._lengths += prefix_lengths[indexes]

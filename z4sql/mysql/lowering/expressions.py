@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -249,6 +249,10 @@ class Lowering:
     def is_expensive(self, column: BoundColumn) -> bool:
         """Return whether ``column`` should be computed only for the rows that remain after LIMIT."""
         return False
+
+    def share_calls(self, columns: Sequence[BoundColumn]) -> dict[Node, Node]:
+        """Return replacements for the calls in the expressions of ``columns`` that can share their work."""
+        return {}
 
     def is_string_array(self, column: BoundColumn) -> bool:
         """Return whether ``column`` is a flat JSON array of strings, in which numbers are strings too."""

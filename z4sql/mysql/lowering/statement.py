@@ -415,6 +415,7 @@ class _Select:
         names = unique_names(self._block.headers)
         if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
+        self._share_calls()
         deferred_keys, late = self._defer_columns(names)
         cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
         cells += [
@@ -436,6 +437,26 @@ class _Select:
         if self._running:
             node = with_running_totals(node, names, self._running)
         return LoweredQuery(late.apply(node), query, deferred_keys=deferred_keys, row=self._row())
+
+    def _share_calls(self) -> None:
+        """Let the computed columns of the statement's result share their work.
+
+        Other uses of these columns are unchanged, because a condition, a sort key or the reader of a derived
+        table may need only one of them.
+        """
+        if self._query is not self._lowering.outermost or self._aggregated or self._distinct:
+            return
+
+        columns = {at: column for at, item in enumerate(self._block.items) if (column := get_column(item))}
+        replacements = self._lowering.share_calls(list(columns.values()))
+        if not replacements:
+            return
+
+        for at in columns:
+            cell = self._cells[at]
+            if cell.node.weight.calls_python:
+                node = cell.node.rewritten(lambda part: replacements.get(part, part))
+                self._cells[at] = cell.like(node)
 
     def _defer_columns(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
         """Remove expensive columns from the select list. Return the positions of keys, and the others."""

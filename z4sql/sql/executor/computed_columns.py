@@ -11,18 +11,14 @@ from functools import lru_cache
 from typing import Final
 
 from z4sql.arguments import format_argument_values, format_arguments, format_keywords
-from z4sql.mysql.errors import UdfError
 from z4sql.mysql.lowering.deferred import fetch_deferred
-from z4sql.mysql.lowering.functions.json_documents import canonical, read_json
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, sql
 from z4sql.mysql.lowering.typed import Typed, as_text, constant_text
+from z4sql.sql.executor.payload_columns import PAYLOAD_COLUMNS, compute_payload_columns, payload_json
 from z4sql.sql.planner.value_matches import normalize_value
 from z4sql.tasks.commands.schedules import decode_timing, format_next_times
 
-EXPENSIVE_COLUMNS: Final = frozenset(
-    {"arguments", "argument_values", "input", "keywords", "payload_json", "result_json", "value_json"}
-    | {"next_times"}
-)
+EXPENSIVE_COLUMNS: Final = frozenset({*PAYLOAD_COLUMNS, "input", "result_json", "value_json", "next_times"})
 """The columns that parse the payload or another stored document, or evaluate a schedule."""
 _NEXT_TIME_COUNT: Final = 5
 
@@ -47,20 +43,43 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
             return fetch_deferred(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
         case "keywords":
             # The engine converts the case, so that the result always agrees with LOWER().
-            return sql("lower(my_keywords({}, {}::varchar))::json", read("payload"), read("metadata"))
+            return sql("lower({})::json", _call_payload_function(name, read))
         case "arguments":
-            return call("my_arguments", read("payload"))
+            return _call_payload_function(name, read)
         case "input":
             return sql(
                 "coalesce(nullif({}, ''), {}::varchar)", compute_column("arguments", read), read("metadata")
             )
         case "result_json":
-            return sql("{}::json", call("my_payload_json", read("result")))
+            # Most tasks have no result, and need no call of Python.
+            return sql("case when {0} is not null then my_payload_json({0})::json end", read("result"))
         case "value_json":
             return sql("{}::json", call("my_payload_json", sql("encode({}::varchar)", read("value"))))
         case "argument_values" | "payload_json":
-            return sql("{}::json", call(f"my_{name}", read("payload")))
+            return sql("{}::json", _call_payload_function(name, read))
     raise NotImplementedError(f"the computed column {name} has no expression")
+
+
+def _call_payload_function(name: str, read: Callable[[str], Node]) -> Node:
+    """Return the call that parses the payload for the column ``name`` alone."""
+    if name == "keywords":
+        return call("my_keywords", read("payload"), sql("{}::varchar", read("metadata")))
+    return call(f"my_{name}", read("payload"))
+
+
+def share_payload_calls(names: Sequence[str], read: Callable[[str], Node]) -> dict[Node, Node]:
+    """Map the call in each of the payload columns ``names`` to its part of one call that computes them all.
+
+    The engine evaluates that call once for each row, however often a select list repeats it.
+    """
+    metadata = read("metadata") if "keywords" in names else Constant(None)
+    listed_names = Constant(" ".join(names))
+    shared = sql("my_payload_columns({}, {}, {}::varchar)", listed_names, read("payload"), metadata)
+
+    return {
+        _call_payload_function(name, read): call("list_extract", shared, position)
+        for position, name in enumerate(names, 1)
+    }
 
 
 def list_values(read: Callable[[str], Node]) -> Node:
@@ -95,20 +114,13 @@ def _compute_next_times(timing: str) -> str:
     return json.dumps(format_next_times(decode_timing(timing), _NEXT_TIME_COUNT))
 
 
-def payload_json(payload: bytes) -> str | None:
-    """Return stored bytes as a canonical document, or None if MySQL would not accept it as JSON."""
-    try:
-        return canonical(read_json(payload.decode()))
-    except (ValueError, UdfError):
-        return None
-
-
 PYTHON_FUNCTIONS: Final[dict[str, Callable[..., object]]] = {
     "my_argument_values": format_argument_values,
     "my_arguments": format_arguments,
     "my_keywords": format_keywords,
     "my_next_times": _list_next_times,
     "my_normalized_value": normalize_value,
+    "my_payload_columns": compute_payload_columns,
     "my_payload_json": payload_json,
 }
 """The functions that the expressions of the computed columns call, by their names in the engine."""

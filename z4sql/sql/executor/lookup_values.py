@@ -19,7 +19,7 @@ from z4sql.mysql.binder.bind import TableReference, list_item
 from z4sql.mysql.binder.origins import table_column
 from z4sql.mysql.parser.nodes import strip_parentheses
 from z4sql.sql.catalog.views import VALUE
-from z4sql.sql.executor.computed_columns import payload_json
+from z4sql.sql.executor.payload_columns import payload_json
 from z4sql.sql.planner.optimizer import METADATA, parse_equality, parse_member
 from z4sql.sql.planner.requests import INDEXED_COLUMNS
 from z4sql.sql.planner.value_matches import ValueMatch, normalize_value, parse_match

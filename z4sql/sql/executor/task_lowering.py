@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -15,7 +16,14 @@ from z4sql.mysql.lowering.expressions import Lowering
 from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, join_operands, sql
 from z4sql.sql.catalog.views import SEARCH, VALUE, View
 from z4sql.sql.catalog.z4_tables import SCHEDULES
-from z4sql.sql.executor.computed_columns import EXPENSIVE_COLUMNS, compare_value, compute_column, list_values
+from z4sql.sql.executor.computed_columns import (
+    EXPENSIVE_COLUMNS,
+    compare_value,
+    compute_column,
+    list_values,
+    share_payload_calls,
+)
+from z4sql.sql.executor.payload_columns import PAYLOAD_COLUMNS
 from z4sql.sql.planner.value_matches import ValueMatch, find_matches, parse_match
 
 _MAX_SORTED_MATCHES: Final = 50_000
@@ -72,6 +80,18 @@ class TaskLowering(Lowering):
 
     def is_expensive(self, column: BoundColumn) -> bool:
         return column.table.definition is not None and column.name in EXPENSIVE_COLUMNS
+
+    def share_calls(self, columns: Sequence[BoundColumn]) -> dict[Node, Node]:
+        names_by_table: dict[TableReference, list[str]] = {}
+        for column in dict.fromkeys(columns):
+            if column.name in PAYLOAD_COLUMNS and column in column.table.computed:
+                names_by_table.setdefault(column.table, []).append(column.name)
+
+        replacements: dict[Node, Node] = {}
+        for table, names in names_by_table.items():
+            if len(names) > 1:
+                replacements |= share_payload_calls(names, partial(self.read_stored, table))
+        return replacements
 
     def is_string_array(self, column: BoundColumn) -> bool:
         return column.name in ("argument_values", "keywords") and column in column.table.computed

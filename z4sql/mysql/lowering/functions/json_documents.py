@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from decimal import Decimal
 from itertools import accumulate, chain
+from json.encoder import encode_basestring
 from typing import Final, NamedTuple, Never, TypeVar
 
 from sqlglot import exp
@@ -100,8 +101,12 @@ _MAX_UINT: Final = 2**64 - 1
 _INT_DIGITS: Final = 20
 
 
-def read_json(text: str) -> JsonValue:
+def read_json(text: str, *, may_round: bool = True) -> JsonValue:
     """Parse a JSON string under MySQL's rules.
+
+    Args:
+        text: The string.
+        may_round: Whether an integer of more than 64 bits becomes a double, as in MySQL, or is invalid.
 
     Raises:
         json.JSONDecodeError: If the string is not valid JSON.
@@ -111,12 +116,11 @@ def read_json(text: str) -> JsonValue:
         marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
         if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > MAX_DEPTH:
             raise udf_error(ErrorCode.JSON_DOCUMENT_TOO_DEEP)
-    value: JsonValue = json.loads(
-        text, parse_int=_whole, parse_float=_finite, parse_constant=_reject_constant
-    )
+    decoder = _ROUNDING_DECODER if may_round else _EXACT_DECODER
+    value: JsonValue = decoder.decode(text)
     if "\\u" in text:
         try:
-            _text(value).encode()
+            json.dumps(value, ensure_ascii=False).encode()
         except UnicodeEncodeError as error:
             raise json.JSONDecodeError("Unpaired surrogate", text, text.index("\\u")) from error
     return value
@@ -127,6 +131,11 @@ def _whole(digits: str) -> int | float:
     return number if _MIN_INT <= number <= _MAX_UINT else float(number)
 
 
+def _parse_exact_integer(digits: str) -> int:
+    number = _whole(digits)
+    return number if isinstance(number, int) else _reject_constant(digits)
+
+
 def _finite(digits: str) -> float:
     number = float(digits)
     return number if math.isfinite(number) else _reject_constant(digits)
@@ -135,6 +144,15 @@ def _finite(digits: str) -> float:
 def _reject_constant(text: str) -> Never:
     """Reject a number that Python's parser accepts but JSON does not, such as NaN or Infinity."""
     raise json.JSONDecodeError("Invalid number", text, 0)
+
+
+# Creating a decoder takes as long as parsing a short document.
+_ROUNDING_DECODER: Final = json.JSONDecoder(
+    parse_int=_whole, parse_float=_finite, parse_constant=_reject_constant
+)
+_EXACT_DECODER: Final = json.JSONDecoder(
+    parse_int=_parse_exact_integer, parse_float=_finite, parse_constant=_reject_constant
+)
 
 
 def parse_argument(text: str, number: int, function: str) -> JsonValue:
@@ -201,6 +219,9 @@ def json_unquote(text: str) -> str:
 # Conversion between Python values and the canonical strings that represent them in DuckDB.
 
 _MAX_READ_INT: Final = 2**32 - 1
+_SHORT_CHARACTERS: Final = 128
+"""The length up to which a member's string is serialized before any memory is reserved for it."""
+_LITERALS: Final = {None: "null", True: "true", False: "false"}
 
 
 def load_canonical(document: str) -> JsonValue:
@@ -222,7 +243,11 @@ def _double(number: float) -> str:
 
 def sort_member_names(names: Iterable[str]) -> list[str]:
     """Sort the member names of a JSON object as MySQL does: by length in bytes, then bytewise."""
-    return sorted(names, key=lambda name: (len(name.encode()), name.encode()))
+    # UTF-8 preserves the order of code points, and the second sort is stable.
+    ordered = sorted(names)
+    if "".join(ordered).isascii():
+        return sorted(ordered, key=len)
+    return sorted(ordered, key=lambda name: len(name.encode()))
 
 
 def canonical(value: JsonValue) -> str:
@@ -239,18 +264,27 @@ def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
     match value:
         case dict() if value:
             inner = line + indent
-            cells = (
-                f"{_text(name)}: {_serialize(value[name], between, indent, inner)}"
-                for name in sort_member_names(value)
-            )
+            cells = []
+            for name in sort_member_names(value):
+                member = value[name]
+                # Most members are short strings, for which the recursive call would take most of the time.
+                if type(member) is str and len(member) <= _SHORT_CHARACTERS:
+                    text = encode_basestring(member)
+                else:
+                    text = _serialize(member, between, indent, inner)
+                cells.append(f"{encode_basestring(name)}: {text}")
             return f"{{{inner}{_join(between + inner, cells)}{line}}}"
         case list() if value:
             inner = line + indent
-            cells = (_serialize(cell, between, indent, inner) for cell in value)
+            cells = [_serialize(cell, between, indent, inner) for cell in value]
             return f"[{inner}{_join(between + inner, cells)}{line}]"
         case str():
             reserve(len(value))
-            return _text(value)
+            return encode_basestring(value)
+        case bool() | None:
+            return _LITERALS[value]
+        case int():
+            return str(value)
         case float():
             return _double(value)
         case Decimal():
@@ -259,18 +293,13 @@ def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
             return json.dumps(value)
 
 
-def _join(separator: str, cells: Iterable[str]) -> str:
+def _join(separator: str, parts: Sequence[str]) -> str:
     """Join serialized JSON values with ``separator``, after checking the query's memory limit.
 
     The check is needed because a document can contain the same long value many times.
     """
-    parts = list(cells)
     reserve(3 * (sum(map(len, parts)) + len(separator) * len(parts)))
     return separator.join(parts)
-
-
-def _text(value: JsonValue) -> str:
-    return json.dumps(value, ensure_ascii=False)
 
 
 @in_python("my_json_pretty")
@@ -642,7 +671,7 @@ def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
 
 
 def _member_leg(name: str) -> str:
-    return f".{name}" if is_identifier(name) else f".{_text(name)}"
+    return f".{name}" if is_identifier(name) else f".{encode_basestring(name)}"
 
 
 # Functions that access documents by path. Paths are passed as JSON arrays of strings.

@@ -46,6 +46,7 @@ _TYPES: Final = {
     bool: "BOOLEAN",
     bytes: "BLOB",
     datetime: "TIMESTAMP",
+    list[str | None]: "VARCHAR[]",
     list[list[str | None]]: "VARCHAR[][]",
 }
 

@@ -158,6 +158,27 @@ def test_task_is_not_snoozed_or_released_forever(tmp_path: Path, kind: SettleKin
     play(tmp_path, scenario)
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+def test_release_counts_toward_max_snoozes_only_after_the_start(tmp_path: Path, has_started: bool) -> None:
+    async def scenario(world: World) -> None:
+        await world.configure("n", SettingsChange(max_attempts=1, max_snoozes=2))
+        await world.create([NewTask("n")])
+        stream = Stream(world, report_start=True)
+
+        for _ in range(3):
+            await asyncio.sleep(1)
+            delivery = stream.deliveries.pop()
+            if has_started:
+                stream.consumer.begin([delivery.token])
+            await stream.settle(delivery, SettleKind.RELEASE)
+
+        await asyncio.sleep(1)
+        task = read(world, delivery)
+        assert (task.state, task.attempts) == (State.DEAD if has_started else State.LEASED, 1)
+
+    play(tmp_path, scenario)
+
+
 def test_traceback_belongs_to_the_last_error(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.create([NewTask("n")])

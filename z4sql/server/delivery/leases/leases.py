@@ -82,7 +82,6 @@ class LeaseHolder(Protocol):
     """
 
     closed: bool
-    draining: bool
 
     @property
     def namespaces(self) -> Container[str]:
@@ -535,10 +534,10 @@ class LeaseTable:
         kind, error = item.kind, item.error
         tail = item.report.traceback.encode()
         end = pb.AttemptEnd(traceback=tail) if tail else item.end
-        # A stopping worker returns its prefetched tasks only once, so this needs no limit.
-        is_returned = lease.is_known_unstarted and lease.consumer is not None and lease.consumer.draining
+        # A worker may return a prefetched task any number of times, which is no fault of the task.
+        is_released_after_start = kind is SettleKind.RELEASE and not lease.is_known_unstarted
         is_snoozed = kind is SettleKind.SNOOZE and item.step is None  # Sleeps have their own limit.
-        if is_snoozed or (kind is SettleKind.RELEASE and not is_returned):
+        if is_snoozed or is_released_after_start:
             snoozes, losses = self._read_interruptions(lease)
             end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
             if snoozes >= settings.max_snoozes:

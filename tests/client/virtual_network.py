@@ -1,0 +1,76 @@
+"""Connects a real consumer to the dispatcher of a `World`, under a virtual clock."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import grpc
+import pytest
+
+from tests.server.delivery.world import World
+from z4sql.proto import z4_pb2 as pb
+from z4sql.server.services.consume import ConsumeStream
+
+
+def use_virtual_lease_clock(patch: pytest.MonkeyPatch) -> None:
+    """Make consumers measure their leases with the clock of the event loop."""
+    for module in ("lease_loss", "consumer.leases", "consumer.stream", "workers.prefetch"):
+        patch.setattr(f"z4sql.client.{module}.lease_clock_s", lambda: asyncio.get_running_loop().time())
+
+
+class Call:
+    """One Consume call, as the client sees it."""
+
+    def __init__(self, world: World) -> None:
+        self._requests, self._responses = asyncio.Queue[bytes](), asyncio.Queue[bytes | None]()
+        context: Any = SimpleNamespace(read=self._requests.get, write=self._responses.put)
+        self.handler = asyncio.create_task(
+            ConsumeStream(world.dispatcher, "", context, lambda *_: None).run()
+        )
+        self.handler.add_done_callback(lambda task: task.cancelled() or task.exception())
+        self.write = self._requests.put
+        self.has_response = asyncio.Event()
+
+    async def read(self) -> pb.ConsumeResponse:
+        if (data := await self._responses.get()) is None:
+            raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata())
+        self.has_response.set()
+        return pb.ConsumeResponse.FromString(data)
+
+    def cancel(self) -> None:
+        """Break the call, which both ends notice immediately."""
+        self.handler.cancel()
+        self._responses.put_nowait(None)
+
+    def done(self) -> bool:
+        return False
+
+
+class Network:
+    """A substitute for a consumer's connection to the cluster, which the test can cut."""
+
+    cluster_id, verified_leader = "cluster", None
+    discovery = SimpleNamespace(search_failure="")
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.is_up = True
+        self.opened = asyncio.Queue[Call]()
+
+    async def leader(self, _timeout_s: float) -> str | None:
+        return "leader" if self.is_up else None
+
+    async def refresh_leader(self) -> None:
+        return None
+
+    async def stream(self, *_: object) -> Call:
+        self.opened.put_nowait(call := Call(self._world))
+        return call
+
+    async def ping(self, _call: Call) -> bool:
+        return self.is_up
+
+    def on_stream_failed(self, *_: object, **__: object) -> bool:
+        return True

@@ -144,7 +144,8 @@ def _run_worker(address: str, meter: Meter) -> None:
         client.create_many([NewTask("worker", **CONTENT)] * (meter.total_steps + 100))
     worker = Worker(address)
 
-    @worker.handler("worker", concurrency=10)
+    # Automatic prefetching would make the counts depend on the speed of the machine.
+    @worker.handler("worker", concurrency=10, extra_prefetch=0)
     async def handle(_task: object) -> None:
         if meter.finish_step(700):
             worker.stop()
@@ -155,7 +156,7 @@ def _run_worker(address: str, meter: Meter) -> None:
 def _create_and_run(address: str, meter: Meter) -> None:
     worker, started = Worker(address), threading.Semaphore(0)
 
-    @worker.handler("waiting", concurrency=10)
+    @worker.handler("waiting", concurrency=10, extra_prefetch=0)
     async def handle(_task: object) -> None:
         started.release()
 

@@ -116,7 +116,8 @@ def run(options: argparse.Namespace) -> None:
     endpoint = Endpoint(options)
     access = read_access(options)
     worker = Worker(order_endpoints(options), token=access.token, tls=access.tls)
-    worker.handler(namespace, concurrency=options.concurrency)(post)
+    # This command has no option to disable prefetching.
+    worker.handler(namespace, concurrency=options.concurrency, extra_prefetch=0)(post)
     _report(f"posting the tasks of {namespace!r} to {strip_to_origin(options.to)}")
     worker.run()
 

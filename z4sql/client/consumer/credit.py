@@ -31,6 +31,11 @@ class Credit:
         self._unused = 0
         """The number of tasks that were requested from the leader but not yet delivered."""
 
+    @property
+    def has_excess(self) -> bool:
+        """True if the leader may still deliver tasks that exceed the size, which was reduced."""
+        return self._unused > 0 and self.freed < 0
+
     def reset(self, open_leases: int) -> None:
         """Reset the counters for a new stream, on which the consumer has not yet requested any tasks."""
         self.freed, self._unused = self._size - open_leases, 0

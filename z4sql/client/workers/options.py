@@ -83,7 +83,8 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
 
     add("--grace", "grace", "time that running tasks get to finish after SIGTERM or Ctrl-C")
     add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
-    add("--prefetch", "prefetch", "number of tasks to lease in addition to the running ones", "0")
+    automatic = "automatic, while tasks are short and many"
+    add("--prefetch", "prefetch", "number of tasks to lease in addition to the running ones", automatic)
     add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
     add("--name", "name", "name of this worker in SQL and the console", "HOST:PID")
     add("--release", "release", "version of the application, shown after the name", "$Z4_APP_RELEASE")

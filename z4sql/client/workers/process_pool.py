@@ -54,7 +54,6 @@ class ProcessPool:
         self._health = health
         self._idle: list[Process] = []
         self._ready_count = 0
-        """The number of processes that are idle or are running a task."""
         self._empty_since_s = math.inf
         self._starts: set[asyncio.Task[None]] = set()
         self._stops: set[asyncio.Task[None]] = set()
@@ -67,6 +66,11 @@ class ProcessPool:
         """
         self._idle.append(await self._start())
         self._ready_count = 1
+
+    @property
+    def ready_count(self) -> int:
+        """The number of processes that are idle or are running a task."""
+        return self._ready_count
 
     def has_idle(self) -> bool:
         """Return True if `take` can be called. Idle processes that have died are replaced."""

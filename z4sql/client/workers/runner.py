@@ -24,6 +24,7 @@ from z4sql.client.consumer.outbox import Outcome
 from z4sql.client.consumer.progress import ProgressReporter
 from z4sql.client.errors import Z4Error
 from z4sql.client.runtime.worker_log import log
+from z4sql.client.workers.automatic_prefetch import AutomaticPrefetch
 from z4sql.client.workers.django_connections import enlarge_pools
 from z4sql.client.workers.executor import Executor, WrappedHandler
 from z4sql.client.workers.failures import describe_errors, is_failure
@@ -50,7 +51,8 @@ class Registration:
     namespaces: tuple[str, ...]
     function: WrappedHandler
     concurrency: int
-    prefetch: int
+    prefetch: int | None
+    """The number of tasks to lease in addition to the running ones, or None to choose it automatically."""
     lease: timedelta | None
     process: bool
     limit: int | None
@@ -97,6 +99,11 @@ class HandlerRunner:
             else None
         )
 
+        self._automatic: AutomaticPrefetch | None = None
+        # A handler with a limit stops receiving at that limit, so it could not replace a returned task.
+        if registration.prefetch is None and registration.limit is None:
+            self._automatic = AutomaticPrefetch(consumer, self._prefetched, self._count_slots)
+
     @property
     def abandoned_count(self) -> int:
         """The number of runs that continue although their attempts have ended."""
@@ -135,6 +142,9 @@ class HandlerRunner:
             else:
                 self._prefetched.add(delivery)
 
+    def _count_slots(self) -> int:
+        return self._registration.concurrency if self._processes is None else self._processes.ready_count
+
     def _has_free_slot(self) -> bool:
         lost_count = max(len(self._abandoned) - self._health.max_abandoned, 0)
         is_free = len(self._in_slots) + lost_count < self._registration.concurrency
@@ -147,6 +157,9 @@ class HandlerRunner:
 
     def _start(self, delivery: AsyncDelivery) -> None:
         process = self._in_slots[delivery] = None if self._processes is None else self._processes.take()
+        if self._automatic is not None:
+            self._automatic.record_start()
+
         running = asyncio.create_task(self._run(delivery, process))
         self._running.add(running)
         running.add_done_callback(partial(self._on_done, delivery))
@@ -157,11 +170,18 @@ class HandlerRunner:
             self._free_slot(delivery)
 
     def _free_slot(self, delivery: AsyncDelivery) -> None:
+        if self._automatic is not None and delivery in self._in_slots:
+            self._automatic.record_finish()
+
         if (process := self._in_slots.pop(delivery, None)) is not None and self._processes is not None:
             self._processes.release(process)
         self._fill_slots()
 
     def _fill_slots(self) -> None:
+        if self._automatic is not None:
+            # An overdue task must not start, even if a stall of this process has delayed the periodic check.
+            self._automatic.release_if_overdue()
+
         while (
             self._prefetched and self._has_free_slot() and (prefetched := self._prefetched.take()) is not None
         ):
@@ -174,6 +194,8 @@ class HandlerRunner:
         """
         await self._consumer.drain()
         self._stopping.set()
+        if self._automatic is not None:
+            self._automatic.stop()
         if self._processes is not None:
             self._processes.is_draining = True
         self._prefetched.release_all()

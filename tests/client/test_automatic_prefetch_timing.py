@@ -1,0 +1,396 @@
+"""Tests when a worker prefetches automatically, and how long its tasks wait, under a virtual clock.
+
+The worker's runner, its consumer and the dispatcher are the real code. The network and the log are simulated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextvars import copy_context
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.client.virtual_network import Network, use_virtual_lease_clock
+from tests.server.delivery.world import World, run
+from tests.waiting import until
+from z4sql.client import Task, Worker
+from z4sql.client.consumer.consumer import AsyncConsumer
+from z4sql.client.consumer.credit import Credit
+from z4sql.client.workers.health import HealthMonitor, LoopProbe
+from z4sql.client.workers.runner import HandlerRunner
+from z4sql.proto import z4_pb2 as pb
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.tables.namespaces import SettingsChange
+from z4sql.tasks.transitions.changes import ChangeKind
+
+pytestmark = pytest.mark.system
+
+CONCURRENCY = 10
+COMMIT_S = 0.01
+SHORT_S = 0.005
+SHORT_COUNT = 700
+SLOW_S = 20.0
+MAX_WAIT_S = 0.5
+"""The documented time after which a prefetched task no longer starts."""
+
+
+@pytest.fixture(autouse=True)
+def virtual_lease_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_virtual_lease_clock(monkeypatch)
+
+
+class Start(NamedTuple):
+    at_s: float
+    task: Task
+    waited_s: float
+
+
+class VirtualWorker:
+    """A worker whose handler sleeps for the number of seconds in the payload of its task.
+
+    Attributes:
+        received: How often each task was delivered, by ID.
+        peak_waiting: The largest number of tasks that the worker held in addition to its slots.
+    """
+
+    def __init__(self, world: World, **options: Any) -> None:
+        self.starts: list[Start] = []
+        self.received = Counter[str]()
+        self.peak_waiting = 0
+        self._world = world
+        self._received_s: dict[str, float] = {}
+
+        worker = Worker("127.0.0.1:1")
+        worker.handler("n*", **options)(self._handle)
+        (self._registration,) = worker._registrations
+
+        self.network: Any = Network(world)
+        start = pb.ConsumeStart(namespaces=["n*"], report_start=True)
+        size = self._registration.concurrency + (self._registration.prefetch or 0)
+        self._consumer = AsyncConsumer(self.network, start, Credit(size, self._registration.limit), 10)
+        self._serving = asyncio.create_task(self._serve())
+
+    @property
+    def waiting_ids(self) -> list[str]:
+        """The IDs of the tasks that the worker holds and has not started."""
+        leases = self._consumer._leases
+        unstarted = leases.open.keys() - leases.outbox.started_tokens
+        return [leases.open[token].task.id for token in sorted(unstarted)]
+
+    def find_start_s(self, task_id: str) -> float | None:
+        return next((start.at_s for start in self.starts if start.task.id == task_id), None)
+
+    async def _serve(self) -> None:
+        leases = self._consumer._leases
+        add = leases.add
+
+        def record_and_add(message: pb.Delivery, now_s: float) -> Any:
+            self.received[message.task.id] += 1
+            self._received_s[message.task.id] = now_s
+            self.peak_waiting = max(self.peak_waiting, len(leases.open) + 1 - self._registration.concurrency)
+            return add(message, now_s)
+
+        leases.add = record_and_add  # type: ignore[method-assign]
+        await self._consumer.__aenter__()
+
+        health = HealthMonitor(LoopProbe(self._world.loop), max_abandoned=0, stall_s=30)
+        runner = HandlerRunner(
+            self._registration,
+            self._consumer,
+            health=health,
+            context=copy_context(),
+            processes=None,
+            cleanup_s=1,
+        )
+        await runner.serve()
+
+    async def _handle(self, task: Task) -> None:
+        now_s = self._world.loop.time()
+        self.starts.append(Start(now_s, task, waited_s=now_s - self._received_s[task.id]))
+        await asyncio.sleep(float(task.payload))
+
+
+def play(path: Path, scenario: Callable[[World], Awaitable[None]]) -> None:
+    async def main() -> None:
+        world = World(path / "state", seed=1)
+        world.log_delay_s = (COMMIT_S, COMMIT_S)
+        # With these settings, a task is dead as soon as a return counts against it.
+        await world.configure("n", SettingsChange(max_attempts=1, max_snoozes=0))
+        await scenario(world)
+        assert world.reader.counts("n")[State.DEAD] == 0
+
+    run(main())
+
+
+def build_tasks(count: int, run_s: float, namespace: str = "n", **options: Any) -> list[NewTask]:
+    return [NewTask(namespace, payload=str(run_s).encode(), **options)] * count
+
+
+async def wait_until_done(world: World, count: int) -> None:
+    await until(lambda: world.reader.counts("n")[State.DONE] == count, f"{count} tasks are done")
+
+
+async def start_prefetching(world: World) -> VirtualWorker:
+    """Return a worker that has prefetched many of `SHORT_COUNT` short tasks."""
+    await world.create(build_tasks(SHORT_COUNT, SHORT_S))
+    worker = VirtualWorker(world)
+    await until(lambda: len(worker.waiting_ids) > 3 * CONCURRENCY, "the worker prefetches")
+    return worker
+
+
+async def fill_slots_with_slow_tasks(world: World) -> VirtualWorker:
+    """Return a worker that has just prefetched slow tasks, of which more are due, after short ones."""
+    worker = await start_prefetching(world)
+    await world.create(build_tasks(300, SLOW_S))
+    await wait_until_done(world, SHORT_COUNT)
+    assert len(worker.waiting_ids) > 3 * CONCURRENCY
+    return worker
+
+
+def test_backlog_of_short_tasks_drains_faster_than_without_prefetching(tmp_path: Path) -> None:
+    durations_s = []
+
+    for name, options in {"automatic": {}, "none": {"extra_prefetch": 0}}.items():
+
+        async def scenario(world: World, options: dict[str, int] = options) -> None:
+            for _ in range(2):
+                await world.create(build_tasks(1_000, 0.001))
+            worker = VirtualWorker(world, **options)
+            await wait_until_done(world, 2_000)
+            assert set(worker.received.values()) == {1}
+            assert worker.peak_waiting <= 256
+            durations_s.append(worker.starts[-1].at_s - worker.starts[0].at_s)
+
+        (tmp_path / name).mkdir()
+        play(tmp_path / name, scenario)
+
+    automatic_s, none_s = durations_s
+    assert 3 * automatic_s < none_s
+
+
+@pytest.mark.parametrize(
+    ("options", "run_s", "expected"),
+    [
+        pytest.param({"extra_prefetch": 0}, SHORT_S, 0, id="disabled"),
+        pytest.param({"extra_prefetch": 3}, SHORT_S, 3, id="explicit"),
+        pytest.param({"limit": 500}, SHORT_S, 0, id="limit"),
+        pytest.param({"concurrency": 1}, 0.012, 0, id="few tasks"),
+        pytest.param({"concurrency": 50}, 0.08, 0, id="many slow tasks"),
+    ],
+)
+def test_worker_does_not_prefetch_automatically(
+    tmp_path: Path, options: dict[str, int], run_s: float, expected: int
+) -> None:
+    async def scenario(world: World) -> None:
+        await world.create(build_tasks(500, run_s))
+        worker = VirtualWorker(world, **options)
+        await wait_until_done(world, 500)
+        assert worker.peak_waiting == expected
+
+    play(tmp_path, scenario)
+
+
+def test_bursts_of_fewer_than_100_tasks_per_second_are_not_prefetched(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = VirtualWorker(world)
+        for _ in range(5):
+            await world.create(build_tasks(45, SHORT_S))
+            await asyncio.sleep(0.6)
+        assert (len(worker.starts), worker.peak_waiting) == (5 * 45, 0)
+
+    play(tmp_path, scenario)
+
+
+def test_worker_prefetches_nothing_two_seconds_after_its_short_tasks(tmp_path: Path) -> None:
+    """The leader still had the credit that the worker had granted for them."""
+
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await wait_until_done(world, SHORT_COUNT)
+        await asyncio.sleep(2)
+
+        await world.create(build_tasks(50, SLOW_S))
+        await asyncio.sleep(0.1)
+        assert world.reader.counts("n")[State.LEASED] == CONCURRENCY
+        assert len(worker.starts) == SHORT_COUNT + CONCURRENCY
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("slow_count", [CONCURRENCY + 1, 300])
+@pytest.mark.parametrize("has_failover", [False, True])
+def test_slow_tasks_after_short_ones_reach_an_idle_worker_within_a_second(
+    tmp_path: Path, slow_count: int, has_failover: bool
+) -> None:
+    """With the smaller count, the first worker has unused credit, which must not attract its task again."""
+
+    async def scenario(world: World) -> None:
+        first = await start_prefetching(world)
+        slow_ids = await world.create(build_tasks(slow_count, SLOW_S))
+        await wait_until_done(world, SHORT_COUNT)
+        assert first.waiting_ids
+        if has_failover:
+            world.depose()
+            first.network.opened.get_nowait().cancel()
+
+        await asyncio.sleep(0.8)
+        assert not first.waiting_ids
+        idle = VirtualWorker(world, concurrency=slow_count)
+        await asyncio.sleep(0.2)
+
+        assert len(idle.starts) == slow_count - CONCURRENCY
+        assert {start.task.attempts for start in idle.starts} == {1}
+        assert max(first.received[task_id] for task_id in slow_ids) == 1
+        await wait_until_done(world, SHORT_COUNT + slow_count)
+        assert len(first.starts) == SHORT_COUNT + CONCURRENCY, "a running task was interrupted"
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("worker_count", [1, 3])
+def test_steady_mix_does_not_return_a_task_repeatedly(tmp_path: Path, worker_count: int) -> None:
+    async def scenario(world: World) -> None:
+        # The long runs of short tasks fill the buffer, and the others suffice to start prefetching again.
+        count = 0
+        for short_count in [800, 120, 120, 700, 150, 150, 600, 180, 180]:
+            tasks = build_tasks(short_count, 0.001) + build_tasks(CONCURRENCY * worker_count, 1.0)
+            count += len(await world.create(tasks))
+        workers = [VirtualWorker(world) for _ in range(worker_count)]
+        await wait_until_done(world, count)
+
+        deliveries = sum((worker.received for worker in workers), Counter[str]())
+        assert max(deliveries.values()) > 1, "no task was returned"
+        assert max(deliveries.values()) <= 1 + worker_count
+        assert sum(len(worker.starts) for worker in workers) == count
+
+    play(tmp_path, scenario)
+
+
+def test_prefetching_resumes_when_tasks_are_short_again(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await world.create(build_tasks(CONCURRENCY, 2.0) + build_tasks(900, SHORT_S))
+        await asyncio.sleep(1.5)
+        assert not worker.waiting_ids
+        await until(lambda: len(worker.waiting_ids) > 3 * CONCURRENCY)
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("run_s", [SHORT_S, 0.045, 0.26, 0.47, SLOW_S])
+def test_no_task_starts_later_than_half_a_second_after_a_pause(tmp_path: Path, run_s: float) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await world.create(build_tasks(900, run_s))
+        await until(lambda: len(worker.starts) > SHORT_COUNT)
+        await world.configure("n", SettingsChange(paused=True))
+        paused_s = world.loop.time()
+        assert worker.waiting_ids
+
+        await asyncio.sleep(2 * SLOW_S)
+        assert worker.starts[-1].at_s <= paused_s + MAX_WAIT_S + COMMIT_S
+        assert max(start.waited_s for start in worker.starts) <= MAX_WAIT_S + 0.001
+        assert world.reader.counts("n")[State.LEASED] == 0
+
+    play(tmp_path, scenario)
+
+
+def test_overdue_task_does_not_start_after_a_stall_of_the_worker(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await world.configure("n", SettingsChange(paused=True))
+        await asyncio.sleep(2 * COMMIT_S)
+        assert len(worker.waiting_ids) > CONCURRENCY
+        start_count = len(worker.starts)
+
+        loop: Any = world.loop
+        loop._virtual.now_s += MAX_WAIT_S
+        await asyncio.sleep(1)
+        assert len(worker.starts) == start_count
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("run_s", [SHORT_S, 0.26])
+def test_lower_priorities_overtake_a_new_task_for_at_most_half_a_second(tmp_path: Path, run_s: float) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await world.create(build_tasks(900, run_s))
+        await until(lambda: len(worker.starts) > SHORT_COUNT)
+        (urgent_id,) = await world.create(build_tasks(1, 0, priority=9))
+        created_s = world.loop.time()
+
+        urgent_s = await until(lambda: worker.find_start_s(urgent_id))
+        overtaking_s = [start.at_s for start in worker.starts if created_s < start.at_s < urgent_s]
+        assert max(overtaking_s) <= created_s + MAX_WAIT_S + COMMIT_S
+
+    play(tmp_path, scenario)
+
+
+def test_canceled_task_does_not_start(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        canceled_id = worker.waiting_ids[-1]
+        await world.change("n", canceled_id, ChangeKind.CANCEL)
+        await wait_until_done(world, SHORT_COUNT - 1)
+        assert worker.find_start_s(canceled_id) is None
+
+    play(tmp_path, scenario)
+
+
+def test_waiting_task_can_be_moved_after_a_second(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = await fill_slots_with_slow_tasks(world)
+        moved_id, later_us = worker.waiting_ids[0], world.clock_us() + 3_600 * 10**6
+        await asyncio.sleep(1)
+        await world.change("n", moved_id, ChangeKind.RESCHEDULE, later_us)
+
+        await asyncio.sleep(2 * SLOW_S)
+        task = world.reader.get("n", moved_id)
+        assert task is not None
+        assert (task.state, task.deliver_at_us, task.attempts) == (State.SCHEDULED, later_us, 0)
+
+    play(tmp_path, scenario)
+
+
+def test_replaced_task_is_canceled_when_it_is_returned(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        keyed = build_tasks(1, 0, unique_key="key", on_existing="replace")
+        *_, old_id = await world.create(build_tasks(CONCURRENCY, SLOW_S) + keyed)
+        await until(lambda: old_id in worker.waiting_ids)
+        (new_id,) = await world.create(keyed)
+
+        await asyncio.sleep(1)
+        assert world.reader.counts("n")[State.CANCELED] == 1
+        await until(lambda: worker.find_start_s(new_id))
+        assert worker.find_start_s(old_id) is None
+
+    play(tmp_path, scenario)
+
+
+def test_starts_exceed_a_rate_limit_by_at_most_the_tasks_of_half_a_second(tmp_path: Path) -> None:
+    """Short tasks of another namespace cause the prefetching, and its slow tasks delay the limited ones."""
+    rate_per_s = 20
+
+    async def scenario(world: World) -> None:
+        await world.configure("n.limited", SettingsChange(rate_limit=rate_per_s))
+        await world.create(build_tasks(200, 0, "n.limited"))
+        worker = VirtualWorker(world)
+        for run_s in (0.4, 2.0):
+            await world.create(build_tasks(500, 0.001) + build_tasks(CONCURRENCY, run_s))
+            await asyncio.sleep(4)
+        assert worker.peak_waiting > CONCURRENCY
+
+        starts_s = [start.at_s for start in worker.starts if start.task.namespace == "n.limited"]
+        assert len(starts_s) > rate_per_s
+        for first, first_s in enumerate(starts_s):
+            for later_count, last_s in enumerate(starts_s[first:]):
+                assert later_count <= rate_per_s * (last_s - first_s + MAX_WAIT_S)
+
+    play(tmp_path, scenario)

@@ -190,7 +190,7 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
         " ORDER BY finished_at DESC LIMIT 20",
     ):
         with pytest.raises(
-            mysql.connector.Error, match=r"1104.*view (all|recent)_.*Suggested query: .* 7 DAY"
+            mysql.connector.Error, match=r"1104.*view (all|recent)_.*Suggested query: .* '1900-01-01'"
         ) as caught:
             await server.rows(sql)
         assert len(caught.value.msg.encode()) <= 511
@@ -216,7 +216,7 @@ async def test_errors_name_a_remedy_that_works(server: Server) -> None:
     ],
 )
 async def test_suggested_query_runs(server: Server, sql: str) -> None:
-    with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .* 7 DAY") as caught:
+    with pytest.raises(mysql.connector.Error, match=r"1104.*Suggested query: .* '1900-01-01'") as caught:
         await server.rows(sql)
     await server.rows(caught.value.msg.partition("Suggested query: ")[2])
 

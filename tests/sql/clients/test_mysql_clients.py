@@ -156,7 +156,7 @@ def test_mysqldump_of_tasks_requires_a_range_and_preserves_bytes(peer: MatrixPee
     rejected = _run("mysqldump", peer, "z4", "tasks", code=2)
     # MySQL's own mysqldump quotes its long statement and truncates the line, so the remedy must come early.
     assert "requires a filter on namespace and deliver_at" in rejected
-    assert "add \"WHERE namespace = 'many' AND deliver_at >= NOW() - INTERVAL 7 DAY\"" in rejected
+    assert "add \"WHERE namespace LIKE '%' AND deliver_at >= '1900-01-01'\"" in rejected
     dump = _run("mysqldump", peer, "--hex-blob", f"--where={_RANGE}", "z4", "tasks")
     assert dump.count("0x" + EVERY_BYTE.hex().upper()) == len(USERS)
     assert "`group_name`" in dump.partition("INSERT INTO")[2], "the dump omits the invisible columns"

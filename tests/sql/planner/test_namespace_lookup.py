@@ -135,20 +135,6 @@ async def test_plain_namespace_pattern_is_planned_without_the_engine(
     assert await server.rows(sql) == [(6,)]
 
 
-async def test_suggested_query_reads_a_week_of_one_namespace_that_the_user_may_read(server: Server) -> None:
-    for user, condition, name in (
-        ("root", "TRUE", "Shop.eu"),
-        ("ann", "TRUE", "mail"),
-        ("root", "(namespace = 'shop_x' OR attempts = 0)", "shop_x"),
-    ):
-        sql = f"SELECT namespace, COUNT(*) FROM tasks WHERE {condition}"
-        with pytest.raises(Unbounded) as caught:
-            await server.rows(f"{sql} GROUP BY 1", user=user)
-        bounds = f"namespace = '{name}' AND deliver_at >= NOW() - INTERVAL 7 DAY"
-        assert caught.value.corrected == f"{sql} AND {bounds} GROUP BY 1"
-        assert await server.rows(caught.value.corrected, user=user) == [(name, 2)]
-
-
 @pytest.mark.parametrize("table", ["tasks", "(SELECT * FROM tasks) spark"])
 async def test_is_null_on_a_required_column_is_an_empty_branch(server: Server, table: str) -> None:
     first_partition = "deliver_at < '2000-01-01' OR deliver_at IS NULL"

@@ -7,8 +7,8 @@ import pytest
 from tests.sql.planner_tables import planned
 from z4sql.mysql.errors import Unbounded
 
-TIME = "deliver_at >= NOW() - INTERVAL 7 DAY"
-NAME = "namespace = 'a'"
+TIME = "deliver_at >= '1900-01-01'"
+NAME = "namespace LIKE '%'"
 
 
 def unbounded_error(sql: str) -> str:
@@ -73,7 +73,8 @@ def unbounded_error(sql: str) -> str:
 )
 def test_error_includes_the_corrected_query(sql: str, start: str, corrected: str) -> None:
     message = unbounded_error(sql)
-    _, advice, _ = message.split(". ")
+    _, advice, narrowing, _ = message.split(". ")
+    assert "narrow" in narrowing
     assert message.startswith(start) and all(name in advice for name in ("search", "all_tasks", "HELP"))
     assert message.endswith(f". Suggested query: {corrected}")
     planned(corrected)
@@ -130,7 +131,7 @@ def prefixed(alias: str) -> str:
         ("TABLE z4.tasks ORDER BY id LIMIT 3", f"SELECT * FROM z4.tasks WHERE {BOTH} ORDER BY id LIMIT 3"),
         (
             "SELECT 1 FROM (SELECT 'a' id) n LEFT JOIN tasks t USING (id) WHERE n.id",
-            f"SELECT 1 FROM (SELECT 'a' id) n LEFT JOIN (SELECT * FROM tasks WHERE {BOTH}) t USING (id)"
+            f"SELECT 1 FROM (SELECT 'a' id) n LEFT JOIN (SELECT * FROM tasks t WHERE {BOTH}) t USING (id)"
             " WHERE n.id",
         ),
         (
@@ -140,7 +141,7 @@ def prefixed(alias: str) -> str:
         ),
         (
             "SELECT 1 FROM tasks t NATURAL RIGHT JOIN namespaces n",
-            f"SELECT 1 FROM (SELECT * FROM tasks WHERE {BOTH}) t NATURAL RIGHT JOIN namespaces n",
+            f"SELECT 1 FROM (SELECT * FROM tasks t WHERE {BOTH}) t NATURAL RIGHT JOIN namespaces n",
         ),
         (
             "SELECT 1 FROM namespaces n LEFT JOIN tasks t ON n.name = t.namespace OR n.paused WHERE n.paused",
@@ -148,8 +149,23 @@ def prefixed(alias: str) -> str:
             f" {prefixed('t')} WHERE n.paused",
         ),
         (
+            "SELECT 1 FROM tasks a RIGHT JOIN tasks b ON a.id = b.id",
+            f"SELECT 1 FROM tasks a RIGHT JOIN tasks b ON a.id = b.id AND {prefixed('a')}"
+            f" WHERE {prefixed('b')}",
+        ),
+        (
+            "SELECT 1 FROM tasks a JOIN tasks b USING (namespace, id)",
+            f"SELECT 1 FROM tasks a JOIN tasks b USING (namespace, id) WHERE {prefixed('a')}",
+        ),
+        ("SELECT 1 FROM tasks WHERE @n := 2", f"SELECT 1 FROM tasks WHERE (@n := 2) AND {BOTH}"),
+        (
+            "/* ApplicationName=DBeaver 24.2.3 - Main */ SELECT x.* FROM z4.tasks x LIMIT 0, 200",
+            f"SELECT x.* FROM z4.tasks x WHERE {BOTH} LIMIT 0, 200",
+        ),
+        ("-- tool\n/*!80000 SELECT 1 */ FROM tasks", f"/*!80000 SELECT 1 */ FROM tasks WHERE {BOTH}"),
+        (
             "SELECT 1 FROM tasks a, tasks b",
-            f"SELECT 1 FROM tasks a, tasks b WHERE {prefixed('b')} AND {prefixed('a')}",
+            f"SELECT 1 FROM tasks a, tasks b WHERE {prefixed('a')} AND {prefixed('b')}",
         ),
         (
             "SELECT (SELECT 1 FROM tasks) FROM tasks a WHERE a.id = 'x' OR a.id = 'y' UNION TABLE tasks",
@@ -169,7 +185,10 @@ def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
     outer = unbounded_error(
         f"SELECT '{'x' * 500}' FROM namespaces n LEFT JOIN tasks t ON n.name > t.namespace"
     )
-    assert f'add "AND {prefixed("t")}" to its ON' in outer
+    assert f'add "AND {prefixed("t")}" to the ON of its outer join' in outer
+    # A derived table with the bounds would add the column queue to the result.
+    using = unbounded_error("SELECT *, t.queue FROM (SELECT 'a' id) n LEFT JOIN tasks t USING (id)")
+    assert "to an ON that replaces USING" in using and "Suggested" not in using
     many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
     assert "; and for 199 more" in many and "Suggested" not in many
     assert len(many) <= 511

@@ -619,6 +619,7 @@ class MySQL(mysql.MySQL):
                 if not table.alias:
                     self._defer_error(mysql_error(ErrorCode.TF_MUST_HAVE_ALIAS))
                 return table
+            start = self._index
             table = self._table_name()
             if self._match(T.PARTITION):
                 self._list_in_parentheses(self._identifier)
@@ -626,15 +627,14 @@ class MySQL(mysql.MySQL):
             table.set("alias", self._table_alias())
             while self._match_set((T.USE, T.FORCE, T.IGNORE)):
                 self._index_hint()
+            table.meta[SOURCE_SPAN] = self._source_span(start)
             return table
 
         def _table_name(self) -> exp.Table:
-            start, name, database = self._index, self._identifier(), None
+            name, database = self._identifier(), None
             if self._match(T.DOT):
                 name, database = self._identifier(), name
-            table = exp.Table(this=name, db=database)
-            table.meta[SOURCE_SPAN] = self._source_span(start)
-            return table
+            return exp.Table(this=name, db=database)
 
         def _table_alias(self) -> _Node | None:
             if not self._match(T.ALIAS) and self._curr.token_type not in _NAMES:

@@ -13,9 +13,9 @@ HEADERS: Final = "headers"
 SOURCE_SPAN: Final = "place"
 """Key in a node's ``meta`` for a (start, end) range of character offsets in the statement text.
 
-The range covers the WHERE condition of a SELECT, the ON condition of a join, or the name of a table. For a
-SELECT without WHERE, it is the empty range at which the clause would be inserted. For ``TABLE name``, it
-covers both words.
+The range covers the WHERE condition of a SELECT, the ON condition of a join, or a table with its alias and
+index hints. For a SELECT without WHERE, it is the empty range at which the clause would be inserted. For
+``TABLE name``, it covers both words.
 """
 HAS_PLUS_SIGN: Final = "plus"
 """The ``meta`` key that marks the operand of a unary plus sign, which has no node."""

@@ -29,9 +29,9 @@ A query on tasks, task_events, task_failures or task_steps must select namespace
 either a range of deliver_at or task IDs. Otherwise, it fails with error 1104.
 The table search and views such as all_tasks need no bounds. Neither does a table that is
 joined to one of them, or to a bounded table, on the namespace and the task ID.
-The bounds that error 1104 suggests omit other namespaces and older tasks, so edit them as
-needed. To read everything, use the bounds of the second example. Such a query fails once
-it exceeds the peer's Z4_SQL_STATEMENT_TIMEOUT or Z4_SQL_MAX_SCANNED_ROWS.
+Error 1104 suggests the bounds of the second example, which match every task. Narrow them
+if you can, because a query fails once it exceeds the peer's Z4_SQL_STATEMENT_TIMEOUT or
+Z4_SQL_MAX_SCANNED_ROWS.
 """,
     """\
 SELECT id, arguments, state FROM tasks

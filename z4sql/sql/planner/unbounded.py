@@ -1,23 +1,29 @@
-"""Builds the error for an unbounded query, which lists the missing bounds and suggests a corrected query."""
+"""Builds the error for an unbounded query, which lists the missing bounds and suggests a corrected query.
+
+The corrected query has the result of the rejected one. Its bounds are true for every task, and are placed
+where they cannot remove the unmatched rows of an outer join.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from operator import itemgetter
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.bind import Join, TableReference
+from z4sql.mysql.binder.bind import Join, TableReference, get_column
 from z4sql.mysql.errors import Unbounded
 from z4sql.mysql.parser.nodes import SOURCE_SPAN
-from z4sql.mysql.parser.tokens import RESERVED_KEYWORDS
+from z4sql.mysql.parser.tokens import RESERVED_KEYWORDS, strip_leading_comments
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.sql.catalog.views import ALL_TASKS, BROWSING_VIEWS
-from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
+from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
 
-SUGGESTED_RANGE: Final = "deliver_at >= NOW() - INTERVAL 7 DAY"
+_WIDEST_BOUNDS: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
+"""For each column, a condition that counts as a bound and is true for every task, in every time zone."""
+_NARROWING_ADVICE: Final = ". The added filter matches every task, so narrow it"
 _EXAMPLE_SEARCH: Final = FIND_TASKS.format(value="ada@example.com")
 _MAX_MESSAGE_BYTES: Final = 511
 """The length at which MySQL's client library truncates an error message."""
@@ -34,12 +40,12 @@ class UnboundedReference:
     """A table reference for which the query lacks a required filter on the namespace or `deliver_at`.
 
     Attributes:
-        missing: The condition to suggest for each column that lacks a filter.
+        missing: The names of the columns that lack a filter.
         branches: The SQL text of the OR branches that lack a filter.
     """
 
     table: TableReference
-    missing: Mapping[str, str]
+    missing: Sequence[str]
     branches: Sequence[str] = ()
 
     @property
@@ -50,30 +56,33 @@ class UnboundedReference:
         return f"'{name}'" if alias.lower() == name.lower() else f"'{name}' (as '{alias[:_MAX_ALIAS_CHARS]}')"
 
     def addition(self, *, inside: bool = False) -> str:
-        """Return example SQL conditions that would supply the missing bounds.
+        """Return the SQL conditions that supply the missing bounds without excluding a task.
 
         Set ``inside`` if they go in a subquery that reads only this table, so that columns need no prefix.
         """
         is_single_table = inside or len(self.table.block.tables) == 1
-        alias = self.table.alias
-        needs_quotes = not alias.isidentifier() or alias.upper() in RESERVED_KEYWORDS
-        prefix = "" if is_single_table else f"{exp.to_identifier(alias, quoted=needs_quotes).sql('mysql')}."
-        return " AND ".join(prefix + condition for condition in self.missing.values())
+        prefix = "" if is_single_table else f"{_quote_name(self.table.alias)}."
+        return " AND ".join(prefix + _WIDEST_BOUNDS[column] for column in self.missing)
 
     @property
     def hint(self) -> str:
         """The suggested addition for the error message, including the leading WHERE or AND."""
-        if self.table.optional:
-            return f'"AND {self.addition()}" to its ON'
-        has_where = self.table.block.select.args.get("where") is not None
-        return f'"{"AND" if has_where else "WHERE"} {self.addition()}"'
+        owner = _find_owner(self.table)
+        if owner is None:
+            return f'"AND {self.addition()}" to an ON that replaces USING or NATURAL'
+        if isinstance(owner, exp.Join):
+            return f'"AND {self.addition()}" to the ON of its outer join'
+
+        keyword = "WHERE" if owner.args.get("where") is None else "AND"
+        return f'"{keyword} {self.addition()}"'
 
 
-def suggest_namespace(names: Iterable[str], text: str) -> str:
-    """Return a condition that selects one of ``names``, preferably one that the statement ``text`` has."""
-    existing = (name for name in names if len(name) <= MAX_NAMESPACE_BYTES)
-    name = min(existing, key=lambda name: (f"'{name}'" not in text, name), default="NAME")
-    return f"namespace = {exp.Literal.string(name).sql('mysql')}"
+class _Edit(NamedTuple):
+    """A replacement for the characters of a statement from ``start`` up to, but not including, ``end``."""
+
+    start: int
+    end: int
+    replacement: str
 
 
 def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
@@ -91,18 +100,22 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     problem = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     listed = ", ".join(f'"{branch}"' for branch in first.branches)
     branches = f" in every branch of OR; missing in: {listed}" if listed else ""
-    example = f". For example, add {first.hint}"
+    views = " or ".join(sorted({ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}))
+    advice = f". Use the table search to find a task, the view {views} to browse, or see HELP 'bounds'"
+
     corrected = None
     if len(references) > _MAX_REPORTED_REFERENCES:
         others = f"; and for {len(references) - 1} more"
     else:
         others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
-        corrected = _apply_edits(text, _edits(references))
-    views = " or ".join(sorted({ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}))
-    advice = f". Use the table search to find a task, the view {views} to browse, or see HELP 'bounds'"
-    corrections = [example + others, example, ""]
+        corrected = _correct_query(references, text)
+
+    # The corrections are listed from the most to the least complete, and the first that fits is used.
+    example = f". For example, add {first.hint}"
+    corrections = [example + others + _NARROWING_ADVICE, example + _NARROWING_ADVICE, ""]
     if corrected:
-        corrections.insert(0, f". Suggested query: {corrected}")
+        corrections.insert(0, f"{_NARROWING_ADVICE}. Suggested query: {corrected}")
+
     messages = (problem + detail + advice + one for one in corrections for detail in (branches, ""))
     fitting = (one for one in messages if len(one.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)
@@ -117,69 +130,118 @@ def invalid_search() -> Unbounded:
     )
 
 
-def _apply_edits(text: str, edits: Sequence[tuple[int, int, str]]) -> str:
-    for start, end, replacement in reversed(edits):
-        text = text[:start] + replacement + text[end:]
-    return text.lstrip().rstrip(" \t\r\n;")
+def _correct_query(references: Sequence[UnboundedReference], text: str) -> str | None:
+    """Return the statement ``text`` with the missing bounds, or None if they would change its result."""
+    edits: list[_Edit] = []
+    additions: dict[tuple[int, int], tuple[exp.Expression, list[str]]] = {}
+    for reference in references:
+        owner = _find_owner(reference.table)
+        if owner is not None:
+            _, conditions = additions.setdefault(owner.meta[SOURCE_SPAN], (owner, []))
+            conditions.append(reference.addition())
+        elif _can_wrap(reference.table):
+            edits += _wrap_in_subquery(reference)
+        else:
+            return None
+
+    # Insertions at one offset appear in the order of this list. A new WHERE clause can start where an ON
+    # clause ends, so the spans are sorted: that of the ON clause starts first.
+    for span in sorted(additions):
+        owner, conditions = additions[span]
+        edits += _extend_condition(owner, " AND ".join(conditions))
+    edits.sort(key=attrgetter("start"))
+
+    for edit in reversed(edits):
+        text = text[: edit.start] + edit.replacement + text[edit.end :]
+    return strip_leading_comments(text).rstrip(" \t\r\n;")
 
 
-def _edits(references: Sequence[UnboundedReference]) -> list[tuple[int, int, str]]:
-    """Return the text edits that add the missing bounds, as (start, end, replacement) in text order."""
-    edits: list[tuple[int, int, str]] = []
-    missing_bounds: dict[tuple[int, int], tuple[exp.Expression | None, list[str]]] = {}
-    for reference in reversed(references):
-        table, owner = reference.table.node, _owner(reference.table)
-        if owner is None:
-            # A WHERE condition would turn the outer join into an inner join, so wrap the table in a subquery.
-            start, end = table.meta[SOURCE_SPAN]
-            alias = "" if table.alias else f" {table.this.sql('mysql')}"
-            after = f" WHERE {reference.addition(inside=True)}){alias}"
-            columns = ", ".join(["*", *_list_hidden_columns(reference.table)])
-            edits += [(start, start, f"(SELECT {columns} FROM "), (end, end, after)]  # noqa: S608 - displayed
-        else:
-            condition = owner.args.get("on") or owner.args.get("where")
-            missing_bounds.setdefault(owner.meta[SOURCE_SPAN], (condition, []))[1].append(
-                reference.addition()
-            )
-    for (start, end), (condition, additions) in missing_bounds.items():
-        added = " AND ".join(additions)
-        if condition is None:
-            if start < end:
-                # A TABLE statement cannot have a WHERE clause, so rewrite it as a SELECT.
-                edits.append((start, start + len("TABLE"), "SELECT * FROM"))
-            edits.append((end, end, f" WHERE {added}"))
-        elif isinstance(condition.this if isinstance(condition, exp.Where) else condition, (exp.Or, exp.Xor)):
-            edits += [(start, start, "("), (end, end, f") AND {added}")]
-        else:
-            edits.append((end, end, f" AND {added}"))
-    return sorted(edits, key=itemgetter(0))
+def _find_owner(table: TableReference) -> exp.Expression | None:
+    """Return the join or the SELECT whose condition should receive the bounds for ``table``.
+
+    This is the innermost outer join that has the table on its nullable side, because any later condition
+    would also reject the rows that the join pads with NULL. Without such a join, it is the table's SELECT.
+    Return None if the join has USING or NATURAL instead of an ON clause.
+    """
+    outer_join = None
+    item = table.block.from_
+    while isinstance(item, Join):
+        if table in item.optional:
+            outer_join = item
+        item = item.left if table in item.left.tables else item.right
+
+    if outer_join is None:
+        return table.block.select
+
+    # The binder creates the condition of USING and NATURAL, so it is not part of the syntax tree.
+    node = None if outer_join.on is None else outer_join.on.parent
+    return node if isinstance(node, exp.Join) else None
+
+
+def _extend_condition(owner: exp.Expression, addition: str) -> list[_Edit]:
+    """Return the edits that add a condition to the ON clause of a join or the WHERE clause of a SELECT."""
+    start, end = owner.meta[SOURCE_SPAN]
+    clause = owner.args.get("on") or owner.args.get("where")
+    if clause is None:
+        where = _Edit(end, end, f" WHERE {addition}")
+        if start == end:
+            return [where]
+        # A TABLE statement cannot have a WHERE clause, so rewrite it as a SELECT.
+        return [_Edit(start, start + len("TABLE"), "SELECT * FROM"), where]
+
+    # OR, XOR and the assignment := have a lower precedence than AND.
+    condition = clause.this if isinstance(clause, exp.Where) else clause
+    if isinstance(condition, (exp.Or, exp.Xor)) or condition.find(exp.PropertyEQ):
+        return [_Edit(start, start, "("), _Edit(end, end, f") AND {addition}")]
+    return [_Edit(end, end, f" AND {addition}")]
+
+
+def _wrap_in_subquery(reference: UnboundedReference) -> list[_Edit]:
+    """Return the edits that replace a table with a derived table that has the missing bounds."""
+    table = reference.table
+    start, end = table.node.meta[SOURCE_SPAN]
+    columns = ", ".join(["*", *_list_hidden_columns(table)])
+    before = f"(SELECT {columns} FROM "  # noqa: S608 - displayed
+    after = f" WHERE {reference.addition(inside=True)}) {_quote_name(table.alias)}"
+    return [_Edit(start, start, before), _Edit(end, end, after)]
+
+
+def _can_wrap(table: TableReference) -> bool:
+    """Return whether the query keeps its meaning if `_wrap_in_subquery` replaces ``table``."""
+    select = table.block.select
+    if any(column.db for column in _find_columns(table)):
+        return False  # A derived table belongs to no database.
+
+    # A derived table has no hidden columns, so "*" and NATURAL JOIN would include those that it selects.
+    hidden = _list_hidden_columns(table)
+    if not hidden:
+        return True
+
+    stars = [item for item in select.expressions if item.is_star]
+    if any(star.text("table").lower() in ("", table.alias.lower()) for star in stars):
+        return False
+
+    has_natural_join = any(join.method for join in select.find_all(exp.Join))
+    others = [other for other in table.block.tables if other is not table]
+    is_shared = any(other.column(name) for other in others for name in hidden)
+    return not (has_natural_join and is_shared)
 
 
 def _list_hidden_columns(table: TableReference) -> list[str]:
     """Return the columns of ``table`` that the query names and that ``*`` omits."""
-    names = {
-        column.name.lower()
-        for column in table.block.select.find_all(exp.Column)
-        if column.table.lower() in ("", table.alias.lower())
-    }
+    names = {column.name.lower() for column in _find_columns(table)}
     joins = table.block.select.find_all(exp.Join)
     names.update(one.name.lower() for join in joins for one in join.args.get("using") or ())
     in_star = {column.name for column in table.visible if column.is_in_star}
     return sorted(name for name in names - in_star if table.column(name) is not None)
 
 
-def _owner(table: TableReference) -> exp.Expression | None:
-    """Return the node whose condition should receive the bounds for ``table``.
+def _find_columns(table: TableReference) -> list[exp.Column]:
+    """Return the nodes of the query that refer to a column of ``table``."""
+    nodes = table.block.select.find_all(exp.Column)
+    return [node for node in nodes if (column := get_column(node)) is not None and column.table is table]
 
-    This is the table's SELECT, or its join if the table is on the nullable side of an outer join. Return None
-    if that join has no ON clause.
-    """
-    item = table.block.from_
-    if not table.optional:
-        return table.block.select
-    while isinstance(item, Join):
-        inner = item.left if table in item.left.tables else item.right
-        if inner is table:
-            return item.on.parent if item.on is not None and isinstance(item.on.parent, exp.Join) else None
-        item = inner
-    return None
+
+def _quote_name(name: str) -> str:
+    needs_quotes = not name.isidentifier() or name.upper() in RESERVED_KEYWORDS
+    return exp.to_identifier(name, quoted=needs_quotes).sql("mysql")

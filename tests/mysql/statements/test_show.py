@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from tests.mysql.front_driver import FrontDriver, rows_of
@@ -148,7 +150,9 @@ async def test_explain_shows_the_plan_in_each_format() -> None:
     assert len(classic[0]) == 12 and classic[0][-1] == "analyze=False" and classic[0][2] == "tasks"
     assert await driver.rows("EXPLAIN ANALYZE SELECT id FROM tasks") == [("-> scan tasks: analyze=True\n",)]
     ((text,),) = await driver.rows("EXPLAIN FORMAT=json SELECT id FROM tasks")
-    assert '"query_block"' in str(text)
+    (step,) = json.loads(str(text))["query_block"]["steps"]
+    assert (step["step"], step["detail"]) == ("scan tasks", "analyze=False")
+    assert step["table_name"] == "scan tasks: analyze=False", "DBeaver displays this key as the step's name"
     assert driver.runner.texts[-1] == "SELECT id FROM tasks"
     assert (await driver.error("EXPLAIN FORMAT=xml SELECT 1")).code == 1791
 

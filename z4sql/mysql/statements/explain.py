@@ -106,7 +106,10 @@ def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat, key: st
     explain = (ResultColumn("EXPLAIN", LONG_TEXT),)
     match requested:
         case PlanFormat.JSON:
-            described = [{"step": step, "detail": detail} for step, detail in steps]
+            # DBeaver labels each node of its plan view with "table_name".
+            described = [
+                {"table_name": f"{step}: {detail}", "step": step, "detail": detail} for step, detail in steps
+            ]
             block = {"query_block": {"select_id": 1, "steps": described}}
             return result_set(explain, [(json.dumps(block, indent=2),)])
         case PlanFormat.TREE:

@@ -1,20 +1,25 @@
-"""The recorded results in `tests/corpus/tools`. ``python -m tests.sql.tool_results`` regenerates them.
+"""The recorded results in `tests/corpus/tools`. ``python -m tests.sql.tool_results [TOOL ...]`` updates them.
 
 Review the diff before committing it, because tools rely on every line. Only the row count is recorded for
 long results and for results that depend on the time or on earlier statements.
+
+`dbeaver_trace.jsonl` has the distinct statements that DBeaver 24.2.3 and its two drivers sent while it was
+operated through its user interface. Only the connection IDs of KILL were changed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import tempfile
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
 from tests.mysql.front_driver import NOW_US, FixedConnections, rows_of
+from tests.sql.dbeaver_tasks import add_traced_tasks
 from tests.sql.planner_tables import us
 from tests.sql.service import create_service
 from tests.tasks.stores import add_tasks, open_machine
@@ -29,6 +34,7 @@ from z4sql.tasks.machine import TaskMachine
 
 FOLDER = Path(__file__).resolve().parents[1] / "corpus" / "tools"
 TOOLS = sorted(path.stem for path in FOLDER.glob("*.jsonl"))
+DBEAVER_TRACE = "dbeaver_trace"
 _DAY, _HOUR = us("2022-04-16"), 3_600_000_000
 _LATER_US = 50 * _HOUR
 _MAX_ROWS_CHARACTERS = 1_500
@@ -46,6 +52,8 @@ class Statement:
         columns: The column names, as a client displays them.
         rows: The rows, as a client displays them.
         count: The number of rows, if the rows themselves are not recorded.
+        is_unordered: Whether SQL leaves the order of some rows open. The recorded rows are then sorted.
+        action: The user's action that made the tool send the statement, if it is known.
     """
 
     sql: str
@@ -54,6 +62,8 @@ class Statement:
     columns: list[str] | None = None
     rows: Rows | None = None
     count: int | None = None
+    is_unordered: bool | None = None
+    action: str | None = None
 
     def written(self) -> str:
         known = {name: value for name, value in asdict(self).items() if value is not None and value != []}
@@ -67,12 +77,19 @@ def statements(tool: str) -> list[Statement]:
 
 
 @contextmanager
-def filled_machine(directory: Path) -> Iterator[TaskMachine]:
-    """Yield a state machine with two namespaces, each with one task per hour for three days.
-
-    One namespace also has tasks that are due now.
-    """
+def filled_machine(directory: Path, tool: str = "") -> Iterator[TaskMachine]:
+    """Yield a state machine with the tasks for the statements of ``tool``, which most tools share."""
     machine = open_machine(directory / "state")
+    if tool == DBEAVER_TRACE:
+        add_traced_tasks(machine)
+    else:
+        _add_shared_tasks(machine)
+    yield machine
+    machine.close()
+
+
+def _add_shared_tasks(machine: TaskMachine) -> None:
+    """Add two namespaces, each with one task per hour for three days, and some tasks that are due now."""
     for namespace in ("welcome_emails", "other"):
         add_tasks(
             machine,
@@ -82,8 +99,6 @@ def filled_machine(directory: Path) -> Iterator[TaskMachine]:
             ],
         )
     add_tasks(machine, [NewTask("other", {}, b"[%d]" % at, NOW_US + at) for at in range(30)])
-    yield machine
-    machine.close()
 
 
 @asynccontextmanager
@@ -97,7 +112,7 @@ async def create_front(machine: TaskMachine, now_us: int = NOW_US) -> AsyncItera
 async def session_for(front: Front, statement: Statement) -> Session:
     session = front.open_session(1, "root", "localhost", "z4", {})
     for sql in statement.before:
-        await front.execute(session, sql)
+        await drain(await front.execute(session, sql))
     return session
 
 
@@ -115,7 +130,7 @@ async def drain(result: Result) -> tuple[tuple[ResultColumn, ...], Rows] | None:
 
 async def record_result(front: Front, statement: Statement) -> Statement:
     """Run ``statement`` in a new session and return a copy with the actual result."""
-    recorded = Statement(statement.sql, "ok", statement.before)
+    recorded = replace(statement, outcome="ok", columns=None, rows=None, count=None)
     try:
         found = await drain(await front.execute(await session_for(front, statement), statement.sql))
     except SqlError as error:
@@ -125,7 +140,7 @@ async def record_result(front: Front, statement: Statement) -> Statement:
         recorded.outcome, recorded.columns, recorded.rows = (
             "rows",
             [column.name for column in found[0]],
-            found[1],
+            sorted(found[1], key=str) if statement.is_unordered else found[1],
         )
     return recorded
 
@@ -144,18 +159,18 @@ def shorten_result(now: Statement, later: Statement) -> Statement:
     return now
 
 
-async def _write() -> None:
-    with tempfile.TemporaryDirectory() as directory, filled_machine(Path(directory)) as machine:
+async def _record_tool(tool: str) -> None:
+    with tempfile.TemporaryDirectory() as directory, filled_machine(Path(directory), tool) as machine:
         async with create_front(machine) as front, create_front(machine, NOW_US + _LATER_US) as later:
             # Run one extra statement, so that results with statement counters differ and are not recorded.
             await record_result(later, Statement("SELECT 1", "rows"))
-            for tool in TOOLS:
-                records = [
-                    shorten_result(await record_result(front, one), await record_result(later, one))
-                    for one in statements(tool)
-                ]
-                (FOLDER / f"{tool}.jsonl").write_text("".join(one.written() + "\n" for one in records))
+            records = [
+                shorten_result(await record_result(front, one), await record_result(later, one))
+                for one in statements(tool)
+            ]
+    (FOLDER / f"{tool}.jsonl").write_text("".join(one.written() + "\n" for one in records))
 
 
 if __name__ == "__main__":
-    asyncio.run(_write())
+    for name in sys.argv[1:] or TOOLS:
+        asyncio.run(_record_tool(name))

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +17,15 @@ import pytest
 
 from tests.mysql.front_driver import NOW_US
 from tests.mysql.reference.reference_server import ReferenceServer
-from tests.sql.tool_results import TOOLS, Statement, create_front, drain, filled_machine, statements
+from tests.sql.tool_results import (
+    DBEAVER_TRACE,
+    TOOLS,
+    Statement,
+    create_front,
+    drain,
+    filled_machine,
+    statements,
+)
 from z4sql.mysql.dictionary.catalog import SYSTEM_TABLES
 from z4sql.mysql.statements.frontend import Front
 from z4sql.sql.catalog.z4_tables import TASKS
@@ -27,7 +34,7 @@ pytestmark = pytest.mark.system
 
 FILLED = {
     "tasks": f"SELECT {', '.join(column.name for column in TASKS.columns)} FROM tasks"
-    " WHERE namespace IN ('welcome_emails', 'other') AND deliver_at > '2000-01-01'",
+    " WHERE namespace LIKE '%' AND deliver_at > '2000-01-01'",
     "namespaces": "SELECT * FROM namespaces",
 }
 NOT_COMPARED = re.compile(
@@ -56,7 +63,7 @@ COLUMNS_OF_THE_SERVER = frozenset(
         *("create_time", "update_time"),
     }
 )
-_SAMPLE = frozenset({"command_line", "dbeaver", "dump", "grafana", "python"})
+_SAMPLE = frozenset({"command_line", "dbeaver", DBEAVER_TRACE, "dump", "grafana", "python"})
 """The client tools whose statements CI checks. `make test-scenarios` checks those of all tools."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
 
@@ -75,6 +82,7 @@ class Reference:
 
     def __init__(self, server: ReferenceServer) -> None:
         self._server = server
+        self._has_traced_tasks: bool | None = None
 
     def run(self, sql: str) -> None:
         with self._server.connect() as connection, connection.cursor() as cursor:
@@ -82,7 +90,18 @@ class Reference:
             cursor.execute("USE z4")
             cursor.execute(sql)
 
-    async def fill(self, front: Front) -> None:
+    async def load_tasks(self, tool: str, directory: Path) -> None:
+        """Fill the tables with the tasks for the statements of ``tool``, unless they already have them."""
+        needs_traced_tasks = tool == DBEAVER_TRACE
+        if self._has_traced_tasks == needs_traced_tasks:
+            return
+
+        with filled_machine(directory, tool) as machine:
+            async with create_front(machine) as front:
+                await self._fill(front)
+        self._has_traced_tasks = needs_traced_tasks
+
+    async def _fill(self, front: Front) -> None:
         session = front.open_session(1, "root", "localhost", "z4", {})
         self.run("DROP DATABASE IF EXISTS z4")
         listed = await drain(await front.execute(session, "SHOW FULL TABLES"))
@@ -126,18 +145,8 @@ def _text(cell: object) -> str | None:
 
 
 @pytest.fixture(scope="module")
-def reference(
-    reference_server: ReferenceServer, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Reference]:
-    filled = Reference(reference_server)
-
-    async def fill(directory: Path) -> None:
-        with filled_machine(directory) as machine:
-            async with create_front(machine) as front:
-                await filled.fill(front)
-
-    asyncio.run(fill(tmp_path_factory.mktemp("tools")))
-    yield filled
+def reference(reference_server: ReferenceServer) -> Reference:
+    return Reference(reference_server)
 
 
 def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
@@ -166,11 +175,15 @@ def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
     "tool", [tool if tool in _SAMPLE else pytest.param(tool, marks=pytest.mark.scenario) for tool in TOOLS]
 )
 @pytest.mark.scenario_after(1)
-def test_tool_statements_match_mysql(reference: Reference, tool: str) -> None:
+def test_tool_statements_match_mysql(reference: Reference, tool: str, tmp_path: Path) -> None:
+    asyncio.run(reference.load_tasks(tool, tmp_path))
+
     wrong, compared = [], 0
     for one in statements(tool):
         if one.outcome in (1104, 1290):
             continue
+        if one.before and one.sql.endswith("SHOW WARNINGS"):
+            continue  # MySQL lacks z4's warnings about conditions that cannot match.
         theirs = reference.run_query(one)
         if NOT_COMPARED.match(one.sql) or theirs.outcome == 1298:
             continue
@@ -190,7 +203,9 @@ ORDER BY table_schema, table_name, ordinal_position
 """
 
 
-def test_system_tables_are_defined_as_in_mysql(reference: Reference) -> None:
+def test_system_tables_are_defined_as_in_mysql(reference: Reference, tmp_path: Path) -> None:
+    asyncio.run(reference.load_tasks("", tmp_path))
+
     theirs: dict[tuple[str, str], list[tuple[str, str, bool]]] = defaultdict(list)
     for database, table, name, column_type, nullable in reference.run_query(
         Statement(_DEFINITIONS, "rows")

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
 import pytest
 
@@ -40,6 +41,13 @@ async def front(machine: TaskMachine) -> AsyncIterator[Front]:
         yield opened
 
 
+@pytest.fixture
+async def tool_front(tmp_path: Path, tool: str) -> AsyncIterator[Front]:
+    with filled_machine(tmp_path, tool) as machine:
+        async with create_front(machine) as opened:
+            yield opened
+
+
 async def difference(front: Front, statement: Statement) -> str | None:
     """Run ``statement`` and describe how its result differs from the recorded one, or return None."""
     actual = await record_result(front, statement)
@@ -49,8 +57,8 @@ async def difference(front: Front, statement: Statement) -> str | None:
 
 
 @pytest.mark.parametrize("tool", TOOLS)
-async def test_tool_statements_match_recorded_results(front: Front, tool: str) -> None:
-    wrong = [await difference(front, one) for one in statements(tool)]
+async def test_tool_statements_match_recorded_results(tool_front: Front, tool: str) -> None:
+    wrong = [await difference(tool_front, one) for one in statements(tool)]
     assert [one for one in wrong if one is not None] == []
 
 

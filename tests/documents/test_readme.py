@@ -19,7 +19,7 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.documents.pages import DOCS, README, ROOT
+from tests.documents.pages import DOCS, README, ROOT, Page
 from tests.documents.quickstart import INSTALLED, mask_output
 from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
@@ -148,7 +148,8 @@ def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None
 
 @pytest.mark.skipif(not (shutil.which("java") and JDBC_JAR.exists()), reason="needs Java and a JDBC driver")
 def test_jdbc_url_opens_the_view(terminal: Terminal) -> None:
-    (url,) = (terminal.replace_ports(span) for span in README.spans if span.startswith("jdbc:"))
+    (documented,) = (span for span in Page(DOCS / "reference/sql-clients.md").spans if "jdbc:" in span)
+    url = terminal.replace_ports(documented.replace("HOST", "127.0.0.1"))
     assert url in terminal.demo_output
 
     arguments = terminal.run(f"java -cp {JDBC_JAR} {PROGRAMS}/Browse.java '{url}'")

@@ -42,7 +42,7 @@ NOT_COMPARED = re.compile(
     r"(?i)\s*(flush|explain|help|prepare|set statement|show (binary|slave|master|replica))\b"
     r"|.*\b(mysql\.proc|show grants|get_lock|explain (extended|partitions)|tx_isolation|tx_read_only|"
     r"max_statement_time|have_partitioning|savepoint|session_track_system_variables|select \$\$)|.*\{fn "
-    r"|.*`search`",
+    r"|.*(`search`|\bfrom search\b|\bhelp '|\bz4_(consistency|lag_ms)\b|\bmedian\(|\bexplanation from\b)",
     re.DOTALL,
 )
 """A pattern for the statements whose results are not compared with MySQL's.
@@ -53,19 +53,24 @@ until they are loaded.
 OF_THE_SERVER = re.compile(
     r"(?i).*(@@|version|user|connection_id|row_count|now\(|timestamp|convert_tz|data_length|innodb_|"
     r"\b(processlist|variables|status like|status;?$|engines|plugins|privileges|collations?|charset|"
-    r"character[_ ]sets?|keywords|columns$|performance_schema|open tables|time_zone_name|explain|mysql)\b)",
+    r"character[_ ]sets?|keywords|columns$|performance_schema|open tables|time_zone_name|explain|mysql|"
+    r"routine_schema,routine_name)\b)",
     re.DOTALL,
 )
 """A pattern for statements whose rows describe the server itself, and so differ between z4 and MySQL."""
 COLUMNS_OF_THE_SERVER = frozenset(
     {
         *("rows", "table_rows", "avg_row_length", "data_length", "index_length", "size", "n", "cardinality"),
-        *("create_time", "update_time"),
+        *("create_time", "update_time", "is_updatable"),
     }
 )
 _SAMPLE = frozenset({"command_line", "dbeaver", DBEAVER_TRACE, "dump", "grafana", "python"})
 """The client tools whose statements CI checks. `make test-scenarios` checks those of all tools."""
 OURS = re.compile(r"(?i)\b(from|table|oj)\s+(`?z4`?\.)?`?(tasks|namespaces)\b")
+_HAS_TIMES_OF_A_VIEW = re.compile(
+    r"(?i)select (x\.\*|\*|deliver_at, count\(\*\))\sfrom (z4\.)?(all_tasks|finished_last)"
+)
+"""A pattern for the queries on views that return times or bytes, which the corpus has in Python's format."""
 
 
 @dataclass
@@ -161,7 +166,7 @@ def difference(statement: Statement, theirs: QueryOutcome) -> str | None:
     displayed = statement.count if statement.rows is None else len(statement.rows)
     if displayed != len(theirs.rows):
         return f"{displayed} rows instead of {len(theirs.rows)}"
-    if statement.rows is None or OURS.search(statement.sql):
+    if statement.rows is None or OURS.search(statement.sql) or _HAS_TIMES_OF_A_VIEW.search(statement.sql):
         return None  # tests/mysql/reference/test_differential.py compares the rows of z4's tables.
     compared = [at for at, name in enumerate(theirs.names) if name.lower() not in COLUMNS_OF_THE_SERVER]
     own, others = (

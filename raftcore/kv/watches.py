@@ -213,17 +213,23 @@ class Watches:
         already listed are sent between the pages, so the listing is consistent with one log index at the
         ``ready`` marker. Watchers share messages, so callers must not modify them.
 
+        The first message never waits for a change, so that a client knows that its watch was accepted.
+
         Raises:
             RaftError: If the state is unavailable, or if `end` was called.
         """
         index = from_index - 1
+        is_first = True
         last_sent_key: bytes | None = None
         """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
             async with hold_slot(self._read_slots, _READ_SLOT_TIMEOUT_S):
                 message, index, last_sent_key = self._read_next(prefix, index, last_sent_key)
+                if message is None and is_first:
+                    message = pb.Changes(index=index)
                 if message is not None:
-                    if message.changes:
+                    if message.changes or is_first:
+                        is_first = False
                         yield message
                     message = None  # A watcher that waits must not retain its last message.
                     continue

@@ -80,7 +80,7 @@ class SnapshotService:
             raise
 
     async def _serve_chunks(self, _requests: Any, context: Any) -> AsyncIterator[bytes]:
-        source, fields = await self._open(context)
+        source, fields = await self._open(context, "path", "offset")
         chunks = source.chunks(
             str(fields["id"]), NodeId(int(fields["node"])), str(fields["path"]), int(fields["offset"])
         )
@@ -91,11 +91,12 @@ class SnapshotService:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
 
     async def _serve_pulled(self, _requests: Any, context: Any) -> bytes:
-        source, fields = await self._open(context)
+        source, fields = await self._open(context, "ok")
         source.pulled(str(fields["id"]), NodeId(int(fields["node"])), bool(fields["ok"]))
         return b"{}"
 
-    async def _open(self, context: Any) -> tuple[SnapshotSource, dict[str, Any]]:
+    async def _open(self, context: Any, *required: str) -> tuple[SnapshotSource, dict[str, Any]]:
+        """Admit the caller and read its request, which needs ``id``, ``node`` and the `required` fields."""
         await self._admit(context)
         request = await context.read()
         if self.source is None:
@@ -103,8 +104,11 @@ class SnapshotService:
         assert self.source is not None
         try:
             fields = json.loads(b"" if request is grpc.aio.EOF else request)
-            int(fields["node"]), int(fields.get("offset", 0)), fields["id"]
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            int(fields["node"]), int(fields.get("offset", 0))
+            for name in ("id", *required):
+                if name not in fields:
+                    raise KeyError(name)
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError) as error:
             await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"invalid snapshot request: {error}")
         return self.source, fields
 

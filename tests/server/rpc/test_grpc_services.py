@@ -12,13 +12,16 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
+from structlog.testing import capture_logs
 
 from h2rpc.connection import ConnectionLimits
 from h2rpc.grpc_app import GrpcApp
 from h2rpc.listener import Listener, ListenerConfig
-from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
+from tests.h2rpc.frames import END_HEADERS, HEADERS, conversation, frame, request
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until
+from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.grpc_services import Services
-from z4sql.server.rpc.methods import Methods
+from z4sql.server.rpc.methods import Context, Methods
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 SETTINGS = b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
@@ -125,6 +128,33 @@ async def test_listing_of_health_statuses_is_unimplemented() -> None:
     async with serve(ListenerConfig()) as port, grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
         call = channel.unary_unary("/grpc.health.v1.Health/List")(b"", timeout=HANG_TIMEOUT_S)
         assert await call.code() is grpc.StatusCode.UNIMPLEMENTED
+
+
+async def test_streams_that_write_after_their_client_has_left_log_nothing() -> None:
+    """The server cancels the streams of a lost connection in steps, so some of them write first."""
+    count = 300
+    tasks: list[asyncio.Task[object]] = []
+
+    async def write_forever(context: Context) -> None:
+        tasks.append(asyncio.current_task())
+        while True:
+            await context.write(b"")
+            await asyncio.sleep(0)
+
+    methods, application = Methods(), GrpcApp()
+    methods.stream(Rpc.BACKUP, write_forever)
+    application.add_generic_rpc_handlers((methods,))
+    listener = Listener(application, "127.0.0.1", 0)
+    await listener.start()
+
+    with capture_logs() as logs:
+        async with conversation(listener.port) as client:
+            block = request(Rpc.BACKUP.encode())
+            client.send(b"".join(frame(HEADERS, END_HEADERS, 2 * n + 1, block) for n in range(count)))
+            await until(lambda: len(tasks) == count, "the streams")
+        await until(lambda: all(task.done() for task in tasks), "the end of the streams")
+    await listener.stop(0)
+    assert logs == []
 
 
 @pytest.mark.parametrize("prefix", PREFIXES.values(), ids=PREFIXES)

@@ -375,6 +375,10 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                     raise
                 task.uncancel()
                 raise fault from None
+            except BrokenPipeError:
+                # The streams of a lost connection are cancelled in steps, and this one wrote before its turn.
+                self._on_ended(path, "CANCELLED")
+                raise CallError(StatusCode.CANCELLED, "the client disconnected") from None
             except Exception as problem:
                 error = as_call_error(problem, path)
                 self._on_ended(path, error.code.name)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 from base64 import b64decode, b64encode
-from binascii import Error as NotBase64
 from collections.abc import Mapping
 from http import HTTPStatus
 from itertools import count
@@ -350,7 +349,7 @@ def _fill(rpc_request: pb.SetKeyRequest, body: bytes) -> None:
             if "value_base64" in provided
             else provided["value"].encode()
         )
-    except NotBase64:
+    except ValueError:
         raise invalid("value_base64", "is not valid base64") from None
     rpc_request.lease = provided.get("lease", "")
     ttl_ms = provided.get("ttl_ms", 0)

@@ -21,6 +21,8 @@ from z4sql.client import AccessDenied, Client, Conflict, InvalidArgument, NewTas
 BATCH_SIZE = 500
 DEDUPLICATION_WINDOW = timedelta(days=30)
 """The longest relay outage after which a reprocessed row still creates no duplicate task."""
+KEEPALIVE: dict[str, Any] = {"keepalives_idle": 5, "keepalives_interval": 1, "tcp_user_timeout": 10_000}
+"""Options with which libpq on Linux detects a silently dropped connection within seconds."""
 SELECT_BATCH = """
     SELECT *, key::text AS request_id, group_name AS group,
         coalesce(convert_to(payload_text, 'UTF8'), payload) AS content
@@ -80,7 +82,7 @@ def main(address: str, endpoints: str) -> None:
     with Client(endpoints.split(",")) as client:
         while True:
             try:
-                with psycopg.connect(address, autocommit=True) as database:
+                with psycopg.connect(address, autocommit=True, **KEEPALIVE) as database:
                     database.execute("LISTEN z4_outbox")
                     while True:
                         while relay(database, client):

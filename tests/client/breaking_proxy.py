@@ -22,6 +22,7 @@ class BreakingProxy:
         """All bytes that clients have sent."""
         self._address = address
         self._writers: set[asyncio.StreamWriter] = set()
+        self._forgotten: set[asyncio.StreamWriter] = set()
         self._server: asyncio.Server | None = None
         self.drops_responses = False
         """Whether the peer's responses are silently discarded."""
@@ -47,6 +48,10 @@ class BreakingProxy:
             writer.transport.abort()
         self._writers.clear()
 
+    def forget_connections(self) -> None:
+        """Silently discard all traffic of the current connections, as a NAT does. New connections work."""
+        self._forgotten |= self._writers
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if self.rejects_connections:
             writer.transport.abort()
@@ -68,10 +73,10 @@ class BreakingProxy:
         while data := await reader.read(1 << 16):
             if not is_response:
                 self.received += data
-            if self.drops_all or (is_response and self.drops_responses):
+            if self.drops_all or writer in self._forgotten or (is_response and self.drops_responses):
                 continue
             writer.write(data)
-        if not self.drops_all:
+        if not (self.drops_all or writer in self._forgotten):
             writer.close()
 
 

@@ -88,6 +88,15 @@ async def test_broken_connection_reports_unavailable_and_the_guide_retries_witho
     assert len(list(cluster.client.list("retried"))) == 1
 
 
+async def test_guide_replaces_a_silently_dropped_connection(cluster: TestCluster, tmp_path: Path) -> None:
+    create = 'call("CreateTask", {namespace: "dropped"})'
+    async with BreakingProxy(cluster.address) as proxy, start_node(proxy.address, tmp_path) as node:
+        assert await evaluate(node, create) == "OK"
+        proxy.forget_connections()
+        assert await evaluate(node, create) == "OK"
+    assert len(list(cluster.client.list("dropped"))) == 2
+
+
 @pytest.mark.scenario
 async def test_connection_survives_a_freeze_of_five_minutes(cluster: TestCluster, tmp_path: Path) -> None:
     """The second call starts before Node's event loop could notice a closed connection and reconnect."""

@@ -242,6 +242,26 @@ async def test_typescript_worker_aborts_a_handler_before_a_rival_receives_its_ta
             await worker.wait()
 
 
+async def test_typescript_worker_replaces_silently_dropped_connections(
+    cluster: TestCluster, package: Path
+) -> None:
+    program = """
+        import { Worker } from "z4-worker";
+        await new Worker(process.argv[1], { log: () => undefined }).handler("dropped", () => "ran").run();
+    """
+    async with BreakingProxy(cluster.address) as proxy, cluster.async_client() as client:
+        argv = ["node", "--input-type=module", "--eval", program, proxy.address]
+        worker = await asyncio.create_subprocess_exec(*argv, cwd=package)
+        try:
+            for _ in range(2):
+                task_id = await client.create("dropped")
+                assert await client.wait("dropped", task_id, timeout=HANG_TIMEOUT_S) == b"ran"
+                proxy.forget_connections()
+        finally:
+            worker.kill()
+            await worker.wait()
+
+
 def test_typescript_worker_rejects_endpoints_of_two_clusters(cluster: TestCluster, package: Path) -> None:
     program = """
         import { Worker } from "z4-worker";

@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pymysql
 import pytest
 
+from tests.client.breaking_proxy import BreakingProxy
 from tests.documents.pages import DOCS, ROOT, Page
 from tests.documents.sql_examples import try_execute
-from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.metrics import read_metrics
+from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.access.certificates import create_certificates
 from z4sql.access.users import new_token, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
+from z4sql.client import Client
 
 pytestmark = pytest.mark.system
 
 GUIDE = Page(DOCS / "how-to/write-tasks-over-grpc.md")
 # A block that is added to the guide fails here until a test runs it.
-GRPCURL, PROTOC, CONNECT, CREATE, BATCH, CHANGE, FIND, AUTHENTICATE = (block.code for block in GUIDE.blocks)
+GRPCURL, PROTOC, CONNECT, CREATE, BATCH, CHANGE, FIND, RETRY_POLICY, AUTHENTICATE = (
+    block.code for block in GUIDE.blocks
+)
 ADDRESS = "localhost:6355"
 PATH = f"{Path(sys.executable).parent}:{ROOT / '.tools'}:{os.environ['PATH']}"
 TOKEN = new_token()
@@ -73,6 +80,22 @@ assert write("CreateTasks", z4_pb2.CreateTasksRequest(tasks=[new])).results[0].t
 unknown = z4_pb2.ChangeTaskRequest(namespace=task.namespace, unique_key="unknown", cancel={})
 assert fail("ChangeTask", unknown) == "NOT_FOUND"
 """
+CHECK_ATTEMPTS = """
+z4_pb2_grpc.AdminStub(channel).SetFaults(z4_pb2.SetFaultsRequest(refuse_clients=True))
+stub = z4_pb2_grpc.CollectionStub(channel)
+batch = z4_pb2.CreateTasksRequest(tasks=[{"namespace": "large"}])
+calls = [
+    stub.CreateTask.future(z4_pb2.CreateTaskRequest(namespace="large", payload=bytes(20_000))),
+    stub.ChangeTask.future(z4_pb2.ChangeTaskRequest(namespace="large", unique_key="key", cancel={})),
+    stub.GetTask.future(z4_pb2.GetTaskRequest(namespace="large", task_id="0" * 20)),
+    stub.CreateTasksStream(iter([batch])),
+]
+assert {call.code().name for call in calls} == {"UNAVAILABLE"}
+"""
+PAUSE = """
+print(flush=True)
+input()
+"""
 
 needs_grpcurl = pytest.mark.skipif(not shutil.which("grpcurl", path=PATH), reason="grpcurl is not installed")
 
@@ -90,6 +113,28 @@ def run(directory: Path, interpreter: str, code: str) -> str:
     )
     assert done.returncode == 0, done.stderr
     return done.stdout
+
+
+@asynccontextmanager
+async def start_paused(directory: Path, before: str, after: str) -> AsyncIterator[asyncio.StreamWriter]:
+    """Run the code `before`, and yield the input on which a line starts `after`. Both must succeed."""
+    program = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-c", before + PAUSE + after),
+        cwd=directory,
+        env={},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+    )
+    assert program.stdin and program.stdout
+    try:
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            assert await program.stdout.readline()
+            yield program.stdin
+            assert await program.wait() == 0
+    finally:
+        if program.returncode is None:
+            program.kill()
+        await program.communicate()
 
 
 @pytest.fixture(scope="module")
@@ -168,6 +213,54 @@ def test_retries_and_existing_keys_get_the_documented_responses(
     connect = CONNECT.replace(ADDRESS, peers[0].service_address)
     create = CREATE.replace("welcome_emails", "duplicates")
     run(directory, "python", connect + create + FAIL + CHECK_RESPONSES)
+
+
+async def test_program_replaces_a_silently_dropped_connection(
+    directory: Path, peers: list[PeerProcess]
+) -> None:
+    create = 'write("CreateTask", z4_pb2.CreateTaskRequest(namespace="dropped"))'
+    async with (
+        BreakingProxy(peers[0].service_address) as proxy,
+        start_paused(directory, CONNECT.replace(ADDRESS, proxy.address) + create, create) as resume,
+    ):
+        proxy.forget_connections()
+        resume.write(b"\n")
+
+
+@pytest.mark.parametrize(("request_id", "expected_count"), [("str(uuid.uuid4())", 1), ('""', 2)])
+async def test_retry_policy_duplicates_a_task_only_without_a_request_id(
+    directory: Path, peers: list[PeerProcess], request_id: str, expected_count: int
+) -> None:
+    namespace = f"policy-{expected_count}"
+    policy = RETRY_POLICY.replace("str(uuid.uuid4())", request_id).replace("receipts", namespace)
+    setup, _, create = policy.rstrip().rpartition("\n")
+    connect = f"{CONNECT}{setup}\ngrpc.channel_ready_future(channel).result()"
+
+    with Client(peers[0].service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
+        async with (
+            BreakingProxy(peers[0].service_address) as proxy,
+            start_paused(directory, connect.replace(ADDRESS, proxy.address), create) as resume,
+        ):
+            # The connection fails after the peer has stored the task.
+            proxy.drops_responses = True
+            resume.write(b"\n")
+            await until(lambda: list(client.list(namespace)), "the task")
+            proxy.disconnect_all()
+            proxy.drops_responses = False
+        assert len(list(client.list(namespace))) == expected_count
+
+
+def test_retry_policy_retries_every_kind_of_call_on_an_unavailable_peer(directory: Path) -> None:
+    with LocalCluster(directory / "unavailable", free_ports(1), sql=False) as cluster:
+        (peer,) = cluster.peers
+        peer.environment["Z4_FAULT_INJECTION"] = "true"
+        cluster.form()
+        setup = RETRY_POLICY.partition("request = ")[0].replace(ADDRESS, peer.service_address)
+        run(directory, "python", CONNECT + setup + CHECK_ATTEMPTS)
+
+        metrics = read_metrics(peer.ports.metrics)
+        attempts = [count for name, count in metrics.items() if 'code="UNAVAILABLE"' in name]
+        assert attempts == [5, 5, 5, 5], metrics
 
 
 def test_stubs_send_a_token(directory: Path, secured_peer: PeerProcess) -> None:

@@ -154,6 +154,30 @@ def test_corrupt_block_raises_instead_of_ending_the_scan(tmp_path: Path, backwar
     store.close()
 
 
+@pytest.mark.parametrize("wal", [False, True])
+def test_store_closes_when_only_a_compaction_has_read_its_damage(tmp_path: Path, wal: bool) -> None:
+    """A repair must close the store. A scrub reads a checkpoint, so the store may not know of the damage."""
+    path = tmp_path / "damaged"
+    keys = [os.urandom(16) for _ in range(5_000)]
+    store = Store.open(path, wal=wal)
+    put(store, *keys)
+    store.flush()
+    (table,) = path.glob("*.sst")
+    flip_byte(table, table.stat().st_size // 2)
+
+    # The compaction must merge the damaged file with this one. The binding drops its error.
+    put(store, min(keys), max(keys))
+    store.compact(b"", b"\xff" * 17)
+    assert store.property_int("rocksdb.background-errors")
+    assert store.damage is None
+
+    store.close()
+
+    # The lock is released, and the damage is still detected.
+    with closing(Store.open(path, wal=wal)) as reopened, pytest.raises(Corrupt):
+        list(reopened.read_blocks())
+
+
 def test_checkpoint_opens_read_only_and_read_write(store: Store, tmp_path: Path) -> None:
     put(store, b"a", b"b")
     store.checkpoint(tmp_path / "copy")

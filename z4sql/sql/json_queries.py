@@ -206,7 +206,8 @@ class JsonQueries:
             disconnect_task = asyncio.create_task(reader.read(1))
             try:
                 await asyncio.wait((response_task, disconnect_task), return_when=asyncio.FIRST_COMPLETED)
-                if response_task.done():
+                # uvloop raises an error on a write to a connection that the caller has reset.
+                if response_task.done() and not writer.is_closing():
                     status, response = response_task.result()
                     writer.write(b"%d %d\n" % (status, len(response)))
                     writer.write(response)

@@ -58,6 +58,33 @@ def test_retention_passes_many_dead_tasks_and_deletes_them_after_a_failover(tmp_
     run(scenario())
 
 
+def test_leader_discards_the_scan_positions_of_a_deleted_namespace(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        world = World(tmp_path, 0)
+        await world.create([NewTask("kept"), NewTask("temporary")])
+        for due in DueReader(world.store()).due(b"temporary", after=None, until_us=world.stamp_us(), limit=1):
+            command = world.commands.lease("w", world.stamp_us() + 60_000_000, [due])
+            (token,) = lease_outcome(await world.execute_command(command))
+            settlement = Settlement(due.task_key, token, SettleKind.DEAD)
+            await world.execute_command(world.commands.settle([settlement]))
+
+        # Different retention periods make the leader scan dead tasks separately.
+        await world.configure("temporary", SettingsChange(retention_seconds=1, dead_retention_seconds=20))
+        await asyncio.sleep(60)
+        reader = world.dispatcher._leadership.context.due
+        assert b"temporary" in reader._finished_from
+        assert (b"temporary", False) in reader._examined_to
+
+        await world.execute_command(world.builder.delete_namespace("temporary"))
+        await asyncio.sleep(60)
+        positions = repr(vars(reader))
+        assert "temporary" not in positions
+        assert "kept" in positions
+        world.machine.close()
+
+    run(scenario())
+
+
 @pytest.mark.parametrize("count", [600, 1_800])
 def test_idle_leader_does_not_reread_a_backlog_but_notices_due_and_expired_tasks(
     tmp_path: Path, count: int, monkeypatch: pytest.MonkeyPatch

@@ -200,6 +200,25 @@ async def test_failed_check_of_summaries_is_reported_and_repeated(
     assert on_failure.call_count == 1
 
 
+async def test_checks_of_summaries_do_not_accumulate_for_deleted_namespaces(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
+    await world.execute_command(world.builder.start_index(b"secret"))
+    search = task_search.TaskSearch(build_context(reader=world.reader))
+    await world.create([NewTask("kept")])
+    assert await search.find_dead("kept", {State.DEAD})
+
+    for name in ("first", "second", "third"):
+        (task_id,) = await world.create([NewTask(name)])
+        assert await search.find_dead(name, {State.DEAD})
+        assert search._summary_checks.keys() == {"kept", name}
+
+        await world.change(name, task_id, ChangeKind.REMOVE)
+        await world.execute_command(world.builder.delete_namespace(name))
+        assert name not in world.reader.namespace_names("", 10)
+
+
 async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:
     ids = await world.create([NewTask("n")])
     fields, moves = {"change": "cancel", "task_ids": ids, "task_name": "n"}, iter([ids] * 3)

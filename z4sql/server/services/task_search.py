@@ -69,10 +69,20 @@ class TaskSearch:
         if states != {State.DEAD} or self._count_tasks(namespace) < _MIN_TASKS:
             return None
         if (check := self._summary_checks.get(namespace)) is None:
+            self._discard_obsolete_checks()
             # The check can take longer than a call's timeout, so it must outlive the call.
             check = self._summary_checks[namespace] = asyncio.create_task(self._check_summaries(namespace))
             await asyncio.wait([check], timeout=_CHECK_WAIT_S)
         return require_open(self._state.reader()).dead_tasks() if check.done() and check.result() else None
+
+    def _discard_obsolete_checks(self) -> None:
+        """Discard the results for namespaces without tasks, which include the deleted namespaces.
+
+        Calling this before each new check keeps the results from accumulating.
+        """
+        for namespace, check in list(self._summary_checks.items()):
+            if check.done() and not self._count_tasks(namespace):
+                del self._summary_checks[namespace]
 
     async def _check_summaries(self, namespace: str) -> bool:
         """Return True if each dead task has a summary. If that is unknown, the next call checks again."""

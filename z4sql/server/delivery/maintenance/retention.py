@@ -243,7 +243,7 @@ class Retention:
                 self._holding.discard(name)
                 for by_name in (self._positions, self.overdue_us, self._key_limits, self._lane_cursors):
                     by_name.pop(name, None)
-                self._context.due.discard_floors(namespace_prefix(name.encode()))
+                self._context.due.discard_namespace(name.encode())
                 for by_prefix in (self._examined, self._expiring):
                     by_prefix.pop(namespace_prefix(name.encode()), None)
             self._context.observer.on_survey_complete()

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from tests.raftcore.host.joining_world import VirtualLoop
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.sql.executor.admission import QuerySlots
@@ -41,6 +42,24 @@ async def test_one_user_cannot_fill_the_wait_queue() -> None:
     slots.release("ann")
     async with asyncio.timeout(HANG_TIMEOUT_S):
         await bob
+
+
+def test_timeout_covers_the_waits_for_both_the_users_share_and_a_slot() -> None:
+    async def scenario() -> None:
+        slots, loop = QuerySlots(max_concurrency=1, max_waiting=4), asyncio.get_running_loop()
+        await slots.take("ann", None)
+        bob = asyncio.create_task(slots.take("bob", None))
+
+        # After 4 s, Ann's share becomes free, but Bob gets the slot.
+        loop.call_later(4, slots.release, "ann")
+        started_s = loop.time()
+        with pytest.raises(TimedOut):
+            await slots.take("ann", 5)
+        assert loop.time() - started_s == pytest.approx(5, abs=0.1)
+        await bob
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(scenario())
 
 
 async def test_slots_are_not_leaked_when_waiters_time_out_or_are_canceled() -> None:

@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from z4sql.mysql.errors import Interrupted
 
 _INTERRUPT_INTERVAL_S: Final = 0.1
 
-_cancelled_at_s: Final[dict[ThreadWork, float]] = {}
-"""The `time.monotonic` time of each cancellation whose thread was still working at the last check."""
+_cancelled: Final[set[ThreadWork]] = set()
+"""The canceled work that was still running at its last check."""
+
+
+class _CurrentThread(threading.local):
+    work: ThreadWork | None = None
+    """The innermost `ThreadWork` that this thread has entered."""
+
+
+_current = _CurrentThread()
 
 
 class ThreadWork:
@@ -23,7 +33,13 @@ class ThreadWork:
 
     def __init__(self) -> None:
         self.is_running = False
+        self.is_waiting = False
+        """Whether the thread is inside `external_wait`."""
         self._is_cancelled = False
+        self._outer_work: ThreadWork | None = None
+        self._checked_at_s = 0.0
+        self._delay_s = 0.0
+        """The result of `measure_delay_s` at the time `_checked_at_s`."""
 
     def __enter__(self) -> None:
         # `cancel` uses the two flags in the opposite order, so at least one thread notices the other.
@@ -32,7 +48,11 @@ class ThreadWork:
             self.is_running = False
             raise Interrupted
 
+        self._outer_work = _current.work
+        _current.work = self
+
     def __exit__(self, *_: object) -> None:
+        _current.work = self._outer_work
         self.is_running = False
 
     def cancel(self, interrupt: Callable[[], None] | None = None) -> None:
@@ -42,19 +62,51 @@ class ThreadWork:
         """
         if not self._is_cancelled:
             self._is_cancelled = True
-            _cancelled_at_s[self] = time.monotonic()
+            self._checked_at_s = time.monotonic()
+            _cancelled.add(self)
             self._interrupt_until_ended(interrupt)
+
+    def measure_delay_s(self) -> float:
+        """Return how long the work has continued since its cancellation, excluding external waits.
+
+        The waits are sampled, so the thread's current state counts for the whole time since the last check.
+        """
+        if self.is_waiting:
+            return self._delay_s
+        return self._delay_s + time.monotonic() - self._checked_at_s
 
     def _interrupt_until_ended(self, interrupt: Callable[[], None] | None) -> None:
         if not self.is_running:
-            del _cancelled_at_s[self]
+            _cancelled.remove(self)
             return
+
+        self._delay_s = self.measure_delay_s()
+        self._checked_at_s = time.monotonic()
+
         asyncio.get_running_loop().call_later(_INTERRUPT_INTERVAL_S, self._interrupt_until_ended, interrupt)
         if interrupt is not None:
             interrupt()
 
 
+@contextmanager
+def external_wait() -> Iterator[None]:
+    """Exclude a call that waits for another system from the cancellation delay of this thread's work.
+
+    Such a call cannot be interrupted, and a restart of the process would not repair the other system. The
+    caller must limit the number of threads that can wait.
+    """
+    work = _current.work
+    if work is None:
+        yield
+        return
+
+    work.is_waiting = True
+    try:
+        yield
+    finally:
+        work.is_waiting = False
+
+
 def measure_cancellation_delay_s() -> float:
-    """Return the age of the oldest cancellation whose work is still running in this process, or 0."""
-    now_s = time.monotonic()
-    return max((now_s - at_s for work, at_s in _cancelled_at_s.items() if work.is_running), default=0.0)
+    """Return the longest `ThreadWork.measure_delay_s` of the canceled work that is still running, or 0."""
+    return max((work.measure_delay_s() for work in _cancelled if work.is_running), default=0.0)

@@ -18,10 +18,10 @@ from tests.sql.planner_tables import NOW_US
 from tests.sql.service import DirectCopy, create_service, run_query
 from tests.tasks.stores import open_machine
 from tests.waiting import HANG_TIMEOUT_S, until
+from z4sql.mysql.cancellation import measure_cancellation_delay_s
 from z4sql.mysql.context import ResourceLimits, StatementContext
 from z4sql.mysql.engine.engine import Engine, RunningQuery
 from z4sql.mysql.errors import SqlError, TimedOut
-from z4sql.mysql.statements.cancellation import measure_cancellation_delay_s
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.admission import QuerySlots
 from z4sql.sql.executor.executor import QueryService, QuerySettings

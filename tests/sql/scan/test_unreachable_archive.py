@@ -25,10 +25,10 @@ from z4sql.archive import reader
 from z4sql.archive.destination import Destination
 from z4sql.archive.paths import format_folder_name
 from z4sql.archive.reader import ArchiveFile
+from z4sql.mysql.cancellation import measure_cancellation_delay_s
 from z4sql.mysql.context import ResourceLimits, StatementContext
 from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.mysql.statements.cancellation import measure_cancellation_delay_s
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.scan.sources import archive_scan
 from z4sql.tasks.formats.model import NewTask

@@ -4,5 +4,6 @@
 `session.Session` holds a connection's settings and variables. `system_rows` computes the rows of the system
 tables, and `metering` counts statements.
 
-This package may import `lowering`, `dictionary`, `parser`, `result`, `context`, `values` and `errors`.
+This package may import `lowering`, `dictionary`, `parser`, `result`, `context`, `values`, `cancellation` and
+`errors`.
 """

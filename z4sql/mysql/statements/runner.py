@@ -9,10 +9,10 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar
 import pyarrow as pa
 from sqlglot import exp
 
+from z4sql.mysql.cancellation import ThreadWork
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import TimedOut
 from z4sql.mysql.result import ResultSet
-from z4sql.mysql.statements.cancellation import ThreadWork
 from z4sql.mysql.values.types import ResultColumn, TableDefinition
 
 MAX_SHORT_CHARACTERS: Final = 2 << 10

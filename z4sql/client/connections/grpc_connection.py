@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
@@ -15,9 +16,10 @@ from z4sql.client.access import Access, TokenFile
 from z4sql.client.connections.connection import ClusterConnection, R, Retries
 from z4sql.client.connections.discovery import ProbeResult, Search
 from z4sql.client.connections.http_connection import AsyncHttpConnection
+from z4sql.client.connections.write_window import WriteWindow
 from z4sql.client.errors import Closed, ClusterMismatch, InvalidArgument, Unavailable
 from z4sql.client.runtime.forks import can_use_grpc, claim_grpc
-from z4sql.client.runtime.loops import find_running_loop
+from z4sql.client.runtime.loops import LoopLocal, find_running_loop
 from z4sql.client.transports.base import AttemptFailed
 from z4sql.client.transports.grpc import GrpcTransport
 from z4sql.proto.rpcs import Rpc
@@ -25,6 +27,7 @@ from z4sql.proto.rpcs import Rpc
 _PROBE_TIMEOUT_S: Final = 10.0
 _REFRESH_TIMEOUT_S: Final = 2.0
 _TOKEN_TIMEOUT_S: Final = 0.5
+_WINDOWED_RPCS: Final = frozenset({Rpc.CREATE_TASKS, Rpc.CHANGE_TASK})
 _inherited: list[object] = []
 """The gRPC objects inherited from the parent process.
 
@@ -41,6 +44,7 @@ class GrpcConnection(ClusterConnection):
         """Validate the endpoints without connecting, and the credentials unless that would block a loop."""
         super().__init__(endpoints, access, GrpcTransport(access.tls))
         self._fallback = AsyncHttpConnection(endpoints, access)
+        self._write_windows = LoopLocal(WriteWindow)
         self._probes: dict[str, asyncio.Task[ProbeResult | AttemptFailed]] = {}
         """The probes in flight, by address. A slow probe may outlast the search that started it."""
         self._search_task: asyncio.Task[None] | None = None
@@ -85,10 +89,24 @@ class GrpcConnection(ClusterConnection):
     async def call(
         self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:
-        """Send a unary call. See `ClusterConnection.call`."""
-        if can_use_grpc():
+        """Send a unary call, after a create or a change has waited its turn. See `ClusterConnection.call`."""
+        if not can_use_grpc():
+            return await self._fallback.call(path, request, response, timeout_s, **options)
+
+        # The large batches of `create_many` have a separate limit, and may outlast their timeout.
+        is_large_batch = bool(options.get("extra_s"))
+        if path not in _WINDOWED_RPCS or is_large_batch:
             return await super().call(path, request, response, timeout_s, **options)
-        return await self._fallback.call(path, request, response, timeout_s, **options)
+
+        window = self._write_windows.get()
+        spent_s = options.pop("spent_s", 0.0)
+        queued_s = time.monotonic()
+        await window.enter(self.discovery, timeout_s, spent_s)
+        try:
+            spent_s += time.monotonic() - queued_s
+            return await super().call(path, request, response, timeout_s, spent_s=spent_s, **options)
+        finally:
+            window.leave()
 
     async def close(self) -> None:
         """Abort all calls in flight, and reject further calls."""

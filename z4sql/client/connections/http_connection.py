@@ -136,10 +136,10 @@ class AsyncHttpConnection(_SequentialConnection):
         has_socket = False
         if isinstance(request, pb.WaitTaskRequest):
             # A long poll that gets no socket waits here instead, and then reads the task once.
-            if has_socket := await _acquire(state.long_polls, request.wait_ms / 1000):
+            if has_socket := await acquire_within(state.long_polls, request.wait_ms / 1000):
                 sockets = state.long_polls
             request.wait_ms = max(1, request.wait_ms - int((time.monotonic() - started_s) * 1000))
-        if not (has_socket or await _acquire(sockets, started_s + timeout_s - time.monotonic())):
+        if not (has_socket or await acquire_within(sockets, started_s + timeout_s - time.monotonic())):
             raise self.discovery.search_error(timeout_s)
         try:
             spent_s = time.monotonic() - started_s
@@ -148,7 +148,7 @@ class AsyncHttpConnection(_SequentialConnection):
             sockets.release()
 
 
-async def _acquire(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
+async def acquire_within(semaphore: asyncio.Semaphore, timeout_s: float) -> bool:
     """Return True if `semaphore` was acquired within `timeout_s`."""
     if not semaphore.locked():
         return await semaphore.acquire()  # This saves a timer in the usual case.

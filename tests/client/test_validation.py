@@ -9,6 +9,7 @@ import pytest
 from tests.tasks.task_log import TaskLog
 from z4sql.client import InvalidArgument, NewTask
 from z4sql.proto import z4_pb2 as pb
+from z4sql.proto.fields import TASK_OPTIONS, FieldType, TaskField
 from z4sql.server.services.creation.request import new_task
 from z4sql.server.services.creation.responses import rejection_error
 
@@ -42,3 +43,15 @@ def test_client_and_server_reject_the_same_combinations_of_options() -> None:
         )
         rejected_fields.add(expected.field)
     assert rejected_fields == {"limit_key", "after_batch", "scope", "unique_for_ms", "on_existing"}
+
+
+@pytest.mark.parametrize("option", TASK_OPTIONS, ids=lambda option: option.name)
+def test_invalid_option_is_rejected_when_no_other_is_set(option: TaskField) -> None:
+    is_name = option.type is FieldType.NAME
+    too_large = "x" * option.limit + "*" if is_name else option.limit + 1
+    invalid_values = [too_large, "a\n"] if is_name else [too_large]
+
+    for value in invalid_values:
+        with pytest.raises(InvalidArgument) as raised:
+            NewTask("a.n", **{option.attribute: value}).validate()
+        assert raised.value.field == option.attribute

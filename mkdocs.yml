@@ -56,6 +56,7 @@ nav:
           - how-to/write-typed-tasks.md
           - how-to/manage-reminders.md
           - how-to/run-a-worker.md
+          - how-to/run-many-tasks-quickly.md
           - how-to/schedule-recurring-tasks.md
           - how-to/test-your-application.md
           - how-to/deploy-task-code.md

@@ -36,6 +36,8 @@ HEADERS_ONLY: Final = "h2rpc.response.headers_only"
 
 The response is a single HEADERS frame, which the standard events cannot express.
 """
+_CHUNK_BYTES: Final = 56
+"""The memory that a part of a body takes in addition to its data, which can be a single byte."""
 _COLON: Final = 58
 
 _log = structlog.get_logger()
@@ -173,7 +175,7 @@ class Request:
             return
         if data:
             self._body.append(data)
-            self._count_unread(len(data))
+            self._count_unread(len(data) + _CHUNK_BYTES)
         self._has_more_body = not ended
         _wake(self._data_ready)
 
@@ -185,6 +187,7 @@ class Request:
         self._release_unread()
         if self._task is not None and not self._complete:
             self._connection.scheduler.cancellations.submit(partial(self._cancel, self._task))
+            self._task = None  # A cancelled task refers to this request, and the cycle would retain it.
         else:
             _wake(self._data_ready)
             _wake(self._writable)

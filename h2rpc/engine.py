@@ -187,6 +187,10 @@ class Http2Engine:
         with suppress(ngh2.ConnectionStateError):  # The connection is already closed.
             self._connection.send_goaway()
 
+    def detach(self) -> None:
+        """Forget the observer, which refers to this engine. The connection must not read or write again."""
+        del self._observer
+
     def receive(self, data: bytes) -> int:
         """Parse a prefix of `data` that takes 1-2 ms to process, and return its length in bytes.
 

@@ -148,6 +148,8 @@ class ServerCall:
         self._deadline_s: float | None = None
         self._half_closed = self._started = self._body_ended = False
         self._messages_since_yield = 0
+        self._has_backlog = False
+        """True while parsed messages wait for the handler, and count against the memory limit."""
 
     # Called by handlers.
 
@@ -177,6 +179,8 @@ class ServerCall:
             self._messages_since_yield = 0
             await asyncio.sleep(0)
         messages = self._messages
+        if self.eviction_status is not None:
+            raise self.eviction_status  # Messages were discarded, so the later ones must not be read.
         while not messages.complete:
             if self._half_closed:
                 if messages.is_truncated:
@@ -189,7 +193,14 @@ class ServerCall:
                 raise asyncio.CancelledError
             messages.take(event.get("body", b""), self._cancel_with_status)
             self._half_closed = not event.get("more_body", False)
+            if len(messages.complete) > 1:
+                # A handler that waits for its client to read would hold these messages indefinitely.
+                messages.count_buffered(self._cancel_with_status)
+                self._has_backlog = True
         data = messages.complete.popleft()
+        if self._has_backlog and not messages.complete:
+            self._has_backlog = False
+            messages.count_buffered(self._cancel_with_status)
         if isinstance(data, CompressedMessage):
             data = await data.decompress_in_background()
         self._messages_since_yield += len(data) >> 10

@@ -162,7 +162,8 @@ class MessageParser:
             message = data[at + 5 : end]
             if data[at]:
                 # A few kilobytes can hold hundreds of messages that each inflate to the limit.
-                inflated = self._decompress_inline(message, _MAX_INLINE_DECOMPRESSED_BYTES - inflated_bytes)
+                budget_bytes = min(_MAX_INLINE_DECOMPRESSED_BYTES, self._max_bytes) - inflated_bytes
+                inflated = self._decompress_inline(message, budget_bytes)
                 inflated_bytes += (
                     len(inflated) if isinstance(inflated, bytes) else _MAX_INLINE_DECOMPRESSED_BYTES
                 )

@@ -20,11 +20,16 @@ from typing import Final, Protocol, cast
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 
 from h2rpc.asgi import Application, Scope, tls_extension
+from h2rpc.client_memory import STALLED_TRANSPORT_BYTES, ConnectionMemory, estimate_request_bytes
 from h2rpc.http1_request import Http1Request
 from h2rpc.read_scheduler import ReadScheduler, Share
 from h2rpc.sockets import address_text
 
 MAX_HEADER_BYTES: Final = 64 << 10
+_MAX_HEADER_FIELDS: Final = 1_024
+"""The maximum number of header fields, as in HTTP/2. A field takes far more memory than its text."""
+_REQUEST_ID: Final = 0
+"""The ID under which the memory of the current request is counted."""
 _PART_BYTES: Final = 16 << 10
 _MAX_BUFFERED_BYTES: Final = 64 << 10
 """The size of the unread body at which parsing pauses. A small request's body is at most this large."""
@@ -64,6 +69,10 @@ class Port(Protocol):
         """Mark `connection` as authenticated if `headers` hold valid credentials, and return True if so."""
         ...
 
+    def has_credentials(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return True if `headers` hold valid credentials."""
+        ...
+
     def ended(self, connection: Http1) -> None: ...
 
 
@@ -78,6 +87,8 @@ class Http1(asyncio.Protocol):
 
     def __init__(self, port: Port, share: Share) -> None:
         self.transport: asyncio.Transport
+        self.memory: ConnectionMemory
+        """The memory that the client makes this connection hold. The listener sets it."""
         self.scheduler = port.scheduler
         self.share = share
         self.client_address = ""
@@ -102,6 +113,8 @@ class Http1(asyncio.Protocol):
         """The timeout for the part of the request that the client must send next."""
         self._active_s = self._loop.time()
         self._acked_bytes = -1
+        self._response_bytes = 0
+        """The size of the part of the response body that the current request is sending."""
         self._watch_timer: asyncio.TimerHandle
 
     # Called by asyncio.
@@ -124,12 +137,17 @@ class Http1(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._unparsed += data
         self._schedule()
+        if not self.memory.is_authenticated:
+            self.memory.record_received(len(data))
 
     def pause_writing(self) -> None:
         self.is_write_paused = True
+        # Counting can abort the connection, which the transport does not expect during a write.
+        self._loop.call_soon(self._count_output)
 
     def resume_writing(self) -> None:
         self.is_write_paused = False
+        self._count_output()
         if self._request is None:
             self._schedule()
         else:
@@ -142,6 +160,7 @@ class Http1(asyncio.Protocol):
         if request is not None:
             request.on_disconnected()
         self._unparsed.clear()
+        self._target, self._headers = b"", []
         del self._parser  # It refers to this object, and the cycle would retain the buffers.
         self._port.ended(self)
 
@@ -168,6 +187,12 @@ class Http1(asyncio.Protocol):
 
     def on_body_read(self) -> None:
         self._schedule()
+
+    def on_response_body(self, size_bytes: int) -> None:
+        self._response_bytes = size_bytes
+        if not self.memory.is_authenticated:
+            self.memory.record_sent(size_bytes)
+        self._count_output()
 
     def on_response_complete(self) -> None:
         """Continue with the next request, or first discard the rest of the body.
@@ -279,6 +304,24 @@ class Http1(asyncio.Protocol):
         ):
             raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         self._parser.feed_data(part)
+        if len(self._headers) > _MAX_HEADER_FIELDS:
+            raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+
+    def _count_head(
+        self, target: bytes, headers: list[tuple[bytes, bytes]], *, is_authenticated: bool
+    ) -> None:
+        """Count the current request's head, in place of any earlier part of it."""
+        head_bytes = estimate_request_bytes([(b":path", target), *headers])
+        self.memory.close_request(_REQUEST_ID)
+        self.memory.open_request(_REQUEST_ID, head_bytes, is_authenticated=is_authenticated)
+
+    def _count_output(self) -> None:
+        unsent_bytes = self._response_bytes
+        if self.is_write_paused:
+            unsent_bytes += STALLED_TRANSPORT_BYTES
+        self.memory.record_response(_REQUEST_ID, unsent_bytes)
+        if self.memory.is_authenticated:
+            self.memory.set_buffered(unsent_bytes)
 
     def _find_blank_line(self, *, may_be_split: bool) -> int:
         """Return how many bytes the parser can take without reading beyond a head or a chunked body.
@@ -298,6 +341,7 @@ class Http1(asyncio.Protocol):
         except HttpParserUpgrade:
             is_upgrade = True
         if not self._has_head:
+            self._count_head(self._target, self._headers, is_authenticated=self.share.is_authenticated)
             return
         parser, named = self._parser, dict(self._headers)
         request = Http1Request(self, parser.get_method(), self._target, self._headers)
@@ -326,13 +370,22 @@ class Http1(asyncio.Protocol):
             request.is_complete = True
         if not self.share.is_authenticated:
             self._port.authenticate(self, request.headers)
+
+        is_authenticated = self._port.has_credentials(request.headers)
+        self._count_head(request.target, request.headers, is_authenticated=is_authenticated)
+        if self.transport.is_closing():
+            return
+
         may_bypass = is_small and is_unique and self.share.is_authenticated and request.method == b"POST"
         if not (may_bypass and self._port.small_request(request)):
             expectation = named.get(b"expect", b"").lower()
             request.expects_continue = expectation == b"100-continue" and request.version == "1.1"
+            # A request that outlived its connection would hold memory that no budget counts.
+            request.cancels_on_disconnect = not is_authenticated or request.method in (b"GET", b"HEAD")
             request.serve(self._port.application, self._shared)
 
     def _read_body(self, request: Http1Request) -> None:
+        before_bytes = len(self._unparsed)
         if self._body_bytes_left is None:
             self._feed(self._find_blank_line(may_be_split=True))
             self._target, self._headers = b"", []  # Trailers are ignored.
@@ -342,6 +395,7 @@ class Http1(asyncio.Protocol):
             size = min(self._body_bytes_left, len(self._unparsed), _MAX_BUFFERED_BYTES)
             self._body_bytes_left -= size
             self._feed(size)
+        self.memory.record_body(_REQUEST_ID, before_bytes - len(self._unparsed))
         request.wake()
         if request.is_complete:
             self._overhead_bytes = 0
@@ -351,6 +405,10 @@ class Http1(asyncio.Protocol):
 
     def _finish(self, request: Http1Request) -> None:
         self._request, self._active_s = None, self._loop.time()
+        self.memory.close_request(_REQUEST_ID)
+        if self._response_bytes:
+            self._response_bytes = 0
+            self._count_output()
         if not request.keep_alive or (self._drains and not self._unparsed):
             self.transport.close()
 

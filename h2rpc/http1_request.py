@@ -39,6 +39,10 @@ class Connection(Protocol):
         """Continue parsing, because the handler has taken the buffered part of the body."""
         ...
 
+    def on_response_body(self, size_bytes: int) -> None:
+        """Count the memory of a part of the response body, which is held until it has been sent."""
+        ...
+
     def on_response_complete(self) -> None: ...
 
 
@@ -52,13 +56,14 @@ class Http1Request:
         body: The parts of the body that have been received but not read.
         is_complete: True once the whole body has been received.
         keep_alive: True if the connection stays open after the response.
+        cancels_on_disconnect: True if the handler is cancelled when the client disconnects.
     """
 
     # These defaults are class attributes because most requests never change them.
     buffered_bytes = 0
     is_complete = expects_continue = is_response_started = is_response_complete = False
     _is_disconnected = _is_end_delivered = _is_chunked = _has_response_body = False
-    _cancels_on_disconnect = False
+    cancels_on_disconnect = False
     _unsent_bytes: int | None = None
     """The part of the declared ``Content-Length`` that the application has not sent yet."""
     _task: asyncio.Task[None] | None = None
@@ -100,7 +105,7 @@ class Http1Request:
         The task is cancelled if the client disconnects or the server stops.
         """
         self._start_task(handler)
-        self._cancels_on_disconnect = True
+        self.cancels_on_disconnect = True
 
     # Called by the connection.
 
@@ -126,7 +131,7 @@ class Http1Request:
     def on_disconnected(self) -> None:
         self._is_disconnected = True
         self.wake()
-        if self._task is not None and self._cancels_on_disconnect:
+        if self._task is not None and self.cancels_on_disconnect:
             self.connection.scheduler.cancellations.submit(self._task.cancel)
 
     def cancel(self) -> bool:
@@ -200,6 +205,7 @@ class Http1Request:
             self._unsent_bytes -= len(body)
             if self._unsent_bytes < 0 or (is_last and self._unsent_bytes):
                 raise RuntimeError("the size of the response body differs from its Content-Length")
+        self.connection.on_response_body(len(body))
         for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
             while self.connection.is_write_paused and not self._is_disconnected:
                 await self._wait()

@@ -6,11 +6,12 @@ The first bytes of a connection determine its protocol, regardless of ALPN.
 from __future__ import annotations
 
 import asyncio
+import hmac
 import re
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
@@ -18,8 +19,16 @@ from types import MappingProxyType
 from typing import Final, Protocol, cast
 
 from h2rpc.asgi import Application, Request, Scope, build_scope, tls_extension
+from h2rpc.client_memory import (
+    CONNECTION_BYTES,
+    REJECTED_REQUEST_BYTES,
+    TLS_BYTES,
+    ConnectionMemory,
+    MemoryBudget,
+    estimate_request_bytes,
+)
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
-from h2rpc.engine import REFUSED_STREAM, Headers
+from h2rpc.engine import ENHANCE_YOUR_CALM, REFUSED_STREAM, Headers
 from h2rpc.grpc_direct import SmallCall, UnaryCall
 from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
 from h2rpc.http1 import Http1, SmallRequest
@@ -101,6 +110,10 @@ class ListenerConfig:
     """Maximum number of concurrent streams on an unauthenticated connection."""
     max_unauthenticated_header_bytes: int = 16 << 10
     """The maximum size of the headers of an unauthenticated HTTP/2 request, in bytes."""
+    max_unauthenticated_memory_bytes: int = 192 << 20
+    """The estimated memory of all unauthenticated connections, and of all requests without credentials."""
+    max_authenticated_memory_bytes: int = 512 << 20
+    """The estimated memory of all other open requests, with their headers and unsent responses."""
     client_timeout_s: float = 5.0
     """How long to wait for a slow client, in seconds.
 
@@ -189,7 +202,10 @@ class Listener:
         self._sockets = listening_sockets(host, port)
         self.port: int = self._sockets[0].getsockname()[1]
         self.is_stopping = False
-        self._open: set[_Connection] = set()
+        self._open: dict[_Connection, ConnectionMemory] = {}
+        self.unauthenticated_memory = MemoryBudget(config.max_unauthenticated_memory_bytes)
+        self.authenticated_memory = MemoryBudget(config.max_authenticated_memory_bytes)
+        self._transport_bytes = CONNECTION_BYTES if tls is None else CONNECTION_BYTES + TLS_BYTES
         self._get_share = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Returns the record of the time that one client address has spent on opening connections.
 
@@ -239,17 +255,28 @@ class Listener:
                 await self._wait_until_closed(_CLOSE_TIMEOUT_S)
         await self.scheduler.cancellations.wait_until_idle()
 
-    def opened(self, connection: _Connection, host: str) -> None:
-        """Start tracking a new connection from the client address `host`."""
-        self._open.add(connection)
+    def opened(self, connection: _Connection, host: str) -> ConnectionMemory:
+        """Start tracking a connection from the client address `host`, and return its memory estimate."""
+        memory = ConnectionMemory(
+            host, connection.abort, self.unauthenticated_memory, self.authenticated_memory
+        )
+        self._open[connection] = memory
         if not connection.share.is_authenticated:
             self._unauthenticated[connection] = host
+        return memory
+
+    def count_transport(self, connection: _Connection) -> None:
+        """Count the buffers of a connection that starts to read. This may abort it or another one."""
+        self._open[connection].add_transport(self._transport_bytes)
 
     def ended(self, connection: _Connection) -> None:
         """Stop tracking a connection object, because it has closed or has handed its socket to another
         one.
         """
-        self._open.discard(connection)
+        if (memory := self._open.pop(connection, None)) is not None:
+            memory.close()
+        if not (connection.share.is_authenticated or connection.share.is_new_connection):
+            self.scheduler.discard(connection.share)
         if self.config.shares is not None:
             self.config.shares.release(connection)
         self._unauthenticated.pop(connection, None)
@@ -270,7 +297,13 @@ class Listener:
                 return False
         connection.share.is_authenticated = True
         self._unauthenticated.pop(connection, None)
+        if (memory := self._open.get(connection)) is not None:
+            memory.mark_authenticated()
         return True
+
+    def has_credentials(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:
+        """Return True if `headers` hold valid credentials."""
+        return self.config.is_authenticated(headers)
 
     def _listen(self, listening: socket.socket) -> None:
         if listening in self._sockets:
@@ -335,6 +368,8 @@ class _Http2(Http2Connection):
         config = listener.config
         super().__init__(self._begin, config.limits, config.malformed, listener.scheduler, share)
         self._listener = listener
+        self._valid_authorization = b""
+        """The Authorization header of the latest request that had valid credentials."""
         self.client_address = address_text(_address(transport, "peername"))
         self._shared: Scope = {
             "type": "http",
@@ -347,6 +382,11 @@ class _Http2(Http2Connection):
             "extensions": {"http.response.trailers": {}, **tls_extension(transport)},
         }
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert self.memory is not None
+        self.memory.reset_requests = self._reset_requests
+        super().connection_made(transport)
+
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._listener.ended(self)
@@ -354,21 +394,64 @@ class _Http2(Http2Connection):
     def abort(self) -> None:
         self.transport.abort()
 
+    def _reset_requests(self, stream_ids: Collection[int]) -> bool:
+        if self._paused:
+            return False  # A stream keeps its memory until its reset is sent.
+        for stream_id in stream_ids:
+            self.engine.reset(stream_id, ENHANCE_YOUR_CALM)
+        self.flush_soon()
+        return True
+
     def _begin(self, stream_id: int, headers: Headers, ended: bool) -> Stream | None:
+        """Count a new request against a memory budget, and return its handler, or None if it is rejected."""
+        assert self.memory is not None
+        if not self._admit(stream_id, headers, ended):
+            # The stream stays open until the client has finished it or has read the rejection.
+            self.memory.open_request(stream_id, REJECTED_REQUEST_BYTES, is_authenticated=False)
+            return None
+
+        named = dict(headers)
+        is_authenticated = self._has_credentials(headers, named.get(b"authorization", b""))
+        self.memory.open_request(
+            stream_id, estimate_request_bytes(headers), is_authenticated=is_authenticated
+        )
+        if self.transport.is_closing():
+            return None
+        return self._route(stream_id, headers, named, ended)
+
+    def _admit(self, stream_id: int, headers: Headers, ended: bool) -> bool:
+        """Authenticate the connection if possible. Return False if the request was rejected."""
         authenticator = self._listener.config.authenticator
         if authenticator is not None and (rejection := authenticator.check_request(self, headers)):
             self._reject(stream_id, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
-            return None
+            return False
         if not self.share.is_authenticated:
             if self._listener.authenticate(self, headers):
                 self.engine.widen_window()
             elif self.streams_count >= self._listener.config.max_unauthenticated_streams:
                 self.engine.reset(stream_id, REFUSED_STREAM)
-                return None
+                return False
             elif _header_list_bytes(headers) > self._listener.config.max_unauthenticated_header_bytes:
                 self._reject(stream_id, b"431", ended)
-                return None
-        named = dict(headers)
+                return False
+        return True
+
+    def _has_credentials(self, headers: Headers, authorization: bytes) -> bool:
+        """Return True if an admitted request counts as authenticated. The result grants no access."""
+        if self._listener.config.authenticator is not None:
+            return self.share.is_authenticated  # The authenticator has checked this request.
+
+        # Most clients send the same token in every request, so avoid looking it up each time.
+        if authorization and hmac.compare_digest(authorization, self._valid_authorization):
+            return True
+        if not self._listener.has_credentials(headers):
+            return False
+        self._valid_authorization = authorization
+        return True
+
+    def _route(
+        self, stream_id: int, headers: Headers, named: dict[bytes, bytes], ended: bool
+    ) -> Stream | None:
         path = named.get(b":path", b"")
         handler, begin = self._listener.direct.get(path), self._listener.small_calls.get(path)
         share, config = self.share, self._listener.config
@@ -530,6 +613,7 @@ class _AcceptedSocket:
             self._listener.scheduler.charge(_OPENING_S if self._tls is None else _HANDSHAKE_S, self.share)
             self._opening = self._loop.create_task(self._open())
             self._opening.add_done_callback(self._on_opened)
+            self._listener.count_transport(self)
         return False
 
     def on_input_drained(self) -> None:
@@ -574,6 +658,7 @@ class _AcceptedSocket:
         """
         if opening.cancelled() and not self._is_handed_over:
             self._socket.close()
+        self._opening = None  # A cancelled task refers to this object, and to the buffers of TLS.
         self._listener.ended(self)
 
     def _end(self) -> None:
@@ -599,6 +684,7 @@ class _ProtocolDetector(asyncio.Protocol):
         self._timer = loop.call_later(self._listener.client_timeout_s, self.transport.abort)
         self._host = (transport.get_extra_info("peername") or ("",))[0]
         self._listener.opened(self, self._host)
+        self._listener.count_transport(self)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
@@ -614,7 +700,7 @@ class _ProtocolDetector(asyncio.Protocol):
             protocol = _Http2(self._listener, self.transport, self.share)
         else:
             protocol = Http1(self._listener, self.share)
-        self._listener.opened(protocol, self._host)
+        protocol.memory = self._listener.opened(protocol, self._host)
         if isinstance(protocol, Http1):
             credentials = _AUTHORIZATION.findall(self._data, 0, _MAX_SCANNED_BYTES)
             if not self._listener.authenticate(
@@ -624,7 +710,9 @@ class _ProtocolDetector(asyncio.Protocol):
                 self.share.used_s += HTTP1_REQUEST_S
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
-        protocol.data_received(self._data)
+        self._listener.count_transport(protocol)
+        data, self._data = self._data, b""
+        protocol.data_received(data)
         if self._listener.is_stopping:
             protocol.drain()
 

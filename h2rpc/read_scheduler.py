@@ -18,7 +18,7 @@ import threading
 from collections import deque
 from collections.abc import Awaitable, Coroutine, Generator
 from contextvars import ContextVar
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import count
 from time import perf_counter, thread_time
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -276,6 +276,17 @@ class ReadScheduler:
         if isinstance(reader, Metered) and share.is_authenticated:
             self._steps[reader] = number
         self._schedule_iteration()
+
+    def discard(self, share: Share) -> None:
+        """Remove the queued input and requests of an unauthenticated connection that has closed.
+
+        A flood can keep them at the end of the queue, where they would retain the connection's memory.
+        """
+        waiting = self._unauthenticated.waiting
+        remaining = [entry for entry in waiting if entry[3].share is not share or type(entry[3]) is Metered]
+        if len(remaining) < len(waiting):
+            waiting[:] = remaining
+            heapify(waiting)
 
     def on_step_resumed(self, step: Metered[Any]) -> None:
         """Stop tracking the request handler `step` as waiting, because it has resumed or was cancelled."""

@@ -26,6 +26,11 @@ def literal(name: bytes, value: bytes) -> bytes:
     return b"\0" + _length(name) + name + _length(value) + value
 
 
+def repeated_field(count: int) -> bytes:
+    """Encode ``count`` equal header fields. Each repetition is one byte that refers to the HPACK table."""
+    return b"\x40\x02ab\x02cd" + b"\xbe" * (count - 1)
+
+
 def _length(text: bytes) -> bytes:
     """Encode the length of ``text`` as an HPACK integer with a 7-bit prefix (RFC 7541 §5.1)."""
     if len(text) < 127:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import random
+import socket
 import ssl
 import struct
 from dataclasses import replace
 
 import pytest
+import uvloop
 
+from tests.garbage import find_garbage
 from tests.mysql.wire.peer import reader, server_tls, serving
 from tests.mysql.wire.raw import (
     ATTRIBUTES,
@@ -26,9 +29,9 @@ from tests.mysql.wire.raw import (
     raw,
     sha2_response,
 )
-from tests.waiting import HANG_TIMEOUT_S
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S
 from z4sql.access.users import User, UserRole
-from z4sql.mysql.wire.stream import WireSettings
+from z4sql.mysql.wire.stream import READ_BUFFER_BYTES, WatchedProtocol, WireSettings
 
 pytestmark = pytest.mark.system
 
@@ -364,6 +367,51 @@ async def test_tls_hello_may_share_a_segment_with_the_ssl_request(
                 response = await secure.pump("read", 100)
                 assert isinstance(response, bytes) and response[3:5] == b"\x03\x00"
                 assert "_z4_ssl_cipher" in front.sessions[greeting.connection_id].attributes
+
+
+async def test_unfinished_logins_have_a_lower_limit_when_tls_is_offered(tls: ssl.SSLContext) -> None:
+    settings = WireSettings(tls=tls, max_tls_logins=2, login_timeout_s=UNREACHED_TIMEOUT_S)
+    async with serving(settings=settings) as (port, _), raw(port) as known:
+        await known.log_in()
+        async with raw(port) as first, raw(port) as second:
+            await first.greeting()
+            await second.greeting()
+            await alive(port)
+            assert await first.closed()
+        assert (await known.query("select 1"))[0] == 1
+
+
+async def test_client_that_sends_much_data_while_its_login_waits_is_disconnected() -> None:
+    is_gone = asyncio.Event()
+    server_side, client_side = socket.socketpair()
+    protocol = WatchedProtocol(asyncio.StreamReader(limit=READ_BUFFER_BYTES), is_gone.set)
+    await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, server_side)
+
+    _, writer = await asyncio.open_connection(sock=client_side)
+    writer.write(bytes(READ_BUFFER_BYTES))
+    await asyncio.wait_for(is_gone.wait(), HANG_TIMEOUT_S)
+    writer.close()
+
+
+def test_failed_logins_are_freed_without_the_garbage_collector(tls: ssl.SSLContext) -> None:
+    async def connect_and_leave() -> None:
+        async with serving(settings=WireSettings(tls=tls)) as (port, front):
+            async with raw(port) as client:
+                await client.greeting()
+                secure = TlsClient(client)
+                client.writer.write(SSL_REQUEST + secure.hello())
+                await secure.pump("do_handshake")
+                await secure.pump("write", b"\xff")
+                connection = client.writer.get_extra_info("socket")
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                client.writer.transport.abort()
+
+            async with asyncio.timeout(HANG_TIMEOUT_S):
+                while len(front.connections):
+                    await asyncio.sleep(0.01)
+
+    garbage = find_garbage(lambda: uvloop.run(connect_and_leave()))
+    assert not [item for item in garbage if isinstance(item, ssl.SSLObject) and item.server_side]
 
 
 async def test_plaintext_after_the_ssl_request_is_not_accepted_as_a_login(tls: ssl.SSLContext) -> None:

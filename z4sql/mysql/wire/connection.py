@@ -111,6 +111,7 @@ class Connection:
         self._commands: Commands | None = None
         self._running: asyncio.Task[None] | None = None
         self._stop_reason = _StopReason.NONE
+        self._has_logged_in = False
         self._draining = False
         self._command = _IDLE
         self._since = time.monotonic()
@@ -223,6 +224,8 @@ class Connection:
         if opened.cipher is not None:
             self._server_attributes[SSL_CIPHER], self._server_attributes[SSL_VERSION] = opened.cipher
         await self._authenticate(stream, login)
+        self._has_logged_in = True
+        opened.protocol.mark_logged_in()
         await self._start_session(stream, login)
         return stream
 
@@ -384,10 +387,13 @@ class Connection:
             await stream.linger(self._settings.linger_s)
 
     async def _close(self) -> None:
-        if self._stream is not None:
+        if self._stream is None:
+            self._accepted.close()
+        elif self._has_logged_in:
             self._stream.close()
         else:
-            self._accepted.close()
+            # Closing TLS would wait for the client, while the connection no longer counts against a limit.
+            self._stream.abort()
         await self._end_session()
 
 

@@ -29,6 +29,7 @@ from z4sql.mysql.wire.packets import (
     text_codec,
 )
 from z4sql.mysql.wire.stream import (
+    MAX_LOGIN_PACKET_BYTES,
     READ_BUFFER_BYTES,
     PacketStream,
     PacketTooLarge,
@@ -38,7 +39,6 @@ from z4sql.mysql.wire.stream import (
 
 SHA2_PLUGIN: Final = "caching_sha2_password"
 NATIVE_PLUGIN: Final = "mysql_native_password"
-MAX_LOGIN_PACKET_BYTES: Final = 64 * 1024
 _SERVER_VERSION: Final = str(VARIABLES["version"].default)
 _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
@@ -280,6 +280,7 @@ class OpenedStream:
     """
 
     stream: PacketStream
+    protocol: WatchedProtocol
     login_packet: bytes
     nonce: bytes
     cipher: tuple[str, str] | None
@@ -337,7 +338,7 @@ async def open_stream(
         name, version, _ = transport.get_extra_info("cipher")
         cipher = (name, version)
         packet = await stream.read(MAX_LOGIN_PACKET_BYTES)
-    return OpenedStream(stream, packet, nonce, cipher)
+    return OpenedStream(stream, protocol, packet, nonce, cipher)
 
 
 async def _read_packet(accepted: socket.socket, *, sequence: int) -> bytes:

@@ -118,6 +118,11 @@ class WireServer:
                 )
             accepted.close()
             return
+        if (
+            self._settings.tls is not None
+            and len(self._list_unauthenticated()) >= self._settings.max_tls_logins
+        ):
+            self._drop_unauthenticated()
         with contextlib.suppress(OSError):
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection = Connection(
@@ -135,16 +140,19 @@ class WireServer:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def _list_unauthenticated(self) -> list[Connection]:
+        return [
+            one
+            for one in self.connections
+            if isinstance(one, Connection) and one.user is None and one not in self._dropped
+        ]
+
     def _drop_unauthenticated(self) -> bool:
         """Abort the oldest unauthenticated connection from the address that has the most of them.
 
         Return False if there is no such connection.
         """
-        unauthenticated = [
-            one
-            for one in self.connections
-            if isinstance(one, Connection) and one.user is None and one not in self._dropped
-        ]
+        unauthenticated = self._list_unauthenticated()
         if not unauthenticated:
             return False
         [(busiest, _)] = Counter(one.host for one in unauthenticated).most_common(1)

@@ -6,7 +6,7 @@ import asyncio
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, cast
 
 from z4sql.mysql.errors import SqlError, mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
@@ -25,6 +25,11 @@ class WireSettings:
     tls_required_remotely: bool = False
     """Whether TLS is required for connections that do not come from a loopback address."""
     max_connections: int = 512
+    max_tls_logins: int = 256
+    """The maximum number of connections that have not logged in yet, if the server offers TLS.
+
+    Each of them can fill about 700 KiB of buffers.
+    """
     login_timeout_s: float = 10.0
     read_timeout_s: float = 30.0
     """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
@@ -42,6 +47,9 @@ class WireSettings:
 
 WRITE_BUFFER_BYTES: Final = 64 * 1024
 READ_BUFFER_BYTES: Final = 256 * 1024
+MAX_LOGIN_PACKET_BYTES: Final = 64 * 1024
+_MAX_LOGIN_BYTES: Final = 2 * MAX_LOGIN_PACKET_BYTES
+"""The most data that a client may send before it has logged in."""
 _RELEASE_DELAY_S: Final = 0.02
 _MAX_LINGER_BYTES: Final = 64 << 20
 
@@ -58,11 +66,31 @@ class ClientLost(Exception):
 
 
 class WatchedProtocol(asyncio.StreamReaderProtocol):
-    """A stream protocol that calls `on_gone` as soon as the client disconnects, even with unread data."""
+    """A stream protocol that calls `on_gone` as soon as the client disconnects, even with unread data.
+
+    It disconnects a client that sends much more than a login before `mark_logged_in` is called.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, on_gone: Callable[[], None]) -> None:
         super().__init__(reader)
         self._on_disconnect = on_gone
+        self._login_bytes_left: int | None = _MAX_LOGIN_BYTES
+        self._abort: Callable[[], None]
+
+    def mark_logged_in(self) -> None:
+        self._login_bytes_left = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._abort = cast(asyncio.Transport, transport).abort
+        super().connection_made(transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self._login_bytes_left is not None:
+            self._login_bytes_left -= len(data)
+            if self._login_bytes_left < 0:
+                self._abort()
+                return
+        super().data_received(data)
 
     def eof_received(self) -> bool | None:
         self._on_disconnect()
@@ -70,7 +98,11 @@ class WatchedProtocol(asyncio.StreamReaderProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_disconnect()
-        super().connection_lost(exc)
+
+        # Break the reference cycles, which would retain the buffers until the garbage collector runs. A
+        # stored error would form one too, so report every disconnection as the end of the stream.
+        self._on_disconnect = self._abort = lambda: None
+        super().connection_lost(None)
 
 
 class PacketStream:

@@ -1,0 +1,235 @@
+"""Tests that a listener bounds the total memory of its clients, and evicts only the clients at fault."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from pathlib import Path
+
+import pytest
+import uvloop
+
+from h2rpc import connection, grpc_messages
+from h2rpc.asgi import Request
+from h2rpc.client_memory import Account, MemoryBudget
+from h2rpc.engine import Http2Engine
+from h2rpc.http1 import Http1
+from h2rpc.http1_request import Http1Request
+from h2rpc.listener import Listener, ListenerConfig
+from tests.garbage import find_garbage
+from tests.h2rpc.frames import (
+    DATA,
+    END_HEADERS,
+    HEADERS,
+    OPENING,
+    RESET,
+    Conversation,
+    conversation,
+    frame,
+    message,
+    repeated_field,
+    request,
+    response_to,
+    windows,
+)
+from tests.h2rpc.serving import serving
+from tests.waiting import HANG_TIMEOUT_S
+from z4sql.access.certificates import create_certificates
+
+TOKEN = (b"authorization", b"valid")
+BUDGET_BYTES = 2 << 20
+
+
+def has_token(headers: Iterable[tuple[bytes, bytes]]) -> bool:
+    return TOKEN in headers
+
+
+CONFIG = ListenerConfig(
+    is_authenticated=has_token,
+    max_unauthenticated_memory_bytes=BUDGET_BYTES,
+    max_authenticated_memory_bytes=BUDGET_BYTES,
+)
+
+
+def start_call(stream: int, method: bytes, *fields: tuple[bytes, bytes], repeats: int = 1) -> bytes:
+    headers = request(b"/test.Service/" + method, *fields) + repeated_field(repeats)
+    return frame(HEADERS, END_HEADERS, stream, headers)
+
+
+def repeat_headers(streams: Iterable[int], *fields: tuple[bytes, bytes]) -> bytes:
+    return b"".join(start_call(stream, b"Ignore", *fields, repeats=400) for stream in streams)
+
+
+def leave_responses_unread(streams: Iterable[int], *fields: tuple[bytes, bytes]) -> bytes:
+    calls = (
+        start_call(stream, b"Flood", *fields) + frame(DATA, 1, stream, message(b"")) for stream in streams
+    )
+    return windows(0) + b"".join(calls)
+
+
+async def assert_chats(client: Conversation, text: bytes) -> None:
+    """Assert that the call on stream 1 still works."""
+    client.send(frame(DATA, 0, 1, message(text)))
+    await client.until(DATA, text)
+
+
+async def wait_until_empty(listener: Listener) -> None:
+    async with asyncio.timeout(HANG_TIMEOUT_S):
+        while listener.unauthenticated_memory.held_bytes or listener.authenticated_memory.held_bytes:
+            await asyncio.sleep(0.001)
+
+
+@pytest.mark.parametrize("attack", [repeat_headers, leave_responses_unread])
+@pytest.mark.parametrize("fields", [(), (TOKEN,)], ids=["without token", "with token"])
+async def test_connection_that_exceeds_a_budget_is_dropped_while_others_continue(
+    attack: Callable[..., bytes], fields: tuple[tuple[bytes, bytes], ...]
+) -> None:
+    async with serving(CONFIG) as listener:
+        async with conversation(listener.port) as client, conversation(listener.port) as attacker:
+            client.send(start_call(1, b"Chat", TOKEN))
+            await assert_chats(client, b"before")
+
+            attacker.send(attack(range(1, 60, 2), *fields))
+            with suppress(ConnectionError):
+                await attacker.until_closed()
+            await assert_chats(client, b"after")
+
+        await wait_until_empty(listener)
+
+
+async def test_requests_without_a_token_are_reset_without_closing_their_proxys_connection() -> None:
+    async with serving(CONFIG) as listener, conversation(listener.port) as proxy:
+        proxy.send(start_call(1, b"Chat", TOKEN))
+        await assert_chats(proxy, b"before")
+        held_bytes = listener.authenticated_memory.held_bytes
+
+        proxy.send(repeat_headers(range(3, 100, 2)))
+        stream, _ = await proxy.until(RESET)
+        assert stream != 1
+        await assert_chats(proxy, b"after")
+        assert listener.authenticated_memory.held_bytes == held_bytes
+
+
+async def test_unread_responses_without_a_token_do_not_disconnect_a_slow_client_with_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connection, "MAX_UNSENT_RESPONSE_BYTES", 15_000)
+
+    def echo(*fields: tuple[bytes, bytes]) -> bytes:
+        return windows(0) + start_call(1, b"Echo", *fields) + frame(DATA, 1, 1, message(b"e" * 10_000))
+
+    async with (
+        serving(CONFIG) as listener,
+        conversation(listener.port) as client,
+        conversation(listener.port) as attacker,
+    ):
+        client.send(echo(TOKEN))
+        await client.until(HEADERS)
+        attacker.send(echo())
+        await attacker.until(HEADERS)
+
+        client.send(windows(1 << 20))
+        await client.until(DATA, b"eee")
+
+
+async def test_messages_that_wait_for_a_blocked_handler_count_against_the_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(grpc_messages, "MAX_INCOMPLETE_BYTES", 5_000)
+    async with serving(CONFIG) as listener, conversation(listener.port) as client:
+        client.send(start_call(1, b"Chat", TOKEN))
+        for _ in range(10):  # Messages that the handler has read no longer count.
+            client.send(frame(DATA, 0, 1, message(bytes(1_000)) * 3))
+            await assert_chats(client, b"read")
+
+        client.send(frame(DATA, 0, 1, message(bytes(1_000)) * 10))
+        await client.until(HEADERS)  # The trailers.
+
+
+async def test_http1_request_with_too_many_fields_is_rejected() -> None:
+    async with serving() as listener:
+        response = await response_to(listener.port, b"GET / HTTP/1.1\r\nHost: a\r\n" + b"a:\r\n" * 2_000)
+    assert response.startswith(b"HTTP/1.1 431")
+
+
+async def test_http1_requests_that_exceed_the_budget_are_dropped_and_cancelled() -> None:
+    cancelled = asyncio.Event()
+
+    async def wait_forever(*_: object) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    listener = Listener(wait_forever, "127.0.0.1", 0, config=CONFIG)
+    await listener.start()
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(listener.stop, 0)
+        for _ in range(5):
+            _, writer = await asyncio.open_connection("127.0.0.1", listener.port)
+            stack.callback(writer.close)
+            writer.write(b"POST / HTTP/1.1\r\nHost: a\r\n" + b"a:\r\n" * 1_000 + b"\r\n")
+
+        await asyncio.wait_for(cancelled.wait(), HANG_TIMEOUT_S)
+        assert listener.unauthenticated_memory.held_bytes <= BUDGET_BYTES
+
+
+@pytest.mark.parametrize(
+    ("held", "evicted"),
+    [
+        ([("a", 5), ("a", 50), ("a", 50)], 1),
+        ([("a", 25), ("b", 20), ("b", 20), ("b", 20), ("b", 20)], 1),
+        ([("a", 33), ("b", 33), ("c", 40)], 0),
+    ],
+    ids=["small account", "quiet address", "new connection"],
+)
+def test_budget_evicts_the_oldest_large_account_of_a_busy_address(
+    held: list[tuple[str, int]], evicted: int
+) -> None:
+    budget = MemoryBudget(100)
+    accounts: list[Account] = []
+
+    def close(index: int) -> None:
+        accounts[index].close()
+
+    for index, (host, size_bytes) in enumerate(held):
+        accounts.append(Account(budget, host, partial(close, index)))
+        accounts[index].add(size_bytes)
+
+    assert [index for index, account in enumerate(accounts) if not account.held_bytes] == [evicted]
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"",
+        OPENING + repeat_headers(range(1, 60, 2)),
+        OPENING + leave_responses_unread(range(1, 60, 2)),
+        b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 10_000,
+    ],
+    ids=["silent", "headers", "responses", "HTTP/1.1"],
+)
+def test_closed_connections_are_freed_without_the_garbage_collector(data: bytes, tmp_path: Path) -> None:
+    """A peer collects garbage rarely, and each closed connection would keep its buffers until then."""
+    create_certificates(tmp_path, ["peer"], ["localhost"])
+    client_tls = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_tls.load_cert_chain(tmp_path / "peer.crt", tmp_path / "peer.key")
+
+    async def connect_and_leave() -> None:
+        async with serving(CONFIG, server_tls) as listener:
+            for _ in range(3):
+                _, writer = await asyncio.open_connection(
+                    "127.0.0.1", listener.port, ssl=client_tls, server_hostname="localhost"
+                )
+                writer.write(data)
+                await asyncio.sleep(0.05)  # The connection must be freed however far the server has read.
+                writer.transport.abort()
+            await wait_until_empty(listener)
+
+    garbage = find_garbage(lambda: uvloop.run(connect_and_leave()))
+    assert not [item for item in garbage if isinstance(item, ssl.SSLObject) and item.server_side]
+    assert not [item for item in garbage if isinstance(item, Http2Engine | Http1 | Request | Http1Request)]

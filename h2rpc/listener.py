@@ -10,7 +10,7 @@ import hmac
 import re
 import socket
 import ssl
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -52,6 +52,10 @@ _ACCEPT_RETRY_S: Final = 0.1
 _OPENING_S: Final = 0.0002
 _HANDSHAKE_S: Final = 0.002
 """Estimated event loop time needed to open a TLS connection, in seconds."""
+_BURST_S: Final = 16 * _HANDSHAKE_S
+"""The recent time spent on one address's new connections above which further ones may have to wait."""
+_AUTHENTICATION_S: Final = 2.0
+"""The time that each connection of a burst gets to authenticate before the burst can displace it."""
 _FIELD_COST_BYTES: Final = 32
 _MAX_SMALL_CALL_BYTES: Final = 16 << 10
 _MAX_HELD_BYTES: Final = 4 << 10
@@ -206,6 +210,9 @@ class Listener:
         self.unauthenticated_memory = MemoryBudget(config.max_unauthenticated_memory_bytes)
         self.authenticated_memory = MemoryBudget(config.max_authenticated_memory_bytes)
         self._transport_bytes = CONNECTION_BYTES if tls is None else CONNECTION_BYTES + TLS_BYTES
+        capacity = config.max_unauthenticated_memory_bytes // self._transport_bytes
+        self._opened_s: deque[float] = deque(maxlen=max(capacity // 2, 1))
+        """The start times of the latest connections, which could fill half of the unauthenticated budget."""
         self._get_share = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Returns the record of the time that one client address has spent on opening connections.
 
@@ -264,6 +271,25 @@ class Listener:
         if not connection.share.is_authenticated:
             self._unauthenticated[connection] = host
         return memory
+
+    def admit_transport(self, share: Share) -> bool:
+        """Return True if a connection from the address that `share` measures may start to read now.
+
+        A pool can open more connections at once than the memory budget holds. They must wait, or each would
+        displace an earlier one that is about to authenticate.
+        """
+        now_s = asyncio.get_running_loop().time()
+        budget = self.unauthenticated_memory
+
+        # Keep a reserve for the first requests of the connections that have started.
+        is_crowded = budget.held_bytes > budget.max_bytes * 3 // 4
+        is_recorded = len(self._opened_s) == self._opened_s.maxlen
+        is_burst = is_recorded and now_s - self._opened_s[0] < _AUTHENTICATION_S
+        if is_crowded and is_burst and share.used_s > _BURST_S and not self.is_stopping:
+            return False
+
+        self._opened_s.append(now_s)
+        return True
 
     def count_transport(self, connection: _Connection) -> None:
         """Count the buffers of a connection that starts to read. This may abort it or another one."""
@@ -609,6 +635,8 @@ class _AcceptedSocket:
         """
         if self._is_disconnected():
             self._end()
+        elif self._tls is not None and not self._listener.admit_transport(self.share):
+            self._timer = self._loop.call_later(_ACCEPT_RETRY_S, self._listener.scheduler.read, self)
         else:
             self._listener.scheduler.charge(_OPENING_S if self._tls is None else _HANDSHAKE_S, self.share)
             self._opening = self._loop.create_task(self._open())

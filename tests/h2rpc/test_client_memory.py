@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Iterable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ import pytest
 import uvloop
 
 from h2rpc import connection, grpc_messages
+from h2rpc import listener as listener_module
 from h2rpc.asgi import Request
 from h2rpc.client_memory import Account, MemoryBudget
 from h2rpc.engine import Http2Engine
@@ -149,6 +151,37 @@ async def test_messages_that_wait_for_a_blocked_handler_count_against_the_limit(
         await client.until(HEADERS)  # The trailers.
 
 
+def create_tls_contexts(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+    """Return the contexts of a server and of its client."""
+    create_certificates(directory, ["peer"], ["localhost"])
+    server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server_tls.load_cert_chain(directory / "peer.crt", directory / "peer.key")
+    return server_tls, ssl.create_default_context(cafile=directory / "ca.crt")
+
+
+async def test_burst_of_tls_connections_waits_instead_of_displacing_itself(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(listener_module, "_AUTHENTICATION_S", HANG_TIMEOUT_S)
+    monkeypatch.setattr(listener_module, "_BURST_S", 0.0)
+    server_tls, client_tls = create_tls_contexts(tmp_path)
+    config = replace(CONFIG, max_unauthenticated_memory_bytes=24 << 20, client_timeout_s=HANG_TIMEOUT_S)
+
+    async def chat(port: int) -> None:
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", port, ssl=client_tls, server_hostname="localhost"
+        )
+        try:
+            await asyncio.sleep(0.3)  # A slow client lets the unauthenticated connections accumulate.
+            writer.write(OPENING + start_call(1, b"Chat", TOKEN))
+            await assert_chats(Conversation(reader, writer), b"hello")
+        finally:
+            writer.transport.abort()
+
+    async with serving(config, server_tls) as listener:
+        await asyncio.gather(*(chat(listener.port) for _ in range(70)))
+
+
 async def test_http1_request_with_too_many_fields_is_rejected() -> None:
     async with serving() as listener:
         response = await response_to(listener.port, b"GET / HTTP/1.1\r\nHost: a\r\n" + b"a:\r\n" * 2_000)
@@ -214,10 +247,7 @@ def test_budget_evicts_the_oldest_large_account_of_a_busy_address(
 )
 def test_closed_connections_are_freed_without_the_garbage_collector(data: bytes, tmp_path: Path) -> None:
     """A peer collects garbage rarely, and each closed connection would keep its buffers until then."""
-    create_certificates(tmp_path, ["peer"], ["localhost"])
-    client_tls = ssl.create_default_context(cafile=tmp_path / "ca.crt")
-    server_tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server_tls.load_cert_chain(tmp_path / "peer.crt", tmp_path / "peer.key")
+    server_tls, client_tls = create_tls_contexts(tmp_path)
 
     async def connect_and_leave() -> None:
         async with serving(CONFIG, server_tls) as listener:

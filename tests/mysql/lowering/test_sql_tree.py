@@ -25,6 +25,7 @@ A, B = Column("t", "a"), Column("t", 'b"c')
             '("t"."a" is null)::bigint::varchar || \'x\'',
         ),
         (sql("case when {0} then {0} end + {0}", A), 'case when "t"."a" then "t"."a" end + "t"."a"'),
+        (sql("{low} < {high} + {low}", high=B, low=A), '"t"."a" < "t"."b""c" + "t"."a"'),
         (join_operands(" and ", [sql("{} = {}", A, B), A]), '("t"."a" = "t"."b""c") and "t"."a"'),
         (
             clause("select {} where {}", comma_list([A, B]), join_operands(" or ", [A, A])),

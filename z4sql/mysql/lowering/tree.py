@@ -389,12 +389,27 @@ _expression: Final = cache(partial(Pattern, is_clause=False))
 _clause: Final = cache(partial(Pattern, is_clause=True))
 
 
-def sql(pattern: str, *operands: Operand) -> Node:
+@cache
+def _number_placeholders(pattern: str, names: tuple[str, ...]) -> str:
+    """Replace each ``{name}`` in ``pattern`` with the position of that name among ``names``."""
+    for position, name in enumerate(names):
+        pattern = pattern.replace(f"{{{name}}}", f"{{{position}}}")
+    return pattern
+
+
+def sql(pattern: str, /, *operands: Operand, **named: Operand) -> Node:
     """Build a DuckDB expression by filling the ``{}`` placeholders of ``pattern`` with ``operands``.
 
     Operands are parenthesized as needed. A ``str`` operand is inserted without quoting, so wrap values in
     `constant`. The module docstring has the full rules.
+
+    A long pattern names all of its placeholders instead, as in ``sql("{size} < 0", size=size)``.
     """
+    if named:
+        assert not operands, "a pattern has either named or positional placeholders"
+        pattern = _number_placeholders(pattern, tuple(named))
+        operands = tuple(named.values())
+
     known, nodes = _expression(pattern), _nodes(operands)
     return Call(known.function, nodes) if known.function else Template(known, nodes)
 

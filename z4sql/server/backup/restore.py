@@ -56,6 +56,7 @@ from z4sql.tasks._pb import command_pb2 as command_pb
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import UnsupportedCommand
+from z4sql.tasks.formats.keys import namespace_name
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in
@@ -415,7 +416,7 @@ def _apply(machine: TaskMachine, commands: list[bytes]) -> None:
 
 
 def _namespaces(machine: TaskMachine) -> list[bytes]:
-    return [name[1:] for name in namespaces_in(machine.store)]
+    return [namespace_name(ns_prefix) for ns_prefix in namespaces_in(machine.store)]
 
 
 def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:

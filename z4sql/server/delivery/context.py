@@ -11,7 +11,6 @@ from z4sql.server.delivery.jobs import Jobs
 from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.clock_steps import ClockSteps
-from z4sql.tasks.formats.keys import SUFFIX_BYTES
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
@@ -181,8 +180,3 @@ class DeliveryContext:
     def settings(self, namespace: str) -> NamespaceSettings:
         """Return the settings of a namespace, or the defaults if it does not exist."""
         return self.reader.settings(namespace) or NamespaceSettings()
-
-
-def decode_namespace(task_key: bytes) -> str:
-    """Return the name of the namespace that is encoded in a task's storage key."""
-    return task_key[1:-SUFFIX_BYTES].decode()

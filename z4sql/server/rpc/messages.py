@@ -23,7 +23,7 @@ from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.formats.events import EVENT_NAMES, read_derived_fields
 from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix
+from z4sql.tasks.formats.keys import deliver_at_of
 from z4sql.tasks.formats.model import EMPTY_TIME_US, INVALID_NANOS_US, BatchResult, Task
 from z4sql.tasks.formats.record import NONE, STATE_NAMES, Record, etag
 from z4sql.tasks.formats.steps import Step, read_steps
@@ -301,7 +301,7 @@ def fill_task(task: pb.Task, delivery: Delivery) -> None:
     metadata, _ = _decode_json(record.metadata.decode())
     for name, value in metadata.items():
         task.metadata[name] = value
-    deliver_at_us, _ = decode_suffix(delivery.task_key[-SUFFIX_BYTES:])
+    deliver_at_us = deliver_at_of(delivery.task_key)
     set_timestamp(task.deliver_at, deliver_at_us)
     _fill_extras(task, record, clock)
     _fill_times(task, record, clock)

@@ -47,7 +47,15 @@ from z4sql.server.services.task_search import TaskSearch
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded, TaskHeld
-from z4sql.tasks.formats.keys import BIAS, SUFFIX_BYTES, decode_suffix, format_id, parse_id
+from z4sql.tasks.formats.keys import (
+    BIAS,
+    format_id,
+    format_key_id,
+    key_after,
+    namespace_of_task,
+    parse_id,
+    suffix_of,
+)
 from z4sql.tasks.formats.model import (
     MAX_DELIVER_AT_US,
     MIN_DELIVER_AT_US,
@@ -243,7 +251,7 @@ class TaskChanges:
         except TaskHeld as held:
             raise _build_held_error(held) from None
         if changed.problem is ChangeProblem.UNIQUE_KEY_HELD and changed.task_key is not None:
-            holder_id = format_id(*decode_suffix(changed.task_key[-SUFFIX_BYTES:]))
+            holder_id = format_key_id(changed.task_key)
             raise unique_key_held(holder_id, is_redrive=True)
         if changed.problem is not None or changed.task_key is None:
             raise self._rejection_error(request, change.kind, changed.problem or ChangeProblem.NOT_FOUND)
@@ -391,9 +399,7 @@ class TaskChanges:
             tasks = list[Task]()
             for task in filter(is_selected, found):
                 if can_unblock(task):
-                    deferred.append(
-                        (task.state is not State.LEASED, task.task_key[-SUFFIX_BYTES:], task.task_key)
-                    )
+                    deferred.append((task.state is not State.LEASED, suffix_of(task.task_key), task.task_key))
                 else:
                     tasks.append(task)
             yield tasks
@@ -542,15 +548,13 @@ class TaskChanges:
                 )
             outcome = range_outcome(result)
             task_key = outcome.next_key
-            yield _Step(
-                outcome.changed, format_id(*decode_suffix(task_key[-SUFFIX_BYTES:])) if task_key else ""
-            )
+            yield _Step(outcome.changed, format_key_id(task_key) if task_key else "")
 
     async def _skip_unselected(self, namespace: str, change: RangeChange, task_key: bytes) -> bytes | None:
         """Return the key from ``task_key`` on at which the next command must start, or None at the end."""
         if change.suffixes:
-            at = bisect_left(change.suffixes, task_key[-SUFFIX_BYTES:])
-            return task_key[:-SUFFIX_BYTES] + change.suffixes[at] if at < len(change.suffixes) else None
+            at = bisect_left(change.suffixes, suffix_of(task_key))
+            return namespace_of_task(task_key) + change.suffixes[at] if at < len(change.suffixes) else None
         dead = await self._search.find_dead(namespace, change.states)
         return dead.skip_others(task_key, change.to_key) if dead else task_key
 
@@ -667,10 +671,10 @@ class TaskChanges:
             )
             if page.tasks and not request.dry_run:
                 keys = [task.task_key for task in page.tasks]
-                suffixes = [key[-SUFFIX_BYTES:] for key in keys]
+                suffixes = [suffix_of(key) for key in keys]
                 change = RangeChange(
                     keys[0],
-                    keys[-1] + b"\0",
+                    key_after(keys[-1]),
                     kind,
                     states,
                     suffixes=suffixes,

@@ -25,7 +25,13 @@ from z4sql.server.rpc.messages import task_message
 from z4sql.server.services.read_tasks import find_group_head, read_task
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.failures import read_failures
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, encode_suffix, namespace_prefix, parse_id
+from z4sql.tasks.formats.keys import (
+    decode_namespace,
+    encode_suffix,
+    namespace_of_task,
+    namespace_prefix,
+    parse_id,
+)
 from z4sql.tasks.formats.record import FINISHED, STATE_AT, Record, State, has_in_extras
 from z4sql.tasks.ordering.lanes import limit_key_lane
 from z4sql.tasks.reading.reader import TaskReader
@@ -115,7 +121,7 @@ class EvidenceReader:
 
     def _read_lease(self, task: Task) -> OpenLease | None:
         key = _to_key(task.namespace, task)
-        token, (data,) = self._tokens[key[:-SUFFIX_BYTES]].get(key), self.reader.records_at([key])
+        token, (data,) = self._tokens[namespace_of_task(key)].get(key), self.reader.records_at([key])
         if token is None or data is None:
             return None
         terms, settings = self._leases[token].terms, self.reader.settings(task.namespace)
@@ -148,7 +154,7 @@ class EvidenceReader:
 
     def _find_blocker(self, task: Task) -> Task | None:
         for key, data in self._list_blockers(task)[:1]:
-            blocker = self.read(key[1:-SUFFIX_BYTES].decode(), decode_task_id(key, data))
+            blocker = self.read(decode_namespace(key), decode_task_id(key, data))
             settings = blocker and self.reader.settings(blocker.namespace)
             if blocker and settings and settings.is_paused(self._now_us):
                 return replace(blocker, blocked_by="its namespace is paused")
@@ -207,7 +213,7 @@ def _select(task: Task, rows: Sequence[_Row], field: Extra, name: str) -> list[_
     for key, data in rows:
         if has_in_extras(data, name.encode()) and (record := Record(data)).extras.get(field) == name.encode():
             # Within one namespace, only batches are separated by their scopes.
-            is_local = field is not Extra.BATCH and key[1:-SUFFIX_BYTES] == task.namespace.encode()
+            is_local = field is not Extra.BATCH and decode_namespace(key) == task.namespace
             if is_local or record.scope == task.scope.encode():
                 selected.append((key, data))
     return selected

@@ -31,7 +31,7 @@ from z4sql.server.rpc.limits import MAX_ROW_PATTERNS
 from z4sql.server.rpc.methods import Context, LocalCall, Methods
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.quotas import Quotas
-from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.keys import namespace_name, namespace_of_task
 from z4sql.tasks.formats.record import State
 
 Row = dict[str, Any]
@@ -240,7 +240,7 @@ class LiveTables:
         for at in range(0, len(leases), _LEASES_PER_STEP):
             step = leases[at : at + _LEASES_PER_STEP]
             async for lease in TimeSliced(
-                [one for one in step if is_wanted_key(one.task_key[1:-SUFFIX_BYTES])]
+                [one for one in step if is_wanted_key(namespace_name(namespace_of_task(one.task_key)))]
             ):
                 if row := self._build_lease_row(lease):
                     if len(rows) == _MAX_LEASES:

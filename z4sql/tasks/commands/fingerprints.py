@@ -10,7 +10,7 @@ from hashlib import blake2b
 from raftcore import require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import (
-    TIME_BYTES,
+    namespace_of_new_task,
 )
 from z4sql.tasks.formats.model import (
     NewTask,
@@ -46,7 +46,7 @@ def add_batches(
         contents[position] += unique.SerializeToString()
     scopes, fingerprints = [], []
     for request_id, task_key, timing, content in zip(request_ids, task_keys, timings, contents, strict=True):
-        scopes.append(_namespace_scope(task_key[:-TIME_BYTES]) if request_id else b"")
+        scopes.append(_namespace_scope(namespace_of_new_task(task_key)) if request_id else b"")
         fingerprints.append(digest(_ONE_TASK + timing + content) if request_id else b"")
     command.batches.request_ids.extend(request_ids)
     command.batches.scopes.extend(scopes)

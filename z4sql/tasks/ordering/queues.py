@@ -15,10 +15,15 @@ from typing import Final, NamedTuple
 from raftcore import Store
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
-    BIAS,
-    SUFFIX_BYTES,
+    TAIL_BYTES,
     TIME_BYTES,
+    decode_time,
+    encoded_time_of,
+    key_after,
+    kind_of,
     level_prefix,
+    suffix_of,
+    tail_of_entry,
 )
 
 _NOT_INDEXED: Final = b"\0"
@@ -28,15 +33,13 @@ WAITING_VALUE: Final = struct.Struct("<BBqQ")
 The fields are the task's section of the due-time index, a flag for wall-clock time, the due time, and a
 running count of the tasks added to the queues (see `Lane.read_latest`).
 """
-_SORT_KEY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
-_HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{_SORT_KEY_BYTES}s{WAITING_VALUE.size}s")
+_HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{TAIL_BYTES}s{WAITING_VALUE.size}s")
 """The binary layout that describes the first waiting task in a queue of a group, limit key or batch.
 
 The fields are the queue number, the type and time of the task's index entry, its sort key and its value.
 """
 HEAD_BYTES: Final = _HEAD.size
 _READ_AHEAD: Final = 32
-_INDEX_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
 
 Item = tuple[bytes, bytes]
 """The storage key and value of a task that waits in the queue of a group, limit key or batch."""
@@ -73,6 +76,7 @@ class Queue:
         "head",
         "index_entry",
         "last",
+        "number",
         "prefix",
         "unwritten",
         "upper_bound",
@@ -83,6 +87,7 @@ class Queue:
         ``number``.
         """
         self.prefix, self.upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
+        self.number = number
         self.head: Item | None = None
         self.index_entry = b""
         self.encoded: bytes | None = None
@@ -103,9 +108,9 @@ class Queue:
         number, index, time, sort_key, waiting = _HEAD.unpack(value)
         queue = cls(lane, number)
         queue.head = (queue.prefix + sort_key, waiting)
-        queue.ahead, queue._end = [queue.head], queue.head[0] + b"\0"
+        queue.ahead, queue._end = [queue.head], key_after(queue.head[0])
         if index != _NOT_INDEXED:
-            queue.index_entry = index + level_prefix(ns_prefix, waiting[0]) + time + sort_key[-SUFFIX_BYTES:]
+            queue.index_entry = index + level_prefix(ns_prefix, waiting[0]) + time + suffix_of(sort_key)
         return queue
 
     def begin_unread(self) -> None:
@@ -139,8 +144,8 @@ class Queue:
             self.encoded = b""
         else:
             (key, task_key), index_entry = self.head, self.index_entry
-            number, sort_key = self.prefix[-1], key[-_SORT_KEY_BYTES:]
-            self.encoded = _HEAD.pack(number, index_entry[:1], index_entry[_INDEX_TIME], sort_key, task_key)
+            index, time = kind_of(index_entry), encoded_time_of(index_entry)
+            self.encoded = _HEAD.pack(self.number, index, time, tail_of_entry(key), task_key)
         return self.encoded
 
     def written(self) -> None:
@@ -148,7 +153,7 @@ class Queue:
         self.unwritten.clear()
         if len(self.ahead) > 2 * _READ_AHEAD:
             del self.ahead[_READ_AHEAD:]
-            self._end = self.ahead[-1][0] + b"\0"
+            self._end = key_after(self.ahead[-1][0])
 
     def read_last(self, store: Store) -> int:
         """Load the key of the queue's last task, and return that task's arrival number.
@@ -181,14 +186,14 @@ class Queue:
         unwritten, begin = self.unwritten, self._end
         with closing(store.scan(begin, self.upper_bound)) as scan:
             stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
-        self._end = self.upper_bound if len(stored) < _READ_AHEAD else stored[-1][0] + b"\0"
+        self._end = self.upper_bound if len(stored) < _READ_AHEAD else key_after(stored[-1][0])
         fresh = ((key, value) for key, value in unwritten.items() if value is not None)
         self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
 
 
 def split_index_entry(key: bytes) -> tuple[bytes, int]:
     """Return the one-byte index prefix and the due time that a key of the due-time index contains."""
-    return key[:1], int.from_bytes(key[_INDEX_TIME], "big") - BIAS
+    return kind_of(key), decode_time(encoded_time_of(key))
 
 
 def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:

@@ -11,7 +11,16 @@ from contextlib import suppress
 from typing import Final
 
 from raftcore import Batch, StorageError, Store
-from z4sql.tasks.formats.keys import AT_TIME, DUE, LANE, SUFFIX_BYTES, TIME_BYTES, WAITING
+from z4sql.tasks.formats.keys import (
+    AFTER_ALL_TIMES,
+    AT_TIME,
+    DUE,
+    LANE,
+    WAITING,
+    key_after,
+    prefix_end,
+    prefix_of_entry,
+)
 
 _STEPS_PER_KIND: Final = 64
 _ROWS_PER_STEP: Final = 64
@@ -48,20 +57,20 @@ class TombstoneMerger:
 
 def _cover_gaps(store: Store, batch: Batch, kind: bytes, lo: bytes) -> bytes:
     """Add deletions of empty ranges from ``lo`` onward to ``batch``, and return the key to resume at."""
-    hi = bytes([kind[0] + 1])
+    hi = prefix_end(kind)
     for _ in range(_STEPS_PER_KIND):
         rows, is_complete = store.read_first(lo, hi, _ROWS_PER_STEP, max_skipped=_MIN_GAP_ROWS)
         if is_complete:
             return kind
         if rows:
-            lo = rows[-1][0] + b"\0"
+            lo = key_after(rows[-1][0])
         if len(rows) < _ROWS_PER_STEP:
             rows, is_complete = store.read_first(lo, hi, 1, max_skipped=_UNLIMITED)
             batch.delete_range(lo, hi if is_complete else rows[0][0])
             if is_complete:
                 return kind
-            lo = rows[0][0] + b"\0"
+            lo = key_after(rows[0][0])
         elif kind != LANE:
             # Tombstones accumulate at the front of a queue or a level, so skip the rest of a long one.
-            lo = rows[-1][0][: -SUFFIX_BYTES - TIME_BYTES] + b"\xff" * (TIME_BYTES + 1)
+            lo = prefix_of_entry(rows[-1][0]) + AFTER_ALL_TIMES
     return lo

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftcore import Item, Store
-from z4sql.tasks.formats.keys import COUNTER, ID_CHARACTERS, SUMMARY, TASK, namespace_prefix
+from z4sql.tasks.formats.keys import COUNTER, ID_CHARACTERS, SUMMARY, TASK, namespace_prefix, strip_kind
 from z4sql.tasks.formats.record import STATE_AT, STATE_NAMES, State
 from z4sql.tasks.formats.summaries import SEPARATOR, UNCLASSIFIED
 from z4sql.tasks.tables.counters import decoded_counts
@@ -49,17 +49,17 @@ class DeadTasks:
 
         Some other tasks are included, so that the caller can stop after a bounded amount of work.
         """
-        with closing(self._store.scan(SUMMARY + lo[1:], SUMMARY + hi[1:])) as summaries:
+        with closing(self._store.scan(SUMMARY + strip_kind(lo), SUMMARY + strip_kind(hi))) as summaries:
             for number, (key, summary) in enumerate(summaries, 1):
                 may_be_dead = summary == UNCLASSIFIED or summary.startswith(_DEAD, ID_CHARACTERS)
                 is_included = may_be_dead or not number % _SUMMARIES_PER_ROW
-                if is_included and (record := self._store.get(TASK + key[1:])):
-                    yield TASK + key[1:], record
+                if is_included and (record := self._store.get(TASK + strip_kind(key))):
+                    yield TASK + strip_kind(key), record
 
     def skip_others(self, from_key: bytes, to_key: bytes) -> bytes | None:
         """Return a task key before which a range has no dead task, or None if it has none at all."""
         with closing(self.scan(TASK + from_key, TASK + to_key)) as rows:
             for number, (key, record) in enumerate(rows):
                 if record[STATE_AT] == State.DEAD or number == _STEP_ROWS:
-                    return key[1:]
+                    return strip_kind(key)
         return None

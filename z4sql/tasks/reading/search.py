@@ -15,7 +15,14 @@ from numpy.typing import NDArray
 
 from raftcore import Item, Store
 from z4sql.tasks.formats import runs
-from z4sql.tasks.formats.keys import FREED, MARKED, SUFFIX_BYTES, namespace_prefix
+from z4sql.tasks.formats.keys import (
+    FREED,
+    MARKED,
+    namespace_name,
+    namespace_of_task,
+    namespace_prefix,
+    strip_kind,
+)
 from z4sql.tasks.formats.terms import PENDING, PENDING_TERMS, encode_digests
 
 _STEP_ROWS: Final = 512
@@ -35,14 +42,16 @@ class StaleRun(NamedTuple):
 
 def list_stale_runs(store: Store) -> list[StaleRun]:
     rows = store.scan(FREED, FREED + b"\xff" * 5)
-    return [StaleRun._make((*runs.FREED_VALUE.unpack(row), int.from_bytes(key[1:]))) for key, row in rows]
+    return [
+        StaleRun._make((*runs.FREED_VALUE.unpack(row), int.from_bytes(strip_kind(key)))) for key, row in rows
+    ]
 
 
 def count_pending(store: Store, limit: int | None = None) -> dict[str, int]:
     """Return the number of tasks whose terms are pending, for up to ``limit`` namespaces that have any."""
     start = MARKED + PENDING_TERMS
     rows = islice(store.scan(start, start + b"\xff\xff"), limit)
-    return {key[len(start) + 1 :].decode(): int.from_bytes(count) for key, count in rows}
+    return {namespace_name(key.removeprefix(start)).decode(): int.from_bytes(count) for key, count in rows}
 
 
 def open_lookup(store: Store, namespaces: Iterable[str], clauses: Sequence[Collection[int]]) -> Lookup | None:
@@ -133,7 +142,7 @@ class Lookup:
             digests, owners = runs.flatten_terms(terms)
             matches = (owners[np.isin(digests, one.digests, kind="sort")].tolist() for one in self._clauses)
             found = (task_keys[row] for row in set.intersection(*map(set, matches)))
-            yield from (key for key in found if key[:-SUFFIX_BYTES] in self._prefixes)
+            yield from (key for key in found if namespace_of_task(key) in self._prefixes)
 
     def _match_buckets(self, max_slots: float, check: Callable[[], None]) -> _Clause:
         """Add matches to each clause until it has more than ``max_slots``. Return the one with the fewest."""

@@ -25,22 +25,30 @@ from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.keys import (
+    AFTER_ALL_TAILS,
     ARCHIVE,
     BIAS,
     FINISH,
     RETAINED,
     RETAINED_PAYLOAD,
-    SUFFIX_BYTES,
+    TAIL_BYTES,
     TASK,
     TIME_BYTES,
     index_key,
+    key_after,
+    namespace_name,
+    namespace_of_key,
+    namespace_of_task,
+    prefix_end,
+    split_time,
+    strip_kind,
+    suffix_of,
+    tail_of_entry,
 )
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.tables.quotas import Quota, QuotaTable
 from z4sql.urls import strip_credentials
 
-_TAIL_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
-_AFTER_ALL: Final = b"\xff" * (_TAIL_BYTES + 1)
 SET: Final = b"\1"
 """The result of a `SetArchive` command that took effect. A rejected command has an empty result."""
 _MAX_TEXT_BYTES: Final = 4_096
@@ -80,8 +88,8 @@ class ArchiveTable:
     def open(self, store: Store) -> None:
         """Load each namespace's archiving progress from ``store``."""
         self._archives = dict(archives_in(store))
-        keys = store.keys(RETAINED, bytes((RETAINED[0] + 1,)))
-        self._last_retained = {key[1:-_TAIL_BYTES]: key[-_TAIL_BYTES:] for key in keys}
+        keys = store.keys(RETAINED, prefix_end(RETAINED))
+        self._last_retained = {namespace_of_key(key): tail_of_entry(key) for key in keys}
 
     def begin(self, batch: Batch) -> None:
         """Use ``batch`` for all further writes. The previous batch must already be written to the store."""
@@ -104,7 +112,7 @@ class ArchiveTable:
         if command.HasField("archive"):
             after = command.archive.after
             if ns_prefix in self._last_retained:
-                self._delete_copies(ns_prefix, after + b"\0")
+                self._delete_copies(ns_prefix, key_after(after))
                 if after >= self._last_retained[ns_prefix]:
                     del self._last_retained[ns_prefix]
             archive = self._archives[ns_prefix] = pb.Archive()
@@ -128,20 +136,20 @@ class ArchiveTable:
     def delete_namespace(self, ns_prefix: bytes) -> None:
         """Delete a namespace's archiving progress, and the task copies that were waiting to be archived."""
         if (archive := self._archives.pop(ns_prefix, None)) is not None:
-            self._release_copies(ns_prefix, archive, _AFTER_ALL)
+            self._release_copies(ns_prefix, archive, AFTER_ALL_TAILS)
             self._batch.delete(ARCHIVE + ns_prefix)
         if self._last_retained.pop(ns_prefix, None) is not None:
-            self._delete_copies(ns_prefix, _AFTER_ALL)
+            self._delete_copies(ns_prefix, AFTER_ALL_TAILS)
 
     def needs_copy(self, task_key: bytes, record: Record) -> bool:
         """Return True if a finished task has not been archived yet.
 
         Such a task must be copied before it is redriven, or the archive would miss its earlier outcome.
         """
-        archive = self._archives.get(task_key[:-SUFFIX_BYTES])
+        archive = self._archives.get(namespace_of_task(task_key))
         return (
             archive is not None
-            and index_key(RETAINED, task_key, record.finished_at_us)[-_TAIL_BYTES:] > archive.after
+            and tail_of_entry(index_key(RETAINED, task_key, record.finished_at_us)) > archive.after
         )
 
     def retain(self, task_key: bytes, record: Record, payload: bytes | None) -> None:
@@ -154,8 +162,8 @@ class ArchiveTable:
             record: The record before the redrive.
             payload: The payload if it is stored separately, or None to copy only the record.
         """
-        ns_prefix, key = task_key[:-SUFFIX_BYTES], index_key(RETAINED, task_key, record.finished_at_us)
-        position = key[-_TAIL_BYTES:]
+        ns_prefix, key = namespace_of_task(task_key), index_key(RETAINED, task_key, record.finished_at_us)
+        position = tail_of_entry(key)
         self._last_retained[ns_prefix] = max(self._last_retained.get(ns_prefix, b""), position)
         self._batch.put(key, record.encode())
         if payload is not None:
@@ -171,7 +179,7 @@ class ArchiveTable:
     def add_copies_to(self, quota: Quota) -> None:
         """Add the task copies that await archiving to the usage of a newly created quota."""
         for ns_prefix in self._last_retained:
-            if quota.covers(ns_prefix[1:]):
+            if quota.covers(namespace_name(ns_prefix)):
                 for usage in (self._archives[ns_prefix].older_copies, self._archives[ns_prefix].newer_copies):
                     quota.used_tasks += usage.tasks
                     quota.used_bytes += usage.size_bytes
@@ -197,8 +205,8 @@ class ArchiveTable:
 
 def archives_in(store: Store) -> Iterator[tuple[bytes, pb.Archive]]:
     """Yield the key prefix and the archiving progress of every namespace that is being archived."""
-    for key, value in store.scan(ARCHIVE, bytes((ARCHIVE[0] + 1,))):
-        yield key[1:], _decode(value)
+    for key, value in store.scan(ARCHIVE, prefix_end(ARCHIVE)):
+        yield strip_kind(key), _decode(value)
 
 
 def read_archive_progress(store: Store, ns_prefix: bytes) -> pb.Archive | None:
@@ -229,7 +237,7 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
         if size > _MAX_TEXT_BYTES:
             raise InvalidTask(name, f"has {size} bytes; the limit is {_MAX_TEXT_BYTES}")
     after = archive.after
-    if after and (len(after) not in (TIME_BYTES, _TAIL_BYTES) or position_us(after) < 0):
+    if after and (len(after) not in (TIME_BYTES, TAIL_BYTES) or position_us(after) < 0):
         raise InvalidTask("after", "must be empty or a position returned by ReadFinished or GetArchive")
     if position_us(after) > now_us:
         raise InvalidTask(
@@ -240,7 +248,10 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
 
 def position_us(position: bytes) -> int:
     """Return the finish time that is encoded in an archive position, in monotonic cluster time."""
-    return int.from_bytes(position[:TIME_BYTES], "big") - BIAS if position else -BIAS
+    if not position:
+        return -BIAS
+    finished_at_us, _ = split_time(position, prefix=b"")
+    return finished_at_us
 
 
 def finishes(store: Store, ns_prefix: bytes, *, after: bytes, until: bytes, limit: int) -> list[Finish]:
@@ -262,16 +273,16 @@ def _try_read_finished(
 
     Return None if a task was deleted or redriven during the read, in which case the caller must retry.
     """
-    retained = store.scan(RETAINED + ns_prefix + after + b"\0", RETAINED + ns_prefix + until)
-    keys = store.keys(FINISH + ns_prefix + after + b"\0", FINISH + ns_prefix + until)
+    retained = store.scan(key_after(RETAINED + ns_prefix + after), RETAINED + ns_prefix + until)
+    keys = store.keys(key_after(FINISH + ns_prefix + after), FINISH + ns_prefix + until)
     try:
-        positions = ((key[-_TAIL_BYTES:], b"") for key in keys)
-        redriven = ((key[-_TAIL_BYTES:], record) for key, record in retained)
+        positions = ((tail_of_entry(key), b"") for key in keys)
+        redriven = ((tail_of_entry(key), record) for key, record in retained)
         rows = list(islice(merge(positions, redriven), limit))
     finally:
         retained.close()
         keys.close()
-    task_keys = [ns_prefix + position[-SUFFIX_BYTES:] for position, _ in rows]
+    task_keys = [ns_prefix + suffix_of(position) for position, _ in rows]
     found = []
     for (position, retained_record), task_key, data in zip(
         rows, task_keys, store.get_many([TASK + task_key for task_key in task_keys]), strict=True

@@ -9,6 +9,9 @@ from typing import Final
 from raftcore import Batch, Store, require
 from z4sql.tasks.formats.keys import (
     COUNTER,
+    namespace_name,
+    prefix_end,
+    strip_kind,
 )
 from z4sql.tasks.formats.record import (
     State,
@@ -17,7 +20,7 @@ from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.quotas import Quota
 
 _VALUE: Final = struct.Struct(f"<{len(State)}Q")
-_END: Final = bytes([COUNTER[0] + 1])
+_END: Final = prefix_end(COUNTER)
 
 
 class CounterTable:
@@ -35,7 +38,9 @@ class CounterTable:
 
     def open(self, store: Store) -> None:
         """Load the counters from ``store``."""
-        self._counts = {key[1:]: list(_VALUE.unpack(value)) for key, value in store.scan(COUNTER, _END)}
+        self._counts = {
+            strip_kind(key): list(_VALUE.unpack(value)) for key, value in store.scan(COUNTER, _END)
+        }
         self._changed.clear()
 
     def created(self, name: bytes, count: int) -> None:
@@ -83,7 +88,7 @@ class CounterTable:
 
     def total(self, quota: Quota) -> int:
         """Return the number of tasks in all namespaces that a quota covers."""
-        return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(name[1:]))
+        return sum(sum(counts) for name, counts in self._counts.items() if quota.covers(namespace_name(name)))
 
     def _get_counts_for_update(self, name: bytes) -> list[int]:
         self._changed.add(name)

@@ -4,12 +4,19 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from z4sql.tasks.formats.keys import AT_TIME, BIAS, SUFFIX_BYTES, TIME_BYTES, time_bytes
-
-_TIME: Final = slice(-SUFFIX_BYTES - TIME_BYTES, -SUFFIX_BYTES)
-_AFTER_LEVEL: Final = b"\xff" * (TIME_BYTES + SUFFIX_BYTES + 1)
+from z4sql.tasks.formats.keys import (
+    AFTER_ALL_TAILS,
+    AT_TIME,
+    decode_time,
+    encoded_time_of,
+    position_before,
+    prefix_of_entry,
+    strip_kind,
+    suffix_of,
+    time_bytes,
+)
 
 
 class Insertion(NamedTuple):
@@ -29,17 +36,16 @@ class Insertion(NamedTuple):
     def cursor(self) -> bytes:
         """An index position before all of the new entries."""
         first = self.index_keys[0]
-        # Dropping the last byte gives a cursor that sorts just before the key, so a scan includes the key.
-        return self.level + self._to_monotonic(first[_TIME]) + first[-SUFFIX_BYTES:-1]
+        return position_before(self.level + self._to_monotonic(encoded_time_of(first)) + suffix_of(first))
 
     @property
     def times(self) -> set[bytes]:
         """The due times of the new entries in monotonic cluster time, encoded as in storage keys."""
-        times = {key[_TIME] for key in self.index_keys}
+        times = set(map(encoded_time_of, self.index_keys))
         return set(map(self._to_monotonic, times)) if self.offset_us else times
 
     def _to_monotonic(self, time: bytes) -> bytes:
-        return time_bytes(int.from_bytes(time) - BIAS - self.offset_us) if self.offset_us else time
+        return time_bytes(decode_time(time) - self.offset_us) if self.offset_us else time
 
 
 class Effects:
@@ -77,7 +83,9 @@ class Effects:
         """Yield the new index entries by index and level. ``offset_us`` is the current clock offset."""
         keys, start = sorted(self.index_keys), 0
         while start < len(keys):
-            prefix = keys[start][: _TIME.start]
-            end = bisect_left(keys, prefix + _AFTER_LEVEL, start)
-            yield Insertion(prefix[1:], keys[start:end], offset_us if prefix.startswith(AT_TIME) else None)
+            prefix = prefix_of_entry(keys[start])
+            end = bisect_left(keys, prefix + AFTER_ALL_TAILS, start)
+            yield Insertion(
+                strip_kind(prefix), keys[start:end], offset_us if prefix.startswith(AT_TIME) else None
+            )
             start = end

@@ -22,7 +22,17 @@ from typing import Final
 
 from raftcore import Batch, Item, Store
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.formats.keys import ENDED_GRANT, GRANT, SEQUENCE_BITS, SUFFIX_BYTES
+from z4sql.tasks.formats.keys import (
+    ENDED_GRANT,
+    GRANT,
+    SEQUENCE_BITS,
+    SUFFIX_BYTES,
+    key_after,
+    namespace_of_task,
+    prefix_end,
+    split_task_key,
+    suffix_of,
+)
 from z4sql.tasks.tables.requests import RequestTable, decode_result
 
 _MASK: Final = b"m"
@@ -65,7 +75,7 @@ class LeaseGrant:
 
 def grants_in(store: Store) -> Iterator[LeaseGrant]:
     """Return the stored grants that have open leases, oldest first."""
-    return decode_grants(store.scan(GRANT, bytes([GRANT[0] + 1])))
+    return decode_grants(store.scan(GRANT, prefix_end(GRANT)))
 
 
 def decode_grants(rows: Iterable[Item]) -> Iterator[LeaseGrant]:
@@ -114,7 +124,7 @@ class GrantTable:
         """
         if not any(tokens):
             return
-        ns_prefix = min(task_keys)[:-SUFFIX_BYTES]
+        ns_prefix = namespace_of_task(min(task_keys))
         if not max(task_keys).startswith(ns_prefix):
             for task_key, token in zip(task_keys, tokens, strict=True):
                 self.add(terms, [task_key], [token])
@@ -123,7 +133,7 @@ class GrantTable:
             terms=terms,
             first_token=tokens[0] or max(tokens) - tokens.index(max(tokens)),
             ns_prefix=ns_prefix,
-            suffixes=b"".join([task_key[-SUFFIX_BYTES:] for task_key in task_keys]),
+            suffixes=b"".join(map(suffix_of, task_keys)),
         )
         grant = LeaseGrant(message)
         self.by_token.update(zip(tokens, repeat(grant)))
@@ -140,7 +150,7 @@ class GrantTable:
         for grant, tokens in ended.items():
             if grant is None:
                 for token in tokens:
-                    ns_prefix, suffix = leases[token][:-SUFFIX_BYTES], leases[token][-SUFFIX_BYTES:]
+                    ns_prefix, suffix = split_task_key(leases[token])
                     message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
                     self._retain(LeaseGrant(message), now_us)
                 continue
@@ -160,7 +170,7 @@ class GrantTable:
         This method is for leases that have ended. It reads only changes that have been written.
         """
         # A grant does not span log entries.
-        lo, hi = token.to_bytes(8), (token | (1 << SEQUENCE_BITS) - 1).to_bytes(8) + b"\0"
+        lo, hi = token.to_bytes(8), key_after((token | (1 << SEQUENCE_BITS) - 1).to_bytes(8))
         for kind in (ENDED_GRANT, GRANT):
             with closing(self._store.scan(kind + lo, kind + hi)) as scan:
                 item = next(scan, None)

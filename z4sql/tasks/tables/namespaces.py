@@ -16,7 +16,14 @@ from z4sql.proto.fields import SETTINGS
 from z4sql.proto.hooks import find_hook_problem
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.clock_steps import ClusterMoment
-from z4sql.tasks.formats.keys import NAMESPACE
+from z4sql.tasks.formats.keys import (
+    NAMESPACE,
+    namespace_length,
+    namespace_name,
+    namespace_prefix,
+    prefix_end,
+    strip_kind,
+)
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, out_of_range
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.history import HistoryTable, format_time_us
@@ -176,9 +183,9 @@ def match_namespaces(name: bytes, namespaces: Collection[bytes]) -> list[bytes]:
     """
     found = [name] if name in namespaces else []
     if name.endswith(WILDCARD_BYTES):
-        prefix = name[1:-1]
+        prefix = namespace_name(name).removesuffix(WILDCARD_BYTES)
         found += sorted(
-            [namespace for namespace in namespaces if namespace.startswith(prefix, 1) and namespace != name]
+            [other for other in namespaces if namespace_name(other).startswith(prefix) and other != name]
         )
     return found
 
@@ -235,7 +242,7 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
     return min(round(lo + random * max(hi - lo, 0.0)), maximum)
 
 
-_END: Final = bytes([NAMESPACE[0] + 1])
+_END: Final = prefix_end(NAMESPACE)
 _LIMIT_PATTERN: Final = re.compile("|".join(STORED_NAMES.get(name, name) for name in _NO_LIMIT).encode())
 """A regular expression that detects a concurrency or rate limit in a namespace's stored JSON settings."""
 
@@ -243,11 +250,11 @@ _LIMIT_PATTERN: Final = re.compile("|".join(STORED_NAMES.get(name, name) for nam
 def namespaces_in(store: Store) -> Iterator[bytes]:
     """Yield the name of every namespace, preceded by its length byte as in storage keys."""
     for key in store.keys(NAMESPACE, _END):
-        yield key[1:]
+        yield strip_kind(key)
 
 
 def _can_have_hook(name: bytes) -> bool:
-    return not find_hook_problem(name[1:].decode())
+    return not find_hook_problem(namespace_name(name).decode())
 
 
 def _restrict(name: bytes, settings: NamespaceSettings) -> NamespaceSettings:
@@ -282,9 +289,9 @@ class NamespaceTable:
         self._unwritten.clear()
         self.limited.clear()
         for key, value in store.scan(NAMESPACE, _END):
-            self._add_name(key[1:])
+            self._add_name(strip_kind(key))
             if _LIMIT_PATTERN.search(value):
-                self.limited[key[1:]] = decode_settings(value)
+                self.limited[strip_kind(key)] = decode_settings(value)
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._known
@@ -317,7 +324,7 @@ class NamespaceTable:
 
     def _find_pattern(self, name: bytes) -> bytes | None:
         for size in sorted(self._pattern_sizes, reverse=True):
-            pattern = b"%c%b*" % (size, name[1:size])
+            pattern = namespace_prefix(namespace_name(name)[: size - 1] + WILDCARD_BYTES)
             if pattern in self._known and pattern != name:
                 return pattern
         return None
@@ -384,7 +391,7 @@ class NamespaceTable:
     def _add_name(self, name: bytes) -> None:
         self._known.add(name)
         if name.endswith(WILDCARD_BYTES):
-            self._pattern_sizes.add(name[0])
+            self._pattern_sizes.add(namespace_length(name))
 
     def _put(self, batch: Batch, name: bytes, settings: NamespaceSettings, encoded: bytes = b"") -> None:
         batch.put(NAMESPACE + name, encoded or encode_settings(settings))

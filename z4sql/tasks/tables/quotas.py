@@ -26,7 +26,19 @@ from raftcore import Batch, Store
 from z4sql.patterns import WILDCARD_BYTES
 from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.tasks.errors import QuotaExceeded
-from z4sql.tasks.formats.keys import QUOTA, SUFFIX_BYTES, namespace_prefix
+from z4sql.tasks.formats.keys import (
+    AFTER_ALL_SUFFIXES,
+    QUOTA,
+    encoded_sequence_of,
+    key_after,
+    namespace_length,
+    namespace_name,
+    namespace_of_key,
+    namespace_of_task,
+    namespace_prefix,
+    prefix_end,
+    strip_kind,
+)
 from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
 from z4sql.tasks.formats.record import (
     FLAG_EXTRAS,
@@ -38,7 +50,7 @@ from z4sql.tasks.formats.record import (
 )
 
 NO_LIMIT: Final = -1
-_END: Final = bytes([QUOTA[0] + 1])
+_END: Final = prefix_end(QUOTA)
 _VALUE: Final = struct.Struct("<qqQQQ")
 _RECORDS: Final = struct.Struct("<8sqQH")
 """The header that precedes `_VALUE` if a quota limits records. The scan's cursor follows it.
@@ -119,14 +131,14 @@ class Quota:
         return (
             not self.cursor
             or task_key < self.cursor
-            or int.from_bytes(task_key[-8:], "big") >= self.first_sequence
+            or int.from_bytes(encoded_sequence_of(task_key)) >= self.first_sequence
         )
 
     def unmeasured_ranges(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the key ranges that a new quota must still scan to add up the sizes of existing tasks."""
         for start in self.key_prefixes():
-            if start[0] >= self.cursor[0]:
-                yield max(start, self.cursor), start + b"\xff" * (SUFFIX_BYTES + 1)
+            if namespace_length(start) >= namespace_length(self.cursor):
+                yield max(start, self.cursor), start + AFTER_ALL_SUFFIXES
 
     def key_prefixes(self) -> list[bytes]:
         """Return the prefixes of the encoded namespaces that the quota covers, in key order."""
@@ -169,8 +181,8 @@ def find_violation(
 
 def quotas_in(store: Store, after: bytes = b"") -> Iterator[Quota]:
     """Yield the quotas whose names sort after ``after``, in order."""
-    for key, value in store.scan(QUOTA + after + b"\0", _END):
-        yield _decode(key[1:], value)
+    for key, value in store.scan(key_after(QUOTA + after), _END):
+        yield _decode(strip_kind(key), value)
 
 
 def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
@@ -242,19 +254,19 @@ class QuotaTable:
         if found is None:
             if len(self._covering) >= _MAX_CACHED_NAMESPACES:
                 self._covering.clear()
+            name = namespace_name(ns_prefix)
             patterns = (
-                ns_prefix[1:length] + WILDCARD_BYTES
+                name[: length - 1] + WILDCARD_BYTES
                 for length in self._pattern_lengths
                 if length <= len(ns_prefix)
             )
-            name = ns_prefix[1:]
             quotas = map(self.by_name.get, dict.fromkeys((*patterns, name.removesuffix(_HOOK_SUFFIX), name)))
             found = self._covering[ns_prefix] = [quota for quota in quotas if quota and quota.covers(name)]
         return found
 
     def count(self, task_key: bytes, tasks: int, size_bytes: int) -> None:
         """Add to the usage of every quota that covers the task with this key. Negative values subtract."""
-        for quota in self.covering(task_key[:-SUFFIX_BYTES]):
+        for quota in self.covering(namespace_of_task(task_key)):
             quota.used_tasks += tasks
             if quota.is_measured(task_key):
                 quota.used_bytes += size_bytes
@@ -277,7 +289,7 @@ class QuotaTable:
 
     def count_records(self, key: bytes, records: int) -> None:
         """Add to the usage of the quotas that limit the record with this storage key. Negatives subtract."""
-        for quota in self.covering(key[1 : 2 + key[1]]):
+        for quota in self.covering(namespace_of_key(key)):
             if quota.max_records != NO_LIMIT and (not quota.records_cursor or key < quota.records_cursor):
                 quota.used_records += records
                 self._changed.add(quota.name)

@@ -17,7 +17,16 @@ from typing import Final, NamedTuple
 
 from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.formats.keys import BIAS, EXPIRY, REQUEST, UNIQUE, time_bytes
+from z4sql.tasks.formats.keys import (
+    AFTER_ALL_TIMES,
+    EXPIRY,
+    REQUEST,
+    UNIQUE,
+    key_after,
+    namespace_of_key,
+    split_time,
+    time_bytes,
+)
 from z4sql.tasks.tables.quotas import QuotaTable
 
 WINDOW_US: Final = 15 * 60 * 1_000_000
@@ -31,7 +40,6 @@ Under a steady load, every log entry would otherwise scan the store to delete a 
 """
 _COMMAND_PREFIX = REQUEST + b"\0\xff"
 _VALUE = struct.Struct("<qB")
-_TIME_BYTES = 8
 
 
 class KnownRequest(NamedTuple):
@@ -177,9 +185,9 @@ class RequestTable:
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
         expired = list(islice(self._store.keys(self._expired_to, end), max_count))
         for expiry in expired:
-            self._expired_to = expiry + b"\0"
+            self._expired_to = key_after(expiry)
             batch.delete(expiry)
-            key = expiry[1 + _TIME_BYTES :]
+            _, key = split_time(expiry, EXPIRY)
             if not self._matches_expiry(key, expiry):
                 continue
             # A redrive reads even an expired unique key, so it must see the unwritten deletion.
@@ -201,7 +209,7 @@ class RequestTable:
 
     def _is_limited(self, key: bytes) -> bool:
         """Return True if ``key`` is a unique key that counts toward the ``max_records`` of a quota."""
-        return key.startswith(UNIQUE) and self._quotas.limits_records(key[1 : 2 + key[1]])
+        return key.startswith(UNIQUE) and self._quotas.limits_records(namespace_of_key(key))
 
     def _matches_expiry(self, key: bytes, expiry: bytes) -> bool:
         """Return True if the expiry index entry ``expiry`` still applies to the value stored under ``key``.
@@ -214,7 +222,8 @@ class RequestTable:
         return value is not None and EXPIRY + time_bytes(_VALUE.unpack_from(value)[0]) + key == expiry
 
     def _next_expiry(self) -> int | None:
-        first = next(self._store.keys(self._expired_to, EXPIRY + b"\xff" * 9), None)
+        first = next(self._store.keys(self._expired_to, EXPIRY + AFTER_ALL_TIMES), None)
         if first is None:
             return None
-        return int.from_bytes(first[1 : 1 + _TIME_BYTES], "big") - BIAS
+        time_us, _ = split_time(first, EXPIRY)
+        return time_us

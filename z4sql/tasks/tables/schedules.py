@@ -20,12 +20,18 @@ from typing import Final
 from raftcore import Batch, Store, StoreSnapshot, require
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import (
-    BIAS,
+    AFTER_ALL_TIMES,
     OCCURRENCE,
     SCHEDULE,
     SCHEDULE_HISTORY,
-    TIME_BYTES,
+    key_after,
+    namespace_name,
+    namespace_of_key,
     namespace_prefix,
+    prefix_end,
+    split_namespace,
+    split_time,
+    strip_kind,
     time_bytes,
 )
 from z4sql.tasks.tables.effects import Effects
@@ -88,7 +94,7 @@ def schedules_in(store: Store, ns_prefix: bytes = b"", after: bytes = b"") -> It
     If ``ns_prefix`` is not empty, only the schedules of the namespace with that key prefix are included.
     """
     lo, hi = SCHEDULE + ns_prefix, SCHEDULE + ns_prefix + b"\xff"
-    for key, value in store.scan(max(lo, after + b"\0"), hi):
+    for key, value in store.scan(max(lo, key_after(after)), hi):
         yield _decode(store, key, value)
 
 
@@ -102,7 +108,7 @@ def select_schedules(
         allows: Whether a namespace is selected.
         names: The selected names in ascending order, or None for all.
     """
-    cursor, snapshot = store.cursor(bytes([SCHEDULE[0] + 1])), store.snapshot()
+    cursor, snapshot = store.cursor(prefix_end(SCHEDULE)), store.snapshot()
 
     def walk() -> Iterator[Schedule]:
         row = cursor.seek(SCHEDULE)
@@ -131,8 +137,8 @@ def schedule_key(namespace: str, name: str) -> bytes:
 
 def schedule_names(key: bytes) -> tuple[str, str]:
     """Return the namespace and the name in the key of a schedule."""
-    at = 2 + key[1]
-    return key[2:at].decode(), key[at:].decode()
+    ns_prefix, name = split_namespace(strip_kind(key))
+    return namespace_name(ns_prefix).decode(), name.decode()
 
 
 def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> Iterator[tuple[int, bytes]]:
@@ -140,19 +146,20 @@ def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> It
 
     To resume an earlier scan, pass the last yielded pair as ``after``.
     """
-    lo = OCCURRENCE if after is None else OCCURRENCE + time_bytes(after[0]) + after[1][1:] + b"\0"
-    for key in store.keys(lo, OCCURRENCE + b"\xff" * (TIME_BYTES + 1)):
-        yield int.from_bytes(key[1 : 1 + TIME_BYTES], "big") - BIAS, SCHEDULE + key[1 + TIME_BYTES :]
+    lo = OCCURRENCE if after is None else key_after(OCCURRENCE + time_bytes(after[0]) + strip_kind(after[1]))
+    for key in store.keys(lo, OCCURRENCE + AFTER_ALL_TIMES):
+        run_at_us, names = split_time(key, OCCURRENCE)
+        yield run_at_us, SCHEDULE + names
 
 
 def scan_histories(store: Store) -> Iterator[tuple[str, str, pb.ScheduleHistory]]:
     """Yield the namespace, name and run history of every schedule that has been due at least once."""
-    for key, value in store.scan(SCHEDULE_HISTORY, bytes([SCHEDULE_HISTORY[0] + 1])):
+    for key, value in store.scan(SCHEDULE_HISTORY, prefix_end(SCHEDULE_HISTORY)):
         yield *schedule_names(key), pb.ScheduleHistory.FromString(value)
 
 
 def _history_key(key: bytes) -> bytes:
-    return SCHEDULE_HISTORY + key[1:]
+    return SCHEDULE_HISTORY + strip_kind(key)
 
 
 def _decode(store: Store | StoreSnapshot, key: bytes, value: bytes) -> Schedule:
@@ -291,10 +298,10 @@ class ScheduleTable:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
     def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
-        if self._quotas.limits_records(key[1 : 2 + key[1]]):
+        if self._quotas.limits_records(namespace_of_key(key)):
             self._quotas.count_records(key, count_schedule_records(value) - count_schedule_records(previous))
         if previous is not None and (suspended_us := _STATE.unpack_from(previous)[0]) != NO_RUN:
-            self._batch.delete(OCCURRENCE + time_bytes(suspended_us) + key[1:])
+            self._batch.delete(OCCURRENCE + time_bytes(suspended_us) + strip_kind(key))
         if value is None:
             self._batch.delete(key)
             self._batch.delete(_history_key(key))
@@ -302,6 +309,6 @@ class ScheduleTable:
         else:
             self._batch.put(key, value)
             if (index_time_us := _STATE.unpack_from(value)[0]) != NO_RUN:
-                self._batch.put(OCCURRENCE + time_bytes(index_time_us) + key[1:], b"")
+                self._batch.put(OCCURRENCE + time_bytes(index_time_us) + strip_kind(key), b"")
                 self._effects.run_times_us.append(index_time_us)
         self._unwritten[key] = value

@@ -16,7 +16,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from raftcore import Batch
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, UNIQUE
+from z4sql.tasks.formats.keys import SUFFIX_BYTES, UNIQUE, namespace_of_task, split_task_key, suffix_of
 from z4sql.tasks.formats.record import STATE_AT, State
 from z4sql.tasks.tables.requests import WINDOW_US, RequestTable
 
@@ -71,7 +71,7 @@ def decode_holder(ns_prefix: bytes, value: bytes | None) -> bytes | None:
 
     Return None if ``value`` is None.
     """
-    return None if value is None else ns_prefix + value[-SUFFIX_BYTES:]
+    return None if value is None else ns_prefix + suffix_of(value)
 
 
 class UniqueKeys:
@@ -129,7 +129,7 @@ class UniqueKeys:
         Each claim consists of the storage key of a new task, its unique key, and the end of its reservation.
         """
         values = {
-            UNIQUE + id_key[:-SUFFIX_BYTES] + name: _VALUE.pack(until_us - WINDOW_US, id_key[-SUFFIX_BYTES:])
+            UNIQUE + namespace_of_task(id_key) + name: _VALUE.pack(until_us - WINDOW_US, suffix_of(id_key))
             for id_key, name, until_us in claims
         }
         if len(values) < len(claims) or self._requests.has_any(values):
@@ -149,7 +149,7 @@ class UniqueKeys:
 
         If ``keeps_period`` is set, the key stays reserved until the task's unique_for period is over.
         """
-        ns_prefix, suffix = id_key[:-SUFFIX_BYTES], id_key[-SUFFIX_BYTES:]
+        ns_prefix, suffix = split_task_key(id_key)
         key = UNIQUE + ns_prefix + name
         value = self._requests.read(key)
         if value is None:

@@ -6,7 +6,13 @@ import json
 
 from z4sql.proto.fields import Extra
 from z4sql.proto.hooks import HOOK_SUFFIX, build_hook_metadata
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, decode_suffix, encode_suffix, format_id, namespace_prefix
+from z4sql.tasks.formats.keys import (
+    decode_namespace,
+    encode_suffix,
+    format_key_id,
+    namespace_of_task,
+    namespace_prefix,
+)
 from z4sql.tasks.formats.record import Record, metadata_json, new_record
 from z4sql.tasks.formats.terms import PENDING_TERMS
 from z4sql.tasks.transitions.creation import count_new_tasks
@@ -21,14 +27,14 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     The new task counts toward quotas, but they never reject it. Otherwise, a full quota would lose the hook.
     They instead reject the creates and redrives that would permit further deaths.
     """
-    settings = tables.namespaces.get_settings(task_key[:-SUFFIX_BYTES])
+    settings = tables.namespaces.get_settings(namespace_of_task(task_key))
     if settings is None or not settings.on_dead:
         return
-    namespace, (now_us, clock_us) = task_key[1:-SUFFIX_BYTES].decode(), tables.now
+    namespace, (now_us, clock_us) = decode_namespace(task_key), tables.now
     extend_to_hook(tables, namespace.encode())
     metadata = build_hook_metadata(
         namespace,
-        format_id(*decode_suffix(get_id_key(task_key, dead)[-SUFFIX_BYTES:])),
+        format_key_id(get_id_key(task_key, dead)),
         json.loads(dead.metadata),
         dead.extras.get(Extra.UNIQUE_KEY, b"").decode(),
         dead.last_error.decode(errors="replace"),

@@ -11,8 +11,8 @@ from z4sql.tasks.formats.events import (
 )
 from z4sql.tasks.formats.keys import (
     DUE,
-    SUFFIX_BYTES,
     index_key,
+    namespace_of_task,
     resolve_new_key,
     time_bytes,
 )
@@ -92,7 +92,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], toke
             elif order:
                 tables.lanes.mark_for_reindex(task_key, order)
             continue
-        is_limited = bool(limited) and task_key[:-SUFFIX_BYTES] in limited
+        is_limited = bool(limited) and namespace_of_task(task_key) in limited
         if (is_limited or order) and not tables.lanes.start(task_key, data, order):
             continue
         if is_limited:

@@ -6,7 +6,7 @@ from collections import Counter
 
 from raftcore import Batch, Store
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.formats.keys import REVOKED, SUFFIX_BYTES
+from z4sql.tasks.formats.keys import REVOKED, namespace_of_task, prefix_end, strip_kind
 from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.tables.effects import Effects
@@ -34,9 +34,11 @@ class RevokedLeases:
 
     def open(self, store: Store) -> None:
         """Load the revoked leases from ``store``."""
-        found = store.scan(REVOKED, bytes([REVOKED[0] + 1]))
-        self.leases = {int.from_bytes(key[1:]): pb.RevokedLease.FromString(value) for key, value in found}
-        self.counts = Counter(lease.task_key[:-SUFFIX_BYTES] for lease in self.leases.values())
+        found = store.scan(REVOKED, prefix_end(REVOKED))
+        self.leases = {
+            int.from_bytes(strip_kind(key)): pb.RevokedLease.FromString(value) for key, value in found
+        }
+        self.counts = Counter(namespace_of_task(lease.task_key) for lease in self.leases.values())
         self._new &= self.leases.keys()
 
     def begin(self, batch: Batch) -> None:
@@ -61,7 +63,7 @@ class RevokedLeases:
         )
         self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
         self._new.add(record.lease_token)
-        self.counts[task_key[:-SUFFIX_BYTES]] += 1
+        self.counts[namespace_of_task(task_key)] += 1
         self._lanes.occupy(task_key, lease.order)
 
     def end(self, token: int) -> None:
@@ -69,7 +71,7 @@ class RevokedLeases:
         lease = self.leases.pop(token)
         self._batch.delete(REVOKED + token.to_bytes(8))
         self._new.discard(token)
-        ns_prefix = lease.task_key[:-SUFFIX_BYTES]
+        ns_prefix = namespace_of_task(lease.task_key)
         self.counts[ns_prefix] -= 1
         self._effects.recounted.add(ns_prefix)
         if not self.counts[ns_prefix]:

@@ -11,10 +11,9 @@ from z4sql.proto.fields import AUTOMATIC_PREFIX
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import (
     SEQUENCE,
-    SUFFIX_BYTES,
-    TIME_BYTES,
-    decode_suffix,
-    format_id,
+    deliver_at_of,
+    format_key_id,
+    namespace_of_new_task,
     namespace_prefix,
 )
 from z4sql.tasks.formats.record import FLAG_BY_CLOCK, NONE, Record, read_unique_key
@@ -76,7 +75,7 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     if not create.unique_tasks:
         return ""
     name = read_unique_key(create.records[0])
-    holder = key_holder(tables, create.task_keys[0][:-TIME_BYTES], name)
+    holder = key_holder(tables, namespace_of_new_task(create.task_keys[0]), name)
     if holder is None or holder.record is None or not holder.waits:
         return ""
     record = Record(holder.record)
@@ -89,7 +88,7 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     reason = AUTOMATIC_PREFIX + "superseded by its schedule"
     tables.history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
     change_task(tables, pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL))
-    return format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+    return format_key_id(holder.id_key)
 
 
 def _list_outcomes(
@@ -107,12 +106,13 @@ def _list_outcomes(
     first, items = CREATED.unpack_from(result)[1], item_outcomes(create, result)
     for position, task_key in enumerate(create.task_keys):
         if not items or items[position] == ItemOutcome.CREATED:
-            at_us, sequence = decode_suffix(task_key[-TIME_BYTES:] + SEQUENCE.pack(first + position))
-            yield outcome(kind="created", at_us=at_us, task_id=format_id(at_us, sequence))
+            id_key = task_key + SEQUENCE.pack(first + position)
+            yield outcome(kind="created", at_us=deliver_at_of(id_key), task_id=format_key_id(id_key))
         elif items[position] == ItemOutcome.KNOWN:
             name = read_unique_key(create.records[position])
-            if holder := tables.unique_keys.holder(task_key[:-TIME_BYTES], name, tables.now.monotonic_us):
-                task_id = format_id(*decode_suffix(holder.id_key[-SUFFIX_BYTES:]))
+            ns_prefix = namespace_of_new_task(task_key)
+            if holder := tables.unique_keys.holder(ns_prefix, name, tables.now.monotonic_us):
+                task_id = format_key_id(holder.id_key)
                 cause = "waiting" if holder.waits else "running"
                 is_replaced = create.unique_tasks[position].on_existing == pb.UniqueTask.REPLACE
                 yield outcome(kind="created" if is_replaced else cause, task_id=task_id)

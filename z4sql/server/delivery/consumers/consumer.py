@@ -21,7 +21,7 @@ from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.server.delivery.consumers.isolation import Isolation
 from z4sql.server.delivery.consumers.processes import WorkerProcess
 from z4sql.server.delivery.consumers.renewal import Renewer
-from z4sql.server.delivery.context import DeliveryContext, decode_namespace
+from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.server.delivery.leases.leases import (
     LeaseTable,
@@ -32,6 +32,7 @@ from z4sql.server.delivery.leases.leases import (
 )
 from z4sql.tasks._pb.command_pb2 import RevokedLease
 from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
+from z4sql.tasks.formats.keys import decode_namespace
 from z4sql.tasks.formats.record import FLAG_EXTRAS, Interruptions, State, inline_payload, read_header
 from z4sql.tasks.formats.weights import SMALL_METADATA_BYTES, read_records, weigh_record
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome

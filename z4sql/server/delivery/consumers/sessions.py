@@ -25,10 +25,11 @@ from typing import Final
 from raftcore import JobGuard, require
 from z4sql.patterns import WILDCARD, matches_pattern
 from z4sql.server.delivery.consumers.consumer import Consumer
-from z4sql.server.delivery.context import DeliveryContext, decode_namespace
+from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.jobs import CHANGE, Job
 from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease
 from z4sql.tasks._pb import command_pb2 as pb
+from z4sql.tasks.formats.keys import decode_namespace
 
 RECONNECT_TIMEOUT_S: Final = 3.0
 """How long a consumer has to reconnect after its stream breaks, in seconds."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease, choose_timeout_ms
-from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.keys import namespace_of_task
 
 _PAUSE_S: Final = 0.25
 _LEASES_PER_STEP: Final = 250
@@ -99,7 +99,7 @@ class AttemptMonitor:
         for lease in filter(None, map(self._leases.find_running, tokens)):
             self._added += 1
             self._leases.save_start(lease)
-            heappush(self._starts[lease.task_key[:-SUFFIX_BYTES]], (lease.started_us, lease.token))
+            heappush(self._starts[namespace_of_task(lease.task_key)], (lease.started_us, lease.token))
             if lease.timeout_ms:
                 heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
 

@@ -21,7 +21,6 @@ from z4sql.fairness.fair_queue import FairQueue
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
 from z4sql.server.delivery.context import (
     DeliveryContext,
-    decode_namespace,
 )
 from z4sql.server.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.server.delivery.leases.revocations import Revocations
@@ -29,7 +28,7 @@ from z4sql.server.delivery.leases.settlements import NO_TASK, SettleCallback, Se
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment
-from z4sql.tasks.formats.keys import SEQUENCE_BITS
+from z4sql.tasks.formats.keys import SEQUENCE_BITS, decode_namespace
 from z4sql.tasks.formats.record import (
     FLAG_BY_CLOCK,
     STATE_AT,

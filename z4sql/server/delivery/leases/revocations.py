@@ -12,7 +12,8 @@ from functools import cache
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from z4sql.server.delivery.context import DeliveryContext, decode_namespace
+from z4sql.server.delivery.context import DeliveryContext
+from z4sql.tasks.formats.keys import decode_namespace
 from z4sql.tasks.tables.quotas import NO_LIMIT
 
 MAX_REVOKED: Final = 10_000

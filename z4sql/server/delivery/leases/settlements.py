@@ -12,9 +12,14 @@ from z4sql.fairness.fair_queue import FairQueue
 from z4sql.server.delivery.batching import PIPELINED_ITEMS
 from z4sql.server.delivery.context import (
     DeliveryContext,
-    decode_namespace,
 )
-from z4sql.tasks.formats.keys import SUFFIX_BYTES
+from z4sql.tasks.formats.keys import (
+    SUFFIX_BYTES,
+    decode_namespace,
+    namespace_name,
+    namespace_of_task,
+    namespace_prefix,
+)
 from z4sql.tasks.formats.record import read_header
 from z4sql.tasks.formats.weights import weigh_record
 from z4sql.tasks.transitions.settlement import (
@@ -43,7 +48,7 @@ SettleCallback = Callable[[Settlement, SettleOutcome], None]
 _Pending = tuple[Settlement, SettleCallback, int]
 """An item with its callback and its cost."""
 _ACK: Final = SettleKind.ACK
-NO_TASK: Final = Settlement(bytes(1 + SUFFIX_BYTES), 0, SettleKind.ACK)
+NO_TASK: Final = Settlement(namespace_prefix(b"") + bytes(SUFFIX_BYTES), 0, SettleKind.ACK)
 """An item that changes nothing. Its commit proves that this peer was still the leader."""
 
 
@@ -189,7 +194,7 @@ class SettlementBatcher:
             for (item, done, _), outcome in zip(batch, settle_outcome(result), strict=True):
                 done(item, outcome)
                 if item is not NO_TASK:
-                    key = item.kind, outcome, item.task_key[1:-SUFFIX_BYTES]
+                    key = item.kind, outcome, namespace_name(namespace_of_task(item.task_key))
                     counts[key] = counts.get(key, 0) + 1
             for (kind, outcome, name), count in counts.items():
                 self._context.observer.record_settled(kind.name.lower(), outcome, name.decode(), count)

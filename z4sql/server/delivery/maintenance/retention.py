@@ -33,10 +33,11 @@ from z4sql.server.delivery.queues.levels import Level
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import (
-    SUFFIX_BYTES,
+    level_number,
     level_prefix,
     namespace_of_level,
     namespace_prefix,
+    suffix_of,
 )
 from z4sql.tasks.formats.record import FINISHED, STATE_NAMES, Record, State
 from z4sql.tasks.formats.results import QUOTA_MEASURING
@@ -171,7 +172,7 @@ class Retention:
         self.sweep_list.resume(namespace_of_level(level))
         if examined := self._examined.get(level):
             examined.cursor = min(examined.cursor, insertion.cursor)
-        if not level[0] and level[-1] == EXPIRING and namespace_of_level(level) in self._expiring:
+        if level_number(level) == EXPIRING and namespace_of_level(level) in self._expiring:
             self._expiring[namespace_of_level(level)].on_insert(insertion.cursor)
 
     def _scan_start(self, name: str) -> bytes | None:
@@ -403,7 +404,7 @@ class Retention:
             expiring = self._expiring[ns_prefix] = Level(context.due, level)
         expired: list[bytes] = []
         while len(expired) < MAX_RETIRED and expiring.first(now_us) is not None:
-            expired.append(ns_prefix + expiring.take()[-SUFFIX_BYTES:])
+            expired.append(ns_prefix + suffix_of(expiring.take()))
         self._leases.leasable(
             [Due(task_key, now.clock_us, 0, now.clock_us) for task_key in expired], settings, now
         )

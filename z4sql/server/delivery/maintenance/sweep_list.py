@@ -6,7 +6,7 @@ import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 
-from z4sql.tasks.formats.keys import namespace_prefix
+from z4sql.tasks.formats.keys import namespace_name, namespace_prefix
 from z4sql.tasks.tables.effects import Effects
 
 
@@ -26,12 +26,12 @@ class SweepList:
     def resume(self, ns_prefix: bytes) -> None:
         if (timer := self._suspended.pop(ns_prefix, None)) is not None:
             timer.cancel()
-            insort(self.names, ns_prefix[1:].decode())
+            insort(self.names, namespace_name(ns_prefix).decode())
 
     def resume_all(self) -> None:
         for ns_prefix, timer in self._suspended.items():
             timer.cancel()
-            self.names.append(ns_prefix[1:].decode())
+            self.names.append(namespace_name(ns_prefix).decode())
         self._suspended.clear()
         self.names.sort()
 
@@ -40,7 +40,7 @@ class SweepList:
             self.resume(ns_prefix)
         for ns_prefix, exists in effects.namespaces.items():
             self.resume(ns_prefix)
-            self._remove(name := ns_prefix[1:].decode())
+            self._remove(name := namespace_name(ns_prefix).decode())
             if exists:
                 insort(self.names, name)
 

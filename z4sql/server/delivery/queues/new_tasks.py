@@ -17,8 +17,8 @@ from z4sql.server.delivery.queues.due_queue import MAX_TASKS_PER_ROUND, DueQueue
 from z4sql.server.delivery.queues.levels import build_due
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.clock_steps import ClusterMoment
-from z4sql.tasks.formats.keys import LANE, TIME_BYTES
-from z4sql.tasks.formats.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order
+from z4sql.tasks.formats.keys import LANE, SEQUENCE, namespace_of_new_task
+from z4sql.tasks.formats.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order, lane_of, priority_of
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.ordering.lanes import Lane
 
@@ -69,10 +69,10 @@ class NewTaskLeases:
             or len(data) > _MAX_COMMAND_BYTES
             or _ANY_NAMESPACE in self._unleased
         ):
-            return {task_key[:-TIME_BYTES] for task_key in task_keys}
+            return {namespace_of_new_task(task_key) for task_key in task_keys}
         positions: defaultdict[bytes, list[int]] = defaultdict(list)
         for position, task_key in enumerate(task_keys):
-            positions[task_key[:-TIME_BYTES]].append(position)
+            positions[namespace_of_new_task(task_key)].append(position)
         return [
             ns_prefix for ns_prefix in positions if not self._offer(ns_prefix, create, positions[ns_prefix])
         ]
@@ -91,13 +91,14 @@ class NewTaskLeases:
         has_lanes = False
         for position in positions:
             record = create.records[position]
-            due = build_due(create.task_keys[position] + position.to_bytes(8), record, b"", now)
+            due = build_due(create.task_keys[position] + SEQUENCE.pack(position), record, b"", now)
             order = decode_order(record)
-            has_lanes |= len(order) > 1
+            lane_name = lane_of(order)
+            has_lanes |= bool(lane_name)
             if due.due_us > now_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
                 continue
-            if len(order) <= 1 or self._is_lane_empty(ns_prefix, order[1:]):
-                found.append((-order[0] if order else 0, due.due_us, due))
+            if not lane_name or self._is_lane_empty(ns_prefix, lane_name):
+                found.append((-priority_of(order), due.due_us, due))
         found.sort()
         is_leased = bool(found) and queue.lease_new([due for _, _, due in found], now)
         return is_leased and len(found) == len(positions) and not has_lanes

@@ -7,7 +7,6 @@ extracted from the fixed-size record headers with NumPy.
 from __future__ import annotations
 
 import json
-import struct
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
@@ -40,7 +39,16 @@ from z4sql.tasks.formats.events import (
     split_worker,
 )
 from z4sql.tasks.formats.failures import Failure, read_failures, read_fingerprint
-from z4sql.tasks.formats.keys import BIAS, ID_CHARACTERS, SUFFIX_BYTES, decode_suffix, format_id, format_ids
+from z4sql.tasks.formats.keys import (
+    BIAS,
+    ID_CHARACTERS,
+    SUFFIX_BYTES,
+    decode_suffix,
+    encode_suffix,
+    format_id,
+    format_ids,
+    suffix_of,
+)
 from z4sql.tasks.formats.model import BatchResult
 from z4sql.tasks.formats.record import (
     EXTRA,
@@ -167,7 +175,8 @@ def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
     """Return the last 16 bytes (`deliver_at` and sequence number) of each key, concatenated."""
     joined = b"".join(keys) if len(keys) >= _MIN_VECTORIZED_KEYS else b""
     if not joined or len(joined) != len(keys) * len(keys[0]):
-        return b"".join([key[-SUFFIX_BYTES:] for key in keys])
+        return b"".join(map(suffix_of, keys))
+    # This is `suffix_of` for all keys at once.
     return np.frombuffer(joined, np.uint8).reshape(len(keys), -1)[:, -SUFFIX_BYTES:].tobytes()
 
 
@@ -320,7 +329,7 @@ class Rows:
 
         These bytes encode the task's original `deliver_at` and its sequence number, as the task's ID does.
         """
-        return struct.pack(">QQ", int(self._original_deliver_at[row]) + BIAS, int(self._sequence[row]))
+        return encode_suffix(int(self._original_deliver_at[row]), int(self._sequence[row]))
 
     @cached_property
     def _original_deliver_at(self) -> NDArray[np.int64]:
@@ -539,9 +548,7 @@ class SmallRowBatch:
         if clock:
             for record in self._records:
                 clock.convert_header(record)
-        self._at, self._sequences = zip(
-            *[decode_suffix(key[-SUFFIX_BYTES:]) for key, _ in items], strict=True
-        )
+        self._at, self._sequences = zip(*[decode_suffix(suffix_of(key)) for key, _ in items], strict=True)
 
     @property
     def has_external_payloads(self) -> bool:

@@ -16,6 +16,7 @@ from z4sql.mysql.values.types import ColumnDefinition, Kind, TableDefinition, ar
 from z4sql.patterns import WILDCARD, compile_patterns
 from z4sql.sql.catalog.z4_tables import BATCHES, CHANGES, LANES, NAMESPACES
 from z4sql.tasks.formats.clock_steps import read_clock
+from z4sql.tasks.formats.keys import namespace_name
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.gates import read_gates
 from z4sql.tasks.ordering.lanes import Lane, all_lanes, find_next_lane_owner, lanes_in
@@ -56,7 +57,7 @@ def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
     counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
     settings, zero_counts = list(found.values()), dict.fromkeys(State, 0)
     tasks = [counts.get(name, zero_counts) for name in found]
-    archives = {part[1:].decode(): archive for part, archive in archives_in(request.store)}
+    archives = {namespace_name(part).decode(): archive for part, archive in archives_in(request.store)}
     # Build the table column by column for speed, because there may be thousands of namespaces.
     values: dict[str, list[object]] = {
         "name": list(found),
@@ -89,7 +90,7 @@ def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
         return
     matches, owner = compile_patterns(patterns), b""
     while owner := find_next_lane_owner(store, owner):
-        if matches(owner[1:].decode()):
+        if matches(namespace_name(owner).decode()):
             yield from lanes_in(store, owner)
 
 
@@ -102,7 +103,7 @@ def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
         lane for lane in _scan_lanes(request.store, request.patterns) if lane.is_group or lane.is_limit_key
     )
     for lane in islice(lanes, MAX_LANES):
-        name = lane.ns_prefix[1:].decode()
+        name = namespace_name(lane.ns_prefix).decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None or lane.is_home:
             continue
@@ -143,7 +144,7 @@ def read_batches(request: TableRequest) -> tuple[pa.Table, bool]:
         times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
         rows.append(
             {
-                "namespace": lane.ns_prefix[1:].decode(),
+                "namespace": namespace_name(lane.ns_prefix).decode(),
                 "name": lane.text,
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,

@@ -33,7 +33,7 @@ from z4sql.sql.scan.limits import QueryLimits
 from z4sql.sql.scan.sources.store_scan import MAX_OPEN_RANGES, TaskSource
 from z4sql.tasks.formats import keys
 from z4sql.tasks.formats.clock_steps import ClockSteps, read_clock
-from z4sql.tasks.formats.keys import SUFFIX_BYTES, TASK, TIME_BYTES
+from z4sql.tasks.formats.keys import TASK
 from z4sql.tasks.formats.record import STATE_AT, STATE_NAMES, State
 from z4sql.tasks.formats.runs import IndexState
 from z4sql.tasks.formats.summaries import FAILURE_COLUMNS, SEPARATOR, TASK_COLUMNS, UNCLASSIFIED
@@ -50,9 +50,7 @@ _MAX_INDEXED_ROWS: Final = 100_000
 """The corresponding number for the other views. The keys of these tasks are held in memory."""
 _CHUNK_ROWS: Final = 512
 _GROWTH_FACTOR: Final = 4
-_ENTRY_BYTES: Final = TIME_BYTES + SUFFIX_BYTES
-"""The length of the end of a key in a time index or a queue: a time and the last 16 bytes of a task's key."""
-_END: Final = b"\xff" * (_ENTRY_BYTES + 1)
+_END: Final = keys.AFTER_ALL_TAILS
 _LAST_AT: Final = slice(len(TASK_COLUMNS) + FAILURE_COLUMNS.index("last_at"), None, len(FAILURE_COLUMNS))
 """The positions of the failures' latest times among the values of a summary."""
 _SUMMARY_STATE_AT: Final = keys.ID_CHARACTERS + len(SEPARATOR)
@@ -106,7 +104,7 @@ class StateSource(_IndexSource):
                 if states and (count := sum(states[state] for state in self._view.states)):
                     lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
                     counts[space := keys.namespace_prefix(one.namespace.encode())] = count
-                    bounds.setdefault(space, []).append((lo[1:], hi[1:]))
+                    bounds.setdefault(space, []).append((keys.strip_kind(lo), keys.strip_kind(hi)))
             clock, snapshot = read_clock(self._store), self._store.snapshot()
             task_keys = self._open_index(bounds, clock) if bounds else iter(())
             index, cursor = IndexState.read(self._store), self._store.cursor()
@@ -140,7 +138,7 @@ class StateSource(_IndexSource):
         """
         known, states = dict.fromkeys(task_keys), self._view.states
         for task_key in known:
-            space = task_key[:-SUFFIX_BYTES]
+            space = keys.namespace_of_task(task_key)
             # An index can list a task in another state, for example if its lease was revoked.
             if space in bounds and (record := snapshot.get(TASK + task_key)) and record[STATE_AT] in states:
                 missing[space] -= 1
@@ -153,7 +151,7 @@ class StateSource(_IndexSource):
             for lo, hi in bounds[space]:
                 item = cursor.seek(TASK + lo)
                 while missing[space] and item is not None and item[0] < TASK + hi:
-                    if item[1][STATE_AT] in states and item[0][1:] not in known:
+                    if item[1][STATE_AT] in states and keys.strip_kind(item[0]) not in known:
                         missing[space] -= 1
                         yield item
                     else:
@@ -180,9 +178,9 @@ class StateSource(_IndexSource):
         state = self._view.names[0].encode()
         # The times have equally many digits, so they need no conversion.
         ranked = (
-            (max(row.split(SEPARATOR)[_LAST_AT] or [b""]), key[1:])
+            (max(row.split(SEPARATOR)[_LAST_AT] or [b""]), keys.strip_kind(key))
             for key, row in summaries
-            if _may_have_state(row, state) and key[1:-SUFFIX_BYTES] in bounds
+            if _may_have_state(row, state) and keys.namespace_of_key(key) in bounds
         )
         yield from (task_key for _, task_key in nlargest(_MAX_INDEXED_ROWS, ranked))
 
@@ -195,7 +193,7 @@ class StateSource(_IndexSource):
         for kind, now_us in ((keys.DUE, monotonic_us), (keys.AT_TIME, self._now_us)):
             for first_key in _find_levels(cursor, kind, bounds):
                 self._limits.check(0)
-                level = first_key[:-_ENTRY_BYTES]
+                level = keys.prefix_of_entry(first_key)
                 now = level + keys.time_bytes(now_us)
                 walks.append(_rank_due(_walk(cursor, level, now, backwards=False), level, now_us))
                 if first_key < now:
@@ -227,7 +225,7 @@ class StateFilterSource(_IndexSource):
         def read_batches() -> Generator[pa.RecordBatch, None, None]:
             is_indexed = counts.total() <= self._get_max_indexed(stored)
             listed = self._list_candidates(request, counts.total(), grants, summaries) if is_indexed else ()
-            candidates = {TASK + key for key in listed if key[:-SUFFIX_BYTES] in spaces}
+            candidates = {TASK + key for key in listed if keys.namespace_of_task(key) in spaces}
             found = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
             if len(found) == counts.total():
                 for items in self.parts(request, _fetch_in_ranges(request, found, snapshot)):
@@ -277,7 +275,7 @@ class StateFilterSource(_IndexSource):
             dead = STATE_NAMES[State.DEAD].encode()
             for (key, summary), _ in zip(summaries, in_ranges, strict=False):
                 if _may_have_state(summary, dead):
-                    yield key[1:]
+                    yield keys.strip_kind(key)
 
     def _has_state(self, key: bytes, snapshot: StoreSnapshot) -> bool:
         self._limits.check(0)
@@ -313,8 +311,8 @@ def _may_have_state(summary: bytes, state: bytes) -> bool:
 
 def _list_finished(cursor: StoreCursor, spaces: list[bytes]) -> Iterator[bytes]:
     walks = (_walk(cursor, keys.FINISH + one, keys.FINISH + one + _END, backwards=True) for one in spaces)
-    newest = merge(*walks, key=lambda item: item[0][-_ENTRY_BYTES:], reverse=True)
-    yield from (key[1:-_ENTRY_BYTES] + key[-SUFFIX_BYTES:] for key, _ in islice(newest, NEAREST_ROWS))
+    newest = merge(*walks, key=lambda item: keys.tail_of_entry(item[0]), reverse=True)
+    yield from (keys.namespace_of_key(key) + keys.suffix_of(key) for key, _ in islice(newest, NEAREST_ROWS))
 
 
 def _list_leased(rows: Iterator[Item]) -> Iterator[bytes]:
@@ -327,19 +325,19 @@ def _list_leased(rows: Iterator[Item]) -> Iterator[bytes]:
 def _rank_queued(queued: Iterator[Item], bounds: _Bounds, nows_us: tuple[int, int]) -> _Ranked:
     """Rank the entries of queues by their distance from now, in monotonic and in wall-clock time."""
     for key, value in queued:
-        if (space := key[1 : 2 + key[1]]) in bounds:
+        if (space := keys.namespace_of_key(key)) in bounds:
             _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
-            yield abs(at_us - nows_us[by_clock]), space + key[-SUFFIX_BYTES:]
+            yield abs(at_us - nows_us[by_clock]), space + keys.suffix_of(key)
 
 
 def _rank_due(entries: Iterator[Item], level: bytes, now_us: int) -> _Ranked:
     """Rank the scheduled tasks among the entries of a due-time index by their distance from now."""
-    space, biased_us = keys.namespace_of_level(level[1:]), now_us + keys.BIAS
+    space = keys.namespace_of_level(keys.strip_kind(level))
     for key, value in entries:
         # The value of a leased task starts with its token.
         if not any(value[:8]):
-            distance_us = abs(int.from_bytes(key[-_ENTRY_BYTES:-SUFFIX_BYTES]) - biased_us)
-            yield distance_us, space + key[-SUFFIX_BYTES:]
+            distance_us = abs(keys.decode_time(keys.encoded_time_of(key)) - now_us)
+            yield distance_us, space + keys.suffix_of(key)
 
 
 def _find_levels(cursor: StoreCursor, kind: bytes, spaces: Iterable[bytes]) -> Iterator[bytes]:
@@ -348,13 +346,15 @@ def _find_levels(cursor: StoreCursor, kind: bytes, spaces: Iterable[bytes]) -> I
     See `z4sql.tasks.ordering.lanes`. The odd levels only repeat tasks that are in other levels or in queues.
     """
     key = b""
-    for prefix in sorted(kind + marker + space for space in spaces for marker in (b"", b"\0")):
+    for prefix in sorted(
+        kind + start for space in spaces for start in (space, keys.upper_levels_prefix(space))
+    ):
         # A seek that is skipped would pass the same tombstones as the previous one.
         if key < prefix:
             key, _ = cursor.seek(prefix) or (_END, b"")
         while key.startswith(prefix):
-            level = key[:-_ENTRY_BYTES]
-            if level == prefix or level[-1] % 2 == 0:
+            level = keys.prefix_of_entry(key)
+            if keys.level_number(keys.strip_kind(level)) % 2 == 0:
                 yield key
             key, _ = cursor.seek(level + _END) or (_END, b"")
 

@@ -6,13 +6,14 @@ Follow these rules when generating SQL:
   constant(form))``. Each ``{}`` takes the next operand, and ``{0}`` takes one by index and may be repeated.
   An operand is a node, a `Typed`, or an integer that is part of the syntax, as in ``sql("{}::decimal(38,{})",
   value, scale)``.
+- Name the placeholders of a long pattern, as in ``sql("{size} < 0", size=size)``.
 - Do not add parentheses for precedence. Operands are parenthesized automatically.
 - Repeat an operand freely. One that is large or calls Python is still evaluated only once.
 - **Never put a value or any client-supplied string into a pattern.** Use `constant` for values and `Column`
   for column names, which quote them. A ``str`` operand is printed verbatim, so use it only for fixed keywords
   such as type names.
-- For a variable number of operands, use ``call("coalesce", *values)``, ``joined(" and ", conditions)`` or
-  ``listed(columns)``.
+- For a variable number of operands, use ``call("coalesce", *values)``, ``join_operands(" and ", conditions)``
+  or ``comma_list(columns)``.
 - Read a constant from ``value.constant``, never from the printed SQL. Nodes compare and hash structurally, so
   ``left.node == right.node`` tests whether two expressions are the same.
 - Build parts of a statement that are not expressions (``from``, ``order by``) with `clause`, which works like
@@ -28,7 +29,6 @@ from dataclasses import dataclass, replace
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cache, partial
-from itertools import chain
 from operator import is_
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeAlias
@@ -118,7 +118,10 @@ class Node:
 
         ``others`` maps the ``id()`` of each node to replace to its replacement.
         """
-        return others.get(id(self)) or self._with_each(lambda operand: operand.replaced(others))
+        replacement = others.get(id(self))
+        if replacement is not None:
+            return replacement
+        return self._with_each(lambda operand: operand.replaced(others))
 
     def _with_each(self, changed: Callable[[Node], Node]) -> Node:
         """Return a copy of this node with the function ``changed`` applied to each child.
@@ -134,7 +137,8 @@ class Node:
         raise NotImplementedError
 
     def _compute_weight(self) -> Weight:
-        return _sum_weights(Weight(), self.operands, (1,) * len(self.operands))
+        each_once = (1,) * len(self.operands)
+        return _sum_weights(Weight(), self.operands, each_once)
 
 
 def _sum_weights(
@@ -150,7 +154,10 @@ def _sum_weights(
     for operand, count in zip(operands, uses, strict=True):
         if isinstance(operand, Node):
             weight = operand.weight
-            size += weight.size if names_heavy and weight.is_heavy else weight.size * count
+            if names_heavy and weight.is_heavy:
+                size += weight.size
+            else:
+                size += weight.size * count
             calls_python |= weight.calls_python
             has_query |= weight.has_query
     return Weight(size, calls_python, has_query)
@@ -164,11 +171,10 @@ class Column(Node):
     name: str
 
     def _render(self) -> str:
-        return (
-            f"{quote_identifier(self.relation)}.{quote_identifier(self.name)}"
-            if self.relation
-            else quote_identifier(self.name)
-        )
+        name = quote_identifier(self.name)
+        if not self.relation:
+            return name
+        return f"{quote_identifier(self.relation)}.{name}"
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -178,14 +184,14 @@ class Constant(Node):
     value: Value
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Constant) and self._render_operand == other._render_operand
+        return isinstance(other, Constant) and self._comparison_key == other._comparison_key
 
     def __hash__(self) -> int:
-        return hash(self._render_operand)
+        return hash(self._comparison_key)
 
     @property
-    def _render_operand(self) -> tuple[type, str]:
-        # 1, 1.0, True and Decimal("1.00") are equal in Python.
+    def _comparison_key(self) -> tuple[type, str]:
+        # 1, 1.0, True and Decimal("1.00") are equal in Python, but are different literals in SQL.
         return type(self.value), str(self.value)
 
     def _compute_weight(self) -> Weight:
@@ -217,6 +223,14 @@ class Constant(Node):
 
 def _format_int(value: int) -> str:
     # Without a cast, DuckDB treats a small literal as a 32-bit integer, and arithmetic on it overflows.
+    if -MAX_INT64 - 1 <= value <= MAX_INT64:
+        type_ = "bigint"
+    elif 0 <= value <= MAX_UINT64:
+        type_ = "ubigint"
+    else:
+        type_ = "decimal(38,0)"
+
+    # A cast binds more tightly than a minus sign.
     wide = "ubigint" if 0 <= value <= MAX_UINT64 else "decimal(38,0)"
     type_ = "bigint" if -MAX_INT64 - 1 <= value <= MAX_INT64 else wide
     return f"({value})::{type_}" if value < 0 else f"{value}::{type_}"
@@ -225,7 +239,9 @@ def _format_int(value: int) -> str:
 class _Function(Node):
     """A node whose SQL may use an operand several times.
 
-    An expensive operand is passed to a DuckDB lambda as an argument, so that it is evaluated only once.
+    An expensive operand is passed to a DuckDB lambda as an argument, so that it is evaluated only once. SQL
+    has no other way to name a value within an expression. For example, ``f(x) + f(x)`` is printed as
+    ``list_transform([row(f(x))], lambda it_: it_[1] + it_[1])[1]``.
     """
 
     __slots__ = ()
@@ -244,23 +260,27 @@ class _Function(Node):
         return _sum_weights(own, self.operands, shape.uses, names_heavy=shape.repeats)
 
     def _render(self) -> str:
-        shape, operands = self._shape, self.operands
-        if not shape.repeats or not any(map(_is_heavy, operands, shape.uses)):
+        shape = self._shape
+        operands = self.operands
+        if not shape.repeats or not any(map(_is_heavy_and_repeated, operands, shape.uses)):
             return self._substitute(operands)
-        # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
-        bound = [
-            at
-            for at, (each, uses) in enumerate(zip(operands, shape.uses, strict=True))
-            if _is_heavy(each, uses) or (isinstance(each, Node) and each.weight.has_query)
-        ]
-        named_operands = list(operands)
-        for position, at in enumerate(bound, 1):
-            named_operands[at] = f"it_[{position}]"
-        bound_text = ", ".join(str(operands[at]) for at in bound)
-        return f"list_transform([row({bound_text})], lambda it_: {self._substitute(named_operands)})[1]"
+
+        # Move operands into a row, and refer to its fields, which are numbered from 1.
+        fields: list[Node | str | int] = []
+        body_operands = list(operands)
+        for at, (operand, uses) in enumerate(zip(operands, shape.uses, strict=True)):
+            # A lambda body cannot contain a subquery, so subqueries are passed in as arguments too.
+            has_query = isinstance(operand, Node) and operand.weight.has_query
+            if _is_heavy_and_repeated(operand, uses) or has_query:
+                fields.append(operand)
+                body_operands[at] = f"it_[{len(fields)}]"
+
+        row = ", ".join(str(field) for field in fields)
+        body = self._substitute(body_operands)
+        return f"list_transform([row({row})], lambda it_: {body})[1]"
 
 
-def _is_heavy(operand: Node | str | int, uses: int) -> bool:
+def _is_heavy_and_repeated(operand: Node | str | int, uses: int) -> bool:
     return uses > 1 and isinstance(operand, Node) and operand.weight.is_heavy
 
 
@@ -289,6 +309,7 @@ class Joined(Node):
     is_atom = False
 
     def _render(self) -> str:
+        # The items of a list need no parentheses, but the operands of an operator may.
         texts = self.operands if self.separator == ", " else map(_as_atom, self.operands)
         return self.separator.join(map(str, texts))
 
@@ -312,7 +333,8 @@ class Template(_Function):
         parts = [self.pattern.start]
         for at, is_enclosed, trailing in self.pattern.placeholders:
             operand = operands[at]
-            parts += [str(operand) if is_enclosed else _as_atom(operand), trailing]
+            text = str(operand) if is_enclosed else _as_atom(operand)
+            parts += [text, trailing]
         return "".join(parts)
 
 
@@ -321,13 +343,26 @@ def _as_atom(operand: Node | str | int) -> str:
     return f"({text})" if isinstance(operand, Node) and not operand.is_atom else text
 
 
+class _Placeholder(NamedTuple):
+    """One ``{}`` or ``{0}`` of a pattern.
+
+    Attributes:
+        operand_index: The index of the operand that fills it.
+        is_enclosed: Whether its operand needs no parentheses, for example because commas delimit it.
+        trailing: The text that follows it, up to the next placeholder.
+    """
+
+    operand_index: int
+    is_enclosed: bool
+    trailing: str
+
+
 class Pattern:
     """A parsed SQL template with ``{}`` placeholders for operands. Instances are cached by their text.
 
     Attributes:
-        placeholders: An ``(operand index, is enclosed, following text)`` tuple for each placeholder. A
-            placeholder is enclosed if brackets or commas delimit it, so that its operand needs no
-            parentheses.
+        start: The text before the first placeholder.
+        placeholders: The placeholders, each with the text that follows it.
         function: The function name if the whole template is one call such as ``f({}, {})``, and an empty
             string otherwise.
     """
@@ -336,31 +371,53 @@ class Pattern:
 
     def __init__(self, text: str, *, is_clause: bool) -> None:
         self.text = text
-        self.start, *rest = _PLACEHOLDER.split(text)
-        numbers = [int(number or at) for at, number in enumerate(rest[::2])]
-        self.placeholders = tuple(
-            (number, is_clause or _is_enclosed(before, trailing), trailing)
-            for number, before, trailing in zip(numbers, [self.start, *rest[1::2]], rest[1::2], strict=False)
-        )
+        self.start, self.placeholders = _parse_pattern(text, is_clause=is_clause)
         self.is_atom = is_clause or _is_atom(text)
-        operands = [f"operand_{number}_" for number in range(1 + max(numbers, default=-1))]
-        # Add spaces so that adjacent operands are counted as separate tokens.
-        words = self.start + "".join(
-            f" {operands[number]} {trailing}" for number, _, trailing in self.placeholders
-        )
-        self.shape = _compute_shape(words, operands, _macros())
+
+        self.shape = _compute_pattern_shape(self.start, self.placeholders)
         if is_clause or _AGGREGATE.search(text):
+            # Neither a clause nor an aggregate can be the body of a lambda.
             self.shape = self.shape._replace(repeats=False)
-        call_ = None if is_clause else _CALL.fullmatch(text)
-        self.function = "" if call_ is None else call_[1]
+
+        whole_call = None if is_clause else _CALL.fullmatch(text)
+        self.function = "" if whole_call is None else whole_call["name"]
 
 
 _PLACEHOLDER: Final = re.compile(r"\{(\d*)\}")
-_CALL: Final = re.compile(r"(\w+)\(\{\}(?:, *\{\})*\)")
+_CALL: Final = re.compile(r"(?P<name>\w+)\(\{\}(?:, *\{\})*\)")
+
+
+def _parse_pattern(text: str, *, is_clause: bool) -> tuple[str, tuple[_Placeholder, ...]]:
+    """Return the text before the first placeholder of a pattern, and its placeholders."""
+    # Texts and indexes alternate: "f({1}, {})" is split into ["f(", "1", ", ", "", ")"].
+    pieces = _PLACEHOLDER.split(text)
+    texts = pieces[::2]
+    written_indexes = pieces[1::2]
+
+    placeholders = []
+    for position, written_index in enumerate(written_indexes):
+        operand_index = int(written_index) if written_index else position
+        before, after = texts[position], texts[position + 1]
+        is_enclosed = is_clause or _is_enclosed(before, after)
+        placeholders.append(_Placeholder(operand_index, is_enclosed, after))
+    return texts[0], tuple(placeholders)
 
 
 def _is_enclosed(before: str, after: str) -> bool:
-    return before.rstrip()[-1:] in ("(", ",", "[") and after.lstrip()[:1] in (")", ",", "]")
+    """Return whether brackets or commas delimit the placeholder between these two texts."""
+    return before.rstrip().endswith(("(", ",", "[")) and after.lstrip().startswith((")", ",", "]"))
+
+
+def _compute_pattern_shape(start: str, placeholders: Sequence[_Placeholder]) -> Shape:
+    """Measure a pattern like the body of a macro, by inventing a parameter name for each operand."""
+    last_index = max((placeholder.operand_index for placeholder in placeholders), default=-1)
+    parameters = [f"operand_{index}_" for index in range(last_index + 1)]
+
+    # Add spaces so that adjacent operands are counted as separate tokens.
+    body = start
+    for placeholder in placeholders:
+        body += f" {parameters[placeholder.operand_index]} {placeholder.trailing}"
+    return _compute_shape(body, parameters, _macros())
 
 
 _QUOTED_TEXT: Final = re.compile(r"'(?:[^']|'')*'")
@@ -373,15 +430,24 @@ def _is_atom(text: str) -> bool:
 
     This is true of a word, a call or a parenthesized expression, optionally followed by casts.
     """
+    # Parentheses within string literals must not count.
     text = _QUOTED_TEXT.sub("''", text)
     if _SINGLE.fullmatch(text):
         return True
+
+    # Find the end of the first parenthesized part. Only a name may precede it, and only casts may follow it.
     depth = 0
     for at, character in enumerate(text):
-        depth += {"(": 1, ")": -1}.get(character, 0)
-        if character == ")" and not depth:
-            head, tail = text.partition("(")[0], text[at + 1 :]
-            return (not head or head.isidentifier()) and bool(_SINGLE.fullmatch("x" + tail))
+        if character == "(":
+            depth += 1
+        elif character == ")":
+            depth -= 1
+            if depth == 0:
+                name, _, _ = text.partition("(")
+                if name and not name.isidentifier():
+                    return False
+                # "x" stands for the part so far.
+                return _SINGLE.fullmatch("x" + text[at + 1 :]) is not None
     return False
 
 
@@ -410,15 +476,24 @@ def sql(pattern: str, /, *operands: Operand, **named: Operand) -> Node:
         pattern = _number_placeholders(pattern, tuple(named))
         operands = tuple(named.values())
 
-    known, nodes = _expression(pattern), _nodes(operands)
-    return Call(known.function, nodes) if known.function else Template(known, nodes)
+    parsed = _expression(pattern)
+    nodes = _nodes(operands)
+    if parsed.function:
+        # `sql("f({})", x)` and `call("f", x)` must give equal nodes.
+        return Call(parsed.function, nodes)
+    return Template(parsed, nodes)
 
 
-def clause(pattern: str, *operands: Operand) -> Node:
+def clause(pattern: str, /, *operands: Operand, **named: Operand) -> Node:
     """Build a part of a statement, such as ORDER BY, by filling the placeholders of ``pattern``.
 
-    Unlike `sql`, this never adds parentheses around the operands.
+    Unlike `sql`, this never adds parentheses around the operands. Placeholders may be named as for `sql`.
     """
+    if named:
+        assert not operands, "a pattern has either named or positional placeholders"
+        pattern = _number_placeholders(pattern, tuple(named))
+        operands = tuple(named.values())
+
     return Template(_clause(pattern), _nodes(operands))
 
 
@@ -462,6 +537,7 @@ _DEFINITION: Final = re.compile(r"create or replace macro (\w+)\(([^)]*)\) as (.
 _TOKEN: Final = re.compile(
     r"'(?>(?:[^']|'')*)'|\"(?>(?:[^\"]|\"\")*)\"|(?P<open>\w*\()|(?P<close>\))|(?P<comma>,)|\w+|\S"
 )
+"""The pattern for one token: a quoted text, ``name(`` or ``(``, ``)``, a comma, a word or another sign."""
 _AGGREGATE: Final = re.compile(
     r"\b(?:any_value|arg_m\w+|avg|bool_\w+|count|first|grouping|json_group\w+|list|max|min|string_agg|sum)\("
     r"|\bover\b"
@@ -507,56 +583,94 @@ def call_shape(name: str, count: int) -> Shape:
     macro = _macros().get(name)
     if macro is not None and len(macro.uses) == count:
         return macro
-    return Shape(2 + count, (1,) * count, False, name.startswith("my_") and macro is None, False)
+
+    # Every `my_` function that is not a macro is implemented in Python.
+    calls_python = name.startswith("my_") and macro is None
+    return Shape(size=2 + count, uses=(1,) * count, repeats=False, calls_python=calls_python, has_query=False)
 
 
 @cache
 def _macros() -> Mapping[str, Shape]:
-    found: dict[str, Shape] = {}
-    for name, listed_, body in _DEFINITION.findall(MACROS):
+    """Return the shape of each macro in ``macros.sql``, by its name."""
+    shapes: dict[str, Shape] = {}
+    for name, parameter_list, body in _DEFINITION.findall(MACROS):
+        parameters = [parameter.strip() for parameter in parameter_list.split(",")]
         # Each macro is defined before the macros that use it.
-        found[name] = _compute_shape(body, [one.strip() for one in listed_.split(",")], found)
-    return found
+        shapes[name] = _compute_shape(body, parameters, shapes)
+    return shapes
 
 
-def _compute_shape(text: str, operands: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
+def _compute_shape(text: str, parameters: Sequence[str], macros: Mapping[str, Shape]) -> Shape:
     """Compute the size and other cost properties of the SQL ``text`` after macro expansion.
 
-    ``operands`` lists the names of the parameters that occur in ``text``.
+    ``parameters`` lists the names that stand for operands in ``text``.
     """
-    words = _words(text, macros)
-    uses = tuple([words[one] for one in operands])
+    tokens = _count_tokens(text, macros)
+    uses = tuple([tokens[parameter] for parameter in parameters])
+
     # Every `my_` function that is not a macro is implemented in Python.
     called = re.findall(r"\bmy_\w+(?=\()", text)
     calls_python = any(name not in macros or macros[name].calls_python for name in called)
-    return Shape(words.total() - sum(uses), uses, max(uses, default=0) > 1, calls_python, "select " in text)
+
+    return Shape(
+        size=tokens.total() - sum(uses),
+        uses=uses,
+        repeats=any(count > 1 for count in uses),
+        calls_python=calls_python,
+        has_query="select " in text,
+    )
 
 
-def _words(text: str, macros: Mapping[str, Shape]) -> Counter[str]:
+class _OpenCall(NamedTuple):
+    """A call whose closing parenthesis has not been read yet. Plain parentheses have an empty name."""
+
+    name: str
+    arguments: list[Counter[str]]
+    """The tokens of each argument so far. The last argument is the one that is being read."""
+
+
+def _count_tokens(text: str, macros: Mapping[str, Shape]) -> Counter[str]:
     """Count the occurrences of each token in ``text`` after macro expansion.
 
-    The tokens of a macro's body are counted under the macro's name.
+    The tokens of a macro's body are counted under the macro's name. Parentheses and commas are not counted.
     """
-    names: list[str] = [""]
-    found: list[list[Counter[str]]] = [[Counter()]]
+    # The bottom of the stack collects the tokens outside all parentheses.
+    stack = [_OpenCall("", [Counter()])]
     for token in _TOKEN.finditer(text):
         match token.lastgroup:
             case "open":
-                names.append(token[0][:-1])
-                found.append([Counter()])
-            case "close" if len(names) > 1:
-                name, arguments = names.pop(), found.pop()
-                shape, uses = macros.get(name), (1,) * len(arguments)
-                if shape is not None and len(shape.uses) == len(arguments):
-                    uses = shape.uses
-                    found[-1][-1][name] += shape.size
-                elif name:
-                    found[-1][-1][name] += 1
-                for argument, times in zip(arguments, uses, strict=True):
-                    for word, count in argument.items():
-                        found[-1][-1][word] += count * times
+                name = token.group().removesuffix("(")
+                stack.append(_OpenCall(name, [Counter()]))
+            case "close" if len(stack) > 1:
+                closed = stack.pop()
+                stack[-1].arguments[-1].update(_expand_call(closed, macros))
             case "comma":
-                found[-1].append(Counter())
+                stack[-1].arguments.append(Counter())
             case _:
-                found[-1][-1][token[0]] += 1
-    return sum(chain.from_iterable(found), Counter())
+                stack[-1].arguments[-1][token.group()] += 1
+
+    tokens: Counter[str] = Counter()
+    for open_call in stack:
+        for argument in open_call.arguments:
+            tokens.update(argument)
+    return tokens
+
+
+def _expand_call(closed: _OpenCall, macros: Mapping[str, Shape]) -> Counter[str]:
+    """Count the tokens of a complete call. A macro repeats each argument as often as its body uses it."""
+    name, arguments = closed
+    tokens: Counter[str] = Counter()
+
+    macro = macros.get(name)
+    if macro is not None and len(macro.uses) == len(arguments):
+        uses = macro.uses
+        tokens[name] = macro.size
+    else:
+        uses = (1,) * len(arguments)
+        if name:
+            tokens[name] = 1
+
+    for argument, times in zip(arguments, uses, strict=True):
+        for token, count in argument.items():
+            tokens[token] += count * times
+    return tokens

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import tzinfo
-from math import isfinite
+from math import ceil, isfinite
 from typing import Any, Final
 from zlib import crc32
 from zoneinfo import ZoneInfo
@@ -96,13 +96,15 @@ def evaluate_once(values: Sequence[Typed], body: Callable[[Sequence[Typed]], Nod
 
 def with_arguments_once(value: Typed, arguments: Sequence[Node]) -> Typed:
     """Rewrite the function result ``value`` so that expensive ``arguments`` are evaluated only once."""
-    if not any(each.weight.is_heavy for each in arguments):
+    if not any(argument.weight.is_heavy for argument in arguments):
         return value
-    changed: dict[str, Any] = {}
-    for name in ("node", "exact", "stored", "whole", "text"):
-        node: Node | None = getattr(value, name)
-        changed[name] = node and _with_names(node, arguments)
-    return replace(value, **changed)
+
+    rewritten: dict[str, Any] = {}
+    for field_name in ("node", "exact", "stored", "whole", "text"):
+        node: Node | None = getattr(value, field_name)
+        if node is not None:
+            rewritten[field_name] = _with_names(node, arguments)
+    return replace(value, **rewritten)
 
 
 def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
@@ -110,24 +112,34 @@ def _with_names(node: Node, arguments: Iterable[Node]) -> Node:
 
     Arguments are matched by object identity.
     """
-    heavy = {id(each): each for each in arguments if each.weight.is_heavy}
+    heavy = {id(argument): argument for argument in arguments if argument.weight.is_heavy}
     if not heavy:
         return node
-    uses = Counter(_uses(node, heavy, min(each.weight.size for each in heavy.values())))
-    repeated = [each for at, each in heavy.items() if uses[at] > 1]
+
+    min_size = min(argument.weight.size for argument in heavy.values())
+    uses = Counter(_uses(node, heavy, min_size))
+    repeated = [argument for argument in heavy.values() if uses[id(argument)] > 1]
     if not repeated:
         return node
-    name = f"it_{crc32(' '.join(map(str, repeated)).encode()):08x}"
-    names: dict[int, Node] = {id(each): sql("{}[{}]", name, at) for at, each in enumerate(repeated, 1)}
-    body = node.replaced(names)
+
+    # The repeated arguments become the fields of a row. The variable for that row is named after their SQL,
+    # so that equal expressions get equal nodes, and nested lambdas do not hide each other's variables.
+    arguments_sql = " ".join(map(str, repeated))
+    variable = f"it_{crc32(arguments_sql.encode()):08x}"
+    fields = {id(argument): sql("{}[{}]", variable, at) for at, argument in enumerate(repeated, 1)}
+    body = node.replaced(fields)
+
     # A lambda body cannot contain a subquery.
     if body.weight.has_query:
         return node
-    return sql("list_transform([row({})], lambda {}: {})[1]", comma_list(repeated), name, body)
+    return sql("list_transform([row({})], lambda {}: {})[1]", comma_list(repeated), variable, body)
 
 
 def _uses(node: Node, heavy: Mapping[int, Node], min_size: int) -> Iterator[int]:
-    """Search the tree ``node`` for the expensive nodes in ``heavy``, and yield the id of each occurrence."""
+    """Search the tree ``node`` for the expensive nodes in ``heavy``, and yield the id of each occurrence.
+
+    Subtrees below ``min_size`` are skipped, because they are too small to contain such a node.
+    """
     for operand in node.operands:
         if id(operand) in heavy:
             yield id(operand)
@@ -145,18 +157,24 @@ def constant_text(value: Typed) -> str | None:
 # Type conversions. MySQL manual: Type Conversion in Expression Evaluation.
 
 _NUMBER = re.compile(r"\s*[+-]?(\d++\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
+"""The pattern for a string that is entirely a number, such as ``' -1.5e3 '`` or ``'.5'``."""
 _INTEGER_PREFIX = re.compile(r"\s*([+-]?\d+)", re.ASCII)
 _WHOLE_DIGITS = 18
+"""The length up to which every integer fits into a BIGINT."""
 
 
 def number(value: Typed) -> Typed:
     """Convert ``value`` to a number. A string uses its numeric prefix, and a datetime YYYYMMDDHHMMSS."""
+    # Some strings carry their numeric value. For example, x'41' is both 'A' and 65.
     if value.kind is Kind.BINARY and value.exact:
         return Typed(value.exact, UINT)
     if value.kind is Kind.STRING and value.exact:
         return Typed(value.exact, DOUBLE)
+
     type_ = numeric(value.type)
-    return value if type_ is value.type else Typed(_number(value, type_.scale), type_)
+    if type_ is value.type:
+        return value
+    return Typed(_number(value, type_.scale), type_)
 
 
 def bool_to_int(value: Typed) -> Typed:
@@ -180,9 +198,12 @@ def _number(value: Typed, scale: int) -> Node:
         case Kind.DATE:
             return sql("strftime({},'%Y%m%d')::bigint", value)
         case Kind.TIME:
-            whole = sql("({0}//3600000000*10000+{0}//60000000%60*100+{0}//1000000%60)", value)
+            # A TIME is a count of microseconds, and its number is HHMMSS.ffffff.
+            hhmmss = sql("({0}//3600000000*10000+{0}//60000000%60*100+{0}//1000000%60)", value)
+            if not scale:
+                return hhmmss
             fraction = sql("({}%1000000)::decimal(6,0)*0.000001", value)
-            return sql("({}+{})::decimal(20,{})", whole, fraction, scale) if scale else whole
+            return sql("({}+{})::decimal(20,{})", hhmmss, fraction, scale)
         case Kind.NULL:
             return sql("null::bigint")
         case _:
@@ -196,16 +217,23 @@ def _number_of_text(value: Typed, wanted: str = "DOUBLE") -> Node:
     """
     written = constant_text(value)
     if written is None:
-        return call("my_num" if wanted == "DOUBLE" else "my_decimal_num", value)
+        macro = "my_num" if wanted == "DOUBLE" else "my_decimal_num"
+        return call(macro, value)
+
+    # A constant is validated here, once.
     is_empty = wanted == "DOUBLE" and not written.strip(" ")
     if is_empty or (_NUMBER.fullmatch(written) and isfinite(float(written))):
         return sql("my_leading_number({})", value)
+
+    # `my_bad_constant` issues the warning and returns 0.
     return sql("(my_leading_number({0})+my_bad_constant({1},{0}))", value, Constant(wanted))
 
 
 def number_of_seconds(value: Typed) -> Typed:
     """Convert ``value`` to a number of seconds. An invalid string raises the warning for DECIMAL."""
-    return Typed(_number_of_text(value, "DECIMAL"), DOUBLE) if value.kind is Kind.STRING else number(value)
+    if value.kind is Kind.STRING:
+        return Typed(_number_of_text(value, "DECIMAL"), DOUBLE)
+    return number(value)
 
 
 def integer(value: Typed) -> Node:
@@ -218,16 +246,19 @@ def integer(value: Typed) -> Node:
         return _parse_integer(as_text(value))
     if value.kind is Kind.JSON:
         return sql("my_json_signed({})", value)
+
     converted = number(_without_fraction(value))
     if converted.kind is Kind.DECIMAL:
         return sql("my_whole_decimal({})", converted)
     if converted.kind is Kind.DOUBLE:
         # MySQL clamps a constant that is out of range, but rejects a computed value. A negative constant
         # counts as computed, because it is a unary minus.
-        known = converted.constant
-        name = "my_clamped_signed" if isinstance(known, float) and known >= 0 else "my_whole_double"
-        return call(name, sql("round_even({}, 0)", converted))
-    return sql("my_clamped_signed({})", converted) if converted.kind is Kind.UINT else converted.node
+        is_literal = isinstance(converted.constant, float) and converted.constant >= 0
+        macro = "my_clamped_signed" if is_literal else "my_whole_double"
+        return call(macro, sql("round_even({}, 0)", converted))
+    if converted.kind is Kind.UINT:
+        return sql("my_clamped_signed({})", converted)
+    return converted.node
 
 
 def _without_fraction(value: Typed) -> Typed:
@@ -246,14 +277,26 @@ def _without_fraction(value: Typed) -> Typed:
 
 
 def _parse_integer(value: Typed) -> Node:
+    """Convert a string to the integer that it starts with. ``'12abc'`` is 12 with a warning."""
     written = constant_text(value)
-    match = None if written is None else _INTEGER_PREFIX.match(written)
-    if written is None or (match is not None and len(match[1]) > _WHOLE_DIGITS):
+    if written is None:
         return sql("my_signed({})", value)
-    if match is not None and not written[match.end() :].strip():
-        return Constant(int(match[1]))
-    whole = 0 if match is None else int(match[1])
-    return sql("({}+my_bad_constant('INTEGER',{}))", Constant(whole), value)
+
+    # A constant is parsed here, unless it may overflow.
+    prefix = _INTEGER_PREFIX.match(written)
+    leading_integer = 0
+    if prefix is not None:
+        digits = prefix[1]
+        if len(digits) > _WHOLE_DIGITS:
+            return sql("my_signed({})", value)
+
+        leading_integer = int(digits)
+        rest = written[prefix.end() :]
+        if not rest.strip():
+            return Constant(leading_integer)
+
+    # `my_bad_constant` issues the warning and returns 0.
+    return sql("({}+my_bad_constant('INTEGER',{}))", Constant(leading_integer), value)
 
 
 def to_bits(value: Typed) -> Node:
@@ -271,11 +314,11 @@ def to_bits(value: Typed) -> Node:
 
 def as_text(value: Typed) -> Typed:
     """Convert ``value`` to a string, formatted as in MySQL."""
-    return (
-        value
-        if value.kind is Kind.STRING
-        else Typed(value.text or _to_string(value), as_string_type(value.type))
-    )
+    if value.kind is Kind.STRING:
+        return value
+
+    text = value.text or _to_string(value)
+    return Typed(text, as_string_type(value.type))
 
 
 def _to_string(value: Typed) -> Node:
@@ -288,8 +331,11 @@ def _to_string(value: Typed) -> Node:
         case Kind.DATETIME | Kind.TIMESTAMP if not scale:
             return sql("strftime({},'%Y-%m-%d %H:%M:%S')", value)
         case Kind.DATETIME | Kind.TIMESTAMP:
-            whole = sql("strftime({},'%Y-%m-%d %H:%M:%S.%f')", value)
-            return whole if scale == 6 else sql("left({},{})", whole, 20 + scale)
+            # `%f` always prints six digits.
+            text = sql("strftime({},'%Y-%m-%d %H:%M:%S.%f')", value)
+            if scale == 6:
+                return text
+            return sql("left({},{})", text, len("YYYY-MM-DD hh:mm:ss.") + scale)
         case Kind.DOUBLE:
             return sql("my_double_text({})", value)
         case Kind.TIME:
@@ -305,7 +351,7 @@ def as_bytes(value: Typed) -> Node:
     return value.node if value.kind is Kind.BINARY else sql("encode({})", as_text(value))
 
 
-_TIMESTAMP_KINDS: Final = {
+_DATETIME_PATTERNS: Final = {
     Kind.DATE: "{}::timestamp",
     Kind.BOOL: "my_datetime_of_number({}::bigint::varchar)",
     Kind.INT: "my_datetime_of_number({}::varchar)",
@@ -316,7 +362,7 @@ _TIMESTAMP_KINDS: Final = {
     Kind.BINARY: "my_datetime(my_text({}))",
 }
 """The SQL pattern that converts a value to a datetime, keyed by the value's type."""
-_TIMES: Final = {
+_TIME_PATTERNS: Final = {
     Kind.DATE: "(case when {} is not null then 0 end)::bigint",
     Kind.DATETIME: "(epoch_us({})%86400000000)",
     Kind.TIMESTAMP: "(epoch_us({})%86400000000)",
@@ -327,6 +373,7 @@ _TIMES: Final = {
     Kind.DOUBLE: "my_time_of_number(my_double_text({}))",
     Kind.JSON: "my_json_time({})",
 }
+"""The SQL pattern that converts a value to a TIME, in microseconds, keyed by the value's type."""
 
 
 def to_datetime(value: Typed, today: str = "", *, day: bool = False) -> Typed:
@@ -341,39 +388,46 @@ def to_datetime(value: Typed, today: str = "", *, day: bool = False) -> Typed:
         Unsupported: If ``value`` is a TIME and ``today`` is empty.
     """
     if value.kind in TIMESTAMP_KINDS:
-        found = value.node
+        node = value.node
     elif value.kind is Kind.STRING:
-        found = _parse_datetime(value, "day" if day else "datetime")
+        wanted = "day" if day else "datetime"
+        node = _parse_datetime(value, wanted)
     elif value.kind is Kind.NULL:
-        found = sql("null::timestamp")
-    elif value.kind in _TIMESTAMP_KINDS:
-        found = sql(_TIMESTAMP_KINDS[value.kind], value)
-    elif today:
-        found = sql("(timestamp '{}'+to_microseconds({}))", today, value)
+        node = sql("null::timestamp")
+    elif value.kind in _DATETIME_PATTERNS:
+        node = sql(_DATETIME_PATTERNS[value.kind], value)
+    elif today:  # Only TIME remains.
+        node = sql("(timestamp '{}'+to_microseconds({}))", today, value)
     else:
         raise unsupported("TIME as DATETIME")
-    return Typed(found, datetime(fsp(value.type)))
+    return Typed(node, datetime(fsp(value.type)))
 
 
 def _parse_datetime(value: Typed, wanted: str) -> Node:
+    """Convert a string to a datetime. ``wanted`` is "day" or "datetime", and selects the SQL function."""
     written = constant_text(value)
     if written is None:
         return call(f"my_{wanted}", value)
-    known = try_temporal(written)
-    return call(f"my_constant_{wanted}", value) if known is None else Constant(known.moment)
+
+    # A valid constant is parsed here. Any other is left to the engine, which can issue a warning.
+    parsed = try_temporal(written)
+    if parsed is None:
+        return call(f"my_constant_{wanted}", value)
+    return Constant(parsed.moment)
 
 
 def to_time(value: Typed) -> Typed:
     """Convert ``value`` to a TIME. A datetime yields its time of day, and an invalid string NULL."""
     if value.kind is Kind.TIME:
         return value
+
     result_type = time(fsp(value.type))
-    if value.kind in _TIMES:
-        return Typed(sql(_TIMES[value.kind], value), result_type)
+    if value.kind in _TIME_PATTERNS:
+        return Typed(sql(_TIME_PATTERNS[value.kind], value), result_type)
+
     text = as_text(value)
-    return Typed(
-        call("my_any_time" if constant_text(text) is None else "my_constant_time", text), result_type
-    )
+    parser = "my_any_time" if constant_text(text) is None else "my_constant_time"
+    return Typed(call(parser, text), result_type)
 
 
 def to_condition(value: Typed) -> Node:
@@ -437,6 +491,7 @@ def engine_type(type_: SqlType) -> str:
 DIVISION_DIGITS = 4
 """The number of digits that division adds to the scale (MySQL's default ``div_precision_increment``)."""
 _WORD_DIGITS = 9
+"""The number of decimal digits in each of the words in which MySQL stores and divides decimals."""
 _MAX_DIGITS = 18
 """Maximum fractional digits computed for a quotient, unless its scale requires more.
 
@@ -451,26 +506,50 @@ def quotient(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
     Division by zero yields NULL, and raises a warning if ``warns`` is true. MySQL manual: Precision Math.
     """
     scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
-    whole = divide_exact(left, right, warns=warns)
-    return Typed(sql("{}::decimal(38,{})", whole, scale), decimal(scale))
+    truncated = divide_exact(left, right, warns=warns)
+    return Typed(sql("{}::decimal(38,{})", truncated, scale), decimal(scale))
 
 
 def divide_exact(left: Typed, right: Typed, *, warns: bool = False) -> Typed:
-    """Divide two exact numbers, keeping all the digits that MySQL computes before it rounds."""
-    scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
+    """Divide two exact numbers, keeping all the digits that MySQL computes before it rounds.
+
+    DuckDB's ``/`` would give a DOUBLE, so this divides integers. For example, ``1.5 / 4`` has nine fractional
+    digits, and becomes ``15 * 10**8 // 4``, which is then multiplied by ``0.000000001``.
+    """
+    result_scale = min(left.type.scale + DIVISION_DIGITS, MAX_SCALE)
     left, right = unrounded(left), unrounded(right)
-    left_digits, right_digits = _round_up_to_words(left.type.scale), _round_up_to_words(right.type.scale)
-    added = DIVISION_DIGITS - (left_digits - left.type.scale) - (right_digits - right.type.scale)
-    digits = _round_up_to_words(left_digits + right_digits + max(added, 0))
-    # One digit beyond the scale is enough to round the quotient correctly.
-    digits = max(min(digits, max(_MAX_DIGITS, scale + 1)), scale)
-    places = digits - left.type.scale + right.type.scale
-    if places < 0:
-        digits, places = digits - places, 0
-    by = divisor(left, right, unscaled(right, right.type.scale), warns=warns)
-    whole = sql("({} * {}::hugeint // {})", unscaled(left, left.type.scale), 10**places, by)
+    left_scale, right_scale = left.type.scale, right.type.scale
+    digits = _count_quotient_digits(left_scale, right_scale, result_scale)
+
+    # The quotient of the unscaled operands has a scale of `left_scale - right_scale`. Shift the dividend to
+    # make that `digits`. If it has more digits without a shift, keep them.
+    shift = digits - (left_scale - right_scale)
+    if shift < 0:
+        digits = left_scale - right_scale
+        shift = 0
+
+    unscaled_divisor = divisor(left, right, unscaled(right, right_scale), warns=warns)
+    unscaled_dividend = unscaled(left, left_scale)
+    unscaled_quotient = sql("({} * {}::hugeint // {})", unscaled_dividend, 10**shift, unscaled_divisor)
+
+    # Restore the decimal point by multiplying by 0.00...01.
     unit = f"0.{'1'.rjust(digits, '0')}::decimal({digits},{digits})"
-    return Typed(sql("({}::decimal(38,0) * {})", whole, unit), decimal(digits))
+    return Typed(sql("({}::decimal(38,0) * {})", unscaled_quotient, unit), decimal(digits))
+
+
+def _count_quotient_digits(left_scale: int, right_scale: int, result_scale: int) -> int:
+    """Return how many fractional digits to compute for a quotient that is rounded to ``result_scale``."""
+    # MySQL pads the fraction of each operand to whole words, and the padding counts toward the digits that
+    # a division adds.
+    left_digits = _round_up_to_words(left_scale)
+    right_digits = _round_up_to_words(right_scale)
+    padding = (left_digits - left_scale) + (right_digits - right_scale)
+    added_digits = max(DIVISION_DIGITS - padding, 0)
+    mysql_digits = _round_up_to_words(left_digits + right_digits + added_digits)
+
+    # One digit beyond the scale is enough to round the quotient correctly.
+    max_digits = max(_MAX_DIGITS, result_scale + 1)
+    return max(min(mysql_digits, max_digits), result_scale)
 
 
 def unrounded(value: Typed) -> Typed:
@@ -487,19 +566,19 @@ def divisor(left: Typed, right: Typed, node: Node, *, warns: bool) -> Node:
         node: The DuckDB expression for ``right`` to wrap.
         warns: Whether division by zero raises a warning.
     """
-    if right.constant:
+    if right.constant:  # A constant that is neither zero nor NULL needs no check.
         return node
+    if not warns:
+        return sql("nullif({}, 0)", node)
+
     # A NULL dividend raises no warning. An expensive dividend is assumed not to be NULL, so that it is not
     # evaluated twice.
-    return (
-        sql("my_divisor({}, {})", "1" if left.node.weight.is_heavy else left, node)
-        if warns
-        else sql("nullif({}, 0)", node)
-    )
+    dividend = "1" if left.node.weight.is_heavy else left
+    return sql("my_divisor({}, {})", dividend, node)
 
 
 def _round_up_to_words(digits: int) -> int:
-    return -(-digits // _WORD_DIGITS) * _WORD_DIGITS
+    return ceil(digits / _WORD_DIGITS) * _WORD_DIGITS
 
 
 def unscaled(value: Typed, scale: int) -> Node:
@@ -517,19 +596,23 @@ def unscaled(value: Typed, scale: int) -> Node:
 
 def to_local(instant: Node, zone: tzinfo) -> Node:
     """Convert the UTC timestamp expression ``instant`` to local time in ``zone``."""
-    offset = fixed_offset_us(zone)
-    if offset is not None:
-        return _shift_by_zone(instant, offset)
+    fixed_us = fixed_offset_us(zone)
+    if fixed_us is not None:
+        return _shift_by_zone(instant, fixed_us)
+
+    # The CASE below repeats `instant` for each transition, which is cheap only for a column.
     if not isinstance(instant, Column) and isinstance(zone, ZoneInfo):
         return call("my_to_zone", instant, constant(str(zone)))
+
     # Test the newest transition first, because most rows are recent.
-    (_, first), *steps = transitions(zone)
-    branches = [
-        clause("when {} >= {} then {}", instant, constant(EPOCH + start * MICROSECOND), offset // 1_000_000)
-        for start, offset in reversed(steps)
-    ]
-    passed = clause("(case {} else {} end)", join_operands(" ", branches), first // 1_000_000)
-    return sql("({} + to_seconds({}))", instant, passed)
+    (_, first_offset_us), *changes = transitions(zone)
+    branches = []
+    for start_us, offset_us in reversed(changes):
+        start = constant(EPOCH + start_us * MICROSECOND)
+        branches.append(clause("when {} >= {} then {}", instant, start, offset_us // 1_000_000))
+
+    offset_s = clause("(case {} else {} end)", join_operands(" ", branches), first_offset_us // 1_000_000)
+    return sql("({} + to_seconds({}))", instant, offset_s)
 
 
 def to_utc(local_time: Node, zone: tzinfo) -> Node:
@@ -537,13 +620,13 @@ def to_utc(local_time: Node, zone: tzinfo) -> Node:
 
     See `to_utc_us` for the handling of local times that are ambiguous or do not exist.
     """
-    offset = fixed_offset_us(zone)
-    return (
-        call("my_from_zone", local_time, constant(str(zone)))
-        if offset is None
-        else _shift_by_zone(local_time, -offset)
-    )
+    fixed_us = fixed_offset_us(zone)
+    if fixed_us is not None:
+        return _shift_by_zone(local_time, -fixed_us)
+    return call("my_from_zone", local_time, constant(str(zone)))
 
 
 def _shift_by_zone(moment: Node, offset_us: int) -> Node:
-    return sql("({} + interval ({}) second)", moment, offset_us // 1_000_000) if offset_us else moment
+    if not offset_us:
+        return moment
+    return sql("({} + interval ({}) second)", moment, offset_us // 1_000_000)

@@ -1,4 +1,19 @@
-"""The registry of Python functions that generated SQL can call, with their DuckDB types."""
+"""The registry of Python functions that generated SQL can call, with their DuckDB types.
+
+DuckDB's memory limit does not count what Python allocates, so a query with long strings could exhaust the
+process. Each function therefore has a ``memory_factor``: the bytes that one call may allocate for each
+character of its ``str`` arguments and each byte of its ``bytes`` arguments. Before a call with long
+arguments, the engine passes their total length times the factor to `z4sql.mysql.memory.reserve`, which fails
+the query with error 1104 if that amount does not fit.
+
+Estimate the factor from the objects that the function keeps alive at the same time:
+
+- 3 suits a function that makes only a few copies of its argument, such as one that encodes or trims it.
+- The default, 32, suits one that creates a Python object for every few characters, as a JSON parser does.
+- One that creates objects for each character needs more.
+
+A factor that is too low lets a query exceed its limit, and one that is too high rejects a query that fits.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +40,7 @@ class PythonCode:
         result: The DuckDB type of the result.
         warns: Whether it has side effects such as warnings, so that DuckDB must not skip or reuse calls.
         over_columns: Whether it takes Arrow arrays instead of the values of one row.
+        memory_factor: The memory that one call needs, as the module's docstring explains.
     """
 
     name: str
@@ -34,7 +50,6 @@ class PythonCode:
     warns: bool
     over_columns: bool
     memory_factor: int = 0
-    """The memory that one call needs, as a multiple of the length of its string arguments."""
 
 
 _known: dict[str, PythonCode] = {}
@@ -63,23 +78,20 @@ def in_python(name: str, *, warns: bool = False, memory_factor: int = 32) -> Cal
         name: The function's name in SQL.
         warns: Whether the function has side effects, such as issuing warnings. DuckDB must call such a
             function exactly once for each row that needs its result.
-        memory_factor: The amount of memory to reserve for one call, as a multiple of the length of its string
-            arguments. The default is enough for a function that creates a Python object for every few
-            characters of input, as a JSON parser does.
+        memory_factor: The memory that one call needs, as a multiple of the length of its string arguments.
+            The module's docstring explains how to choose it.
     """
 
     def register(call: P) -> P:
         hints = get_type_hints(call)
-        result, *parameters = _engine_type(hints.pop("return")), *map(_engine_type, hints.values())
+        result = _engine_type(hints.pop("return"))
+        arguments = tuple(map(_engine_type, hints.values()))
+
         takes_null = any(NoneType in get_args(hint) for hint in hints.values())
+        implementation = call if takes_null else _propagate_null(call)
+
         _known[name] = PythonCode(
-            name,
-            call if takes_null else _propagate_null(call),
-            tuple(parameters),
-            result,
-            warns,
-            False,
-            memory_factor,
+            name, implementation, arguments, result, warns, over_columns=False, memory_factor=memory_factor
         )
         return call
 
@@ -97,15 +109,19 @@ def over_columns(name: str, arguments: str, result: str, *, warns: bool = True) 
     """
 
     def register(call: P) -> P:
-        _known[name] = PythonCode(name, call, tuple(arguments.split()), result, warns, True)
+        _known[name] = PythonCode(name, call, tuple(arguments.split()), result, warns, over_columns=True)
         return call
 
     return register
 
 
 def _engine_type(hint: Any) -> str:
-    inner = [each for each in get_args(hint) if each is not NoneType]
-    return _TYPES[hint] if hint in _TYPES else _TYPES[inner[0]]
+    """Return the DuckDB type for an annotation. ``str`` and ``str | None`` are both VARCHAR."""
+    if hint in _TYPES:
+        return _TYPES[hint]
+
+    not_null = [member for member in get_args(hint) if member is not NoneType]
+    return _TYPES[not_null[0]]
 
 
 def _propagate_null(call: Callable[..., Any]) -> Callable[..., Any]:
@@ -120,7 +136,8 @@ def _propagate_null(call: Callable[..., Any]) -> Callable[..., Any]:
 @cache
 def load_function_modules() -> None:
     """Import every module of this package, so that each one registers its SQL functions."""
-    package = import_module(__name__.rpartition(".")[0])
+    package_name, _, _ = __name__.rpartition(".")
+    package = import_module(package_name)
     for module in pkgutil.iter_modules(package.__path__):
         import_module(f"{package.__name__}.{module.name}")
 

@@ -3,6 +3,12 @@
 The `function` decorator registers the code that translates a call into DuckDB SQL. If that SQL needs a Python
 function for each row, `python_code.in_python` registers it. The result type is declared separately from the
 translation, either as a fixed type or as a rule over the arguments.
+
+There are three ways to register a translation. Prefer the first one that is sufficient:
+
+- `formula`, if the function is one SQL pattern, whatever the types of its arguments are.
+- `over_values`, if the SQL depends on the translated arguments, for example on their types.
+- `function`, if the translation needs the syntax trees of the arguments or the state of the statement.
 """
 
 from __future__ import annotations
@@ -26,6 +32,7 @@ Arguments: TypeAlias = Sequence[exp.Expression]
 TypeRule: TypeAlias = "SqlType | Callable[[Types, Arguments], SqlType]"
 FunctionHandler = Callable[[Lowering, Arguments], "Node | Typed"]
 Reader = Callable[[Typed], Operand]
+"""A conversion of one translated argument, such as `typed.as_text` or `typed.integer`."""
 
 F = TypeVar("F", bound=FunctionHandler)
 W = TypeVar("W", bound=Callable[..., "Node | Typed"])
@@ -74,13 +81,15 @@ def over_values(names: str, result_type: TypeRule, *readers: Reader) -> Callable
     argument is converted by the matching item of ``readers`` and passed positionally.
     """
 
-    def register(write: W) -> W:
+    def register(translate: W) -> W:
         def handler(lowering: Lowering, arguments: Arguments) -> Node | Typed:
+            # A call that omits optional arguments has fewer values than there are readers.
             values = map(lowering.expression, arguments)
-            return write(*(reader(value) for reader, value in zip(readers, values, strict=False)))
+            operands = (reader(value) for reader, value in zip(readers, values, strict=False))
+            return translate(*operands)
 
         declare(names, result_type, lower=handler)
-        return write
+        return translate
 
     return register
 
@@ -93,8 +102,9 @@ def formula(names: str, result_type: TypeRule, pattern: str, *readers: Reader) -
     """
 
     @over_values(names, result_type, *readers)
-    def written(*operands: Operand) -> Node:
-        return sql(pattern, *operands, *[constant(None)] * (len(readers) - len(operands)))
+    def fill_pattern(*operands: Operand) -> Node:
+        omitted = [constant(None)] * (len(readers) - len(operands))
+        return sql(pattern, *operands, *omitted)
 
 
 def declare(
@@ -134,18 +144,28 @@ def all_functions() -> Mapping[str, Function]:
 
 
 def _type_of_call(types: Types, node: exp.Expression) -> SqlType:
-    found = find_function(node.name)
-    rule = NULL if found is None else found.result_type
+    called = find_function(node.name)
+    if called is None:
+        return NULL  # `_lower_call` reports the error.
+
+    rule = called.result_type
     return rule if isinstance(rule, SqlType) else rule(types, node.expressions)
 
 
 @lowers(exp.Anonymous, exp.AnonymousAggFunc, result_type=_type_of_call, reads="this expressions")
 def _lower_call(lowering: Lowering, node: exp.Expression) -> Node | Typed:
-    found = find_function(node.name)
-    if found is None:
-        raise UnknownFunction(f"FUNCTION {lowering.context.database or 'z4'}.{node.name} does not exist")
-    if found.lower is None:
-        unsupported_error = unsupported(f"{found.signature.name}()")
-        raise Unsupported(f"{unsupported_error}: {found.instead}") if found.instead else unsupported_error
-    lowering.is_deterministic = lowering.is_deterministic and found.is_deterministic
-    return found.lower(lowering, node.expressions)
+    """Translate ``name(argument, ...)`` with the translation that is registered for that name."""
+    called = find_function(node.name)
+    if called is None:
+        database = lowering.context.database or "z4"
+        raise UnknownFunction(f"FUNCTION {database}.{node.name} does not exist")
+
+    if called.lower is None:
+        error = unsupported(f"{called.signature.name}()")
+        if called.instead:
+            raise Unsupported(f"{error}: {called.instead}")
+        raise error
+
+    if not called.is_deterministic:
+        lowering.is_deterministic = False
+    return called.lower(lowering, node.expressions)

@@ -25,8 +25,9 @@ def find_key(node: object) -> Node | None:
     match node:
         case Call(name, (Node() as key,)) if name == FETCH_FUNCTION:
             return key
-        case Call("first", (operand,)) if inner := find_key(operand):
-            return call("first", inner)
+        case Call("first", (operand,)) if operand_key := find_key(operand):
+            # The value of an arbitrary row of a group has the key of that row.
+            return call("first", operand_key)
     return None
 
 
@@ -36,11 +37,19 @@ def has_deferred(node: Node) -> bool:
 
 
 class LateColumns:
-    """The result columns of a SELECT that are computed after its LIMIT, from hidden columns."""
+    """The result columns of a SELECT that are computed after its LIMIT, from hidden columns.
+
+    The SELECT returns NULL in place of each such column, and appends the table columns that it is computed
+    from. An enclosing query then replaces the NULL, and removes the hidden columns::
+
+        select * exclude ("#input0") from (
+            select * replace (f("#input0") as "late") from (
+                select null as "late", t.a as "#input0" from t order by t.b limit 10))
+    """
 
     def __init__(self) -> None:
-        self._inputs: dict[Node, Node] = {}
-        self._outputs: dict[str, Node] = {}
+        self._inputs: dict[Node, Node] = {}  # The hidden column for each table column.
+        self._outputs: dict[str, Node] = {}  # The expression over hidden columns for each result column.
 
     def add(self, name: str, value: Node) -> None:
         """Add a column. ``value`` must contain no aggregate, window function or subquery."""
@@ -48,19 +57,25 @@ class LateColumns:
 
     def list_inputs(self) -> list[Node]:
         """Return the items to append to the select list."""
-        return [clause("{} as {}", *pair) for pair in self._inputs.items()]
+        return [clause("{} as {}", column, hidden) for column, hidden in self._inputs.items()]
 
     def apply(self, select: Node) -> Node:
         """Return a query that computes the columns from the rows of ``select``."""
         if not self._outputs:
             return select
+
         hidden = comma_list(self._inputs.values())
-        return clause("select * exclude ({}) from ({})", hidden, replace_columns(select, self._outputs))
+        computed = replace_columns(select, self._outputs)
+        return clause("select * exclude ({}) from ({})", hidden, computed)
 
     def _hide(self, node: Node) -> Node:
-        if isinstance(node, Column) and node.relation:
-            return self._inputs.setdefault(node, Column("", f"#input{len(self._inputs)}"))
-        return node
+        """Return the hidden column that stands for a table column. Other nodes are unchanged."""
+        if not isinstance(node, Column) or not node.relation:
+            return node
+
+        if node not in self._inputs:
+            self._inputs[node] = Column("", f"#input{len(self._inputs)}")
+        return self._inputs[node]
 
 
 def replace_columns(query: Node, values: Mapping[str, Node]) -> Node:

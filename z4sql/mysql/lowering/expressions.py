@@ -107,8 +107,9 @@ def ungrouped_column_error(location: str, column: str, *, grouped: bool) -> SqlE
         message = f"In aggregated query without GROUP BY, {location} contains nonaggregated column '{column}'"
         code = ErrorCode.MIX_OF_GROUP_FUNC_AND_FIELDS
     else:
+        sentence_start = location[0].upper() + location[1:]
         message = (
-            f"{location[0].upper()}{location[1:]} is not in GROUP BY clause and contains nonaggregated column"
+            f"{sentence_start} is not in GROUP BY clause and contains nonaggregated column"
             f" '{column}' which is not functionally dependent on columns in GROUP BY clause"
         )
         code = ErrorCode.WRONG_FIELD_WITH_GROUP
@@ -116,6 +117,10 @@ def ungrouped_column_error(location: str, column: str, *, grouped: bool) -> SqlE
 
 
 _MAX_DEPTH = 200
+"""The maximum nesting of expressions.
+
+The translation is recursive, so each level needs several of Python's limited stack frames.
+"""
 
 
 @dataclass(slots=True)
@@ -190,8 +195,10 @@ class Lowering:
     in_order: bool = False
     """Whether the table scans already return rows in the order that the outermost query requires."""
     lower_query: Callable[[Lowering, exp.Expression], LoweredQuery] = field(init=False)
+    """`statement.lower_query`, which this module cannot import because queries contain expressions."""
     types: Types = field(init=False)
     scopes: list[Scope] = field(default_factory=list)
+    """The queries that are being translated, from the outermost to the current one."""
     tables: list[TableReference] = field(default_factory=list)
     """The references to catalog tables that the query reads."""
     columns: dict[BoundColumn, Typed] = field(default_factory=dict)
@@ -199,10 +206,12 @@ class Lowering:
     stored_inputs: list[BoundColumn] = field(default_factory=list)
     """The stored columns from which the query's computed columns are derived."""
     reads_deferred: bool = False
+    """Whether the query has referred to a deferred column so far. See `deferred`."""
     deferred_keys: set[BoundColumn] = field(default_factory=set)
     """The columns of derived tables that hold a key in place of a deferred value."""
     with_tables: dict[CommonTable, Cte] = field(default_factory=dict)
     in_aggregate: bool = False
+    """Whether the current expression is inside the argument of an aggregate of the current query."""
     over: Operand = ""
     """The OVER clause to append to the window function that is being translated."""
     depth: int = 0
@@ -218,13 +227,13 @@ class Lowering:
     arguments: list[Node] = field(default_factory=list)
     """The nodes generated so far for the operands of the current expression."""
     outermost: exp.Expression | None = None
+    """The statement's query if it is a SELECT, or None if it is a set operation or is in parentheses."""
     to_assign: set[str] = field(default_factory=set)
-    """The user variables that the outermost select list assigns.
-
-    `assigned` and `assigned_by` hold the values assigned so far, by variable name and by node id.
-    """
+    """The user variables that the outermost select list assigns."""
     assigned: dict[str, Typed] = field(default_factory=dict)
+    """The last value that has been assigned to each of these variables so far."""
     assigned_by: dict[int, Typed] = field(default_factory=dict)
+    """The value of each assignment so far, keyed by the ``id()`` of its syntax tree node."""
 
     def __post_init__(self) -> None:
         self.types = Types(self.context)
@@ -272,7 +281,9 @@ class Lowering:
     def to_datetime(self, value: Typed, *, day: bool = False) -> Typed:
         """Convert ``value`` as `typed.to_datetime` does, combining a TIME with the current date."""
         # Other conversions must not read the clock, which would prevent the statement from being cached.
-        today = naive_text(self.now_local_us, 0)[:10] if value.kind is Kind.TIME else ""
+        today = ""
+        if value.kind is Kind.TIME:
+            today = naive_text(self.now_local_us, 0)[: len("YYYY-MM-DD")]
         return to_datetime(value, today, day=day)
 
     def expression(self, node: exp.Expression) -> Typed:
@@ -282,57 +293,80 @@ class Lowering:
             Unsupported: If no handler is registered for the node, or if the node has an argument that its
                 handler does not read (1235).
         """
-        outer, self.arguments = self.arguments, []
-        outer_node, self.node = self.node, node
-        outer_operands, self.operands = self.operands, []
+        # The handler of `node` calls this method for each operand. Those calls append to the two new lists.
+        parent_node = self.node
+        parent_arguments = self.arguments
+        parent_operands = self.operands
+        self.node = node
+        self.arguments = []
+        self.operands = []
+
         lowered = self._lower(node)
         if not _may_skip_arguments(node):
             lowered = with_arguments_once(lowered, self.arguments)
-        outer_operands.append(self.long_values.estimate(node, lowered, self.operands))
-        self.arguments, self.node, self.operands = outer, outer_node, outer_operands
-        outer += [each for each in (lowered.node, lowered.exact, lowered.whole) if each is not None]
+        sized = self.long_values.estimate(node, lowered, self.operands)
+
+        # Return to the parent, of which `node` is an operand.
+        self.node = parent_node
+        self.arguments = parent_arguments
+        self.operands = parent_operands
+        self.operands.append(sized)
+        self.arguments += [form for form in (lowered.node, lowered.exact, lowered.whole) if form is not None]
         return lowered
 
     def _lower(self, node: exp.Expression) -> Typed:
         item = list_item(node)
         if item is not None:
             return self._lower_list_item(item)
-        groups = self.scopes[-1].grouped if self.scopes and not self.in_aggregate else ()
+
+        # Outside aggregates, an expression that GROUP BY lists has the value of the group.
+        groups: Sequence[Grouped] = ()
+        if self.scopes and not self.in_aggregate:
+            groups = self.scopes[-1].grouped
         for grouped in groups:
             if node == grouped.node:
                 return grouped.after_grouping
-        found = _handlers.get(type(node))
-        if found is None:
-            raise unsupported(node.key)
-        handler, reads = found
-        for name, value in node.args.items():
-            if value and name not in reads:
-                raise unsupported(f"{node.key} with {name}")
+
+        handler = _find_handler(node)
         ungrouped_count = len(self.scopes[-1].ungrouped) if groups else 0
+
         self.depth += 1
         if self.depth > _MAX_DEPTH:
             raise SqlError("The expression is nested too deeply", code=ErrorCode.STACK_OVERRUN_NEED_MORE)
-        result = self.lower_special(node) or handler(self, node)
+        result: Node | Typed | None = self.lower_special(node)
+        if result is None:
+            result = handler(self, node)
         self.depth -= 1
+
         lowered = result if isinstance(result, Typed) else Typed(result, self.result_type)
         if _is_scalar_call(node) or compares_huge_values(node, self.operands):
             lowered = self.long_values.guard_call(node, lowered, self.operands)
+
+        # A GROUP BY expression may be spelled differently, such as with a table prefix or in another case.
+        # Only its translation reveals that, so forget the ungrouped columns that were found in it.
         for grouped in groups:
-            # This is a GROUP BY expression spelled differently, such as with a table prefix or in another
-            # case.
             if lowered.node == grouped.raw:
                 del self.scopes[-1].ungrouped[ungrouped_count:]
                 return grouped.after_grouping
         return lowered
 
     def _lower_list_item(self, item: ListItem) -> Typed:
-        """Translate a reference to a select list item of this query or of an enclosing query."""
+        """Translate a reference to a select list item, such as ``n`` in ``SELECT a + 1 AS n ... HAVING n``.
+
+        The item may belong to this query or to an enclosing query.
+        """
         scopes = self.scopes
-        at = next(at for at, scope in enumerate(scopes) if scope.block is item.block)
-        self.scopes = scopes[: at + 1]
+        level = next(level for level, scope in enumerate(scopes) if scope.block is item.block)
+
+        # Translate the item as a part of its own query, without the subqueries around the reference.
+        self.scopes = scopes[: level + 1]
         value = self.expression(item.node)
         self.scopes = scopes
-        return _as_query(value) if at < len(scopes) - 1 and scopes[at].aggregated else value
+
+        is_enclosing = level < len(scopes) - 1
+        if is_enclosing and scopes[level].aggregated:
+            return _as_query(value)
+        return value
 
     def query(self, node: exp.Expression) -> LoweredQuery:
         """Translate a subquery of the statement into DuckDB SQL."""
@@ -342,14 +376,17 @@ class Lowering:
         """Return the DuckDB expression for ``column``, and record that the query needs the column."""
         if column in self.columns:
             return self.columns[column]
+
         node = self.lower_column(column)
-        found, zone = Typed(node, self.types.of_column(column)), self.context.time_zone
-        if found.kind is Kind.TIMESTAMP and column.table.definition is not None:
+        value = Typed(node, self.types.of_column(column))
+        if value.kind is Kind.TIMESTAMP and column.table.definition is not None:
             # Catalog tables store timestamps in UTC.
+            zone = self.context.time_zone
             stored = node if fixed_offset_us(zone) is None else None
-            found = Typed(to_local(node, zone), found.type, stored=stored)
-        self.columns[column] = found
-        return found
+            value = Typed(to_local(node, zone), value.type, stored=stored)
+
+        self.columns[column] = value
+        return value
 
     def read_stored(self, table: TableReference, name: str) -> Node:
         """Return the stored column ``name`` without any conversion, and add it to the scan of ``table``."""
@@ -363,9 +400,10 @@ class Lowering:
 
         Column references in such expressions refer to the input rows instead of the groups.
         """
-        before, self.in_aggregate = self.in_aggregate, True
+        was_in_aggregate = self.in_aggregate
+        self.in_aggregate = True
         yield
-        self.in_aggregate = before
+        self.in_aggregate = was_in_aggregate
 
     def take_over_clause(self) -> Operand:
         """Return the OVER clause of the window function being translated, or "" if there is none.
@@ -373,8 +411,26 @@ class Lowering:
         The clause is returned only once. A window function calls this before translating its arguments, so
         that nested functions do not receive the same clause.
         """
-        over, self.over = self.over, ""
+        over = self.over
+        self.over = ""
         return over
+
+
+def _find_handler(node: exp.Expression) -> NodeHandler:
+    """Return the handler that `lowers` has registered for ``node``.
+
+    Raises:
+        Unsupported: If there is none, or if it would ignore an argument of the node (1235).
+    """
+    registered = _handlers.get(type(node))
+    if registered is None:
+        raise unsupported(node.key)
+
+    handler, reads = registered
+    for name, value in node.args.items():
+        if value and name not in reads:
+            raise unsupported(f"{node.key} with {name}")
+    return handler
 
 
 def _may_skip_arguments(node: exp.Expression) -> bool:
@@ -395,10 +451,13 @@ def _is_scalar_call(node: exp.Expression) -> bool:
 
 @lowers(exp.Column, reads="this table db catalog join_mark")
 def _column(lowering: Lowering, node: exp.Expression) -> Typed:
-    column, scope = get_column(node), lowering.scopes[-1]
+    """Translate ``name``, ``table.name`` or ``database.table.name``."""
+    column = get_column(node)
+    scope = lowering.scopes[-1]
     assert column is not None
     if column.table not in scope.block.tables:
         return _outer_column(lowering, column)
+
     value = lowering.value(column)
     if lowering.in_aggregate or any(value.node == grouped.raw for grouped in scope.grouped):
         return value
@@ -407,12 +466,19 @@ def _column(lowering: Lowering, node: exp.Expression) -> Typed:
 
 def _outer_column(lowering: Lowering, column: BoundColumn) -> Typed:
     """Translate a subquery's reference to a column of an enclosing query."""
-    at = next(at for at, scope in enumerate(lowering.scopes) if column.table in scope.block.tables)
-    scope, value = lowering.scopes[at], lowering.value(column)
-    if lowering.in_aggregate or lowering.scopes[at + 1].in_aggregate:
+    scopes = lowering.scopes
+    level = next(level for level, scope in enumerate(scopes) if column.table in scope.block.tables)
+    scope = scopes[level]
+    value = lowering.value(column)
+
+    # An aggregate sees the rows before grouping, whether it is inside the subquery or around it.
+    subquery = scopes[level + 1]
+    if lowering.in_aggregate or subquery.in_aggregate:
         return value
+
     output = next((grouped.after_grouping for grouped in scope.grouped if grouped.raw == value.node), None)
-    output = output or _ungrouped_column(lowering, scope, column, value)
+    if output is None:
+        output = _ungrouped_column(lowering, scope, column, value)
     return value if output.node == value.node else _as_query(output)
 
 
@@ -440,4 +506,5 @@ def _ungrouped_column(lowering: Lowering, scope: Scope, column: BoundColumn, val
 
 @lowers(exp.Paren, exp.Alias, reads="this alias")
 def _enclosed(lowering: Lowering, node: exp.Expression) -> Typed:
+    """Translate ``(x)`` or ``x AS name``."""
     return lowering.expression(node.this)

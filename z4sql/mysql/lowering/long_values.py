@@ -4,6 +4,12 @@ The lowering estimates the length of every string, assuming that table columns a
 below `_LONG_BYTES` and get no checks. Any other function call first passes the actual lengths of its
 arguments to `z4sql.mysql.memory.reserve`, which fails the query if the result would not fit.
 
+The checks are two macros, which return true if the function may run:
+
+- ``my_reserved(n)`` fails the query if ``n`` more bytes do not fit.
+- ``my_fits(name, n, copies)`` checks ``n * copies`` bytes in the same way. If ``n`` exceeds
+  ``max_allowed_packet``, it instead issues MySQL's warning for the function ``name``, whose result is NULL.
+
 A new function needs an entry here only if its result can be much longer than its arguments together.
 """
 
@@ -17,7 +23,7 @@ from sqlglot import exp
 
 from z4sql.mysql.binder.bind import BoundColumn, get_column
 from z4sql.mysql.errors import LimitExceeded
-from z4sql.mysql.lowering.tree import Constant, Node, call, join_operands, sql
+from z4sql.mysql.lowering.tree import Constant, Node, call, comma_list, sql
 from z4sql.mysql.lowering.typed import Typed
 from z4sql.mysql.parser.nodes import COMPARISONS
 from z4sql.mysql.values.types import Kind
@@ -36,6 +42,9 @@ _HUGE_BYTES: Final = 64 << 10
 The threshold is high because the check prevents DuckDB from using the comparison in a hash join.
 """
 _UNKNOWN_BYTES: Final = 1 << 30
+"""The estimate for a value whose length cannot be predicted. No function's estimate is higher."""
+_NUMBER_TEXT_BYTES: Final = _SHORT_BYTES // 2
+"""The length that is assumed for an operand with an estimate of 0, such as a number that becomes a string."""
 _MAX_UNCHECKED_BYTES: Final = 32 << 10
 """The maximum estimated bytes that a query may compute per row without memory checks.
 
@@ -71,7 +80,10 @@ _PACKET_LIMITED: Final = frozenset({"insert", "quote", "to_base64", "json_array"
 
 
 class Sized(NamedTuple):
-    """An expression translated for DuckDB, and the estimated length of its value in bytes."""
+    """An expression translated for DuckDB, and the estimated length of its value in bytes.
+
+    The length is 0 if the value is not a string, a binary string or JSON.
+    """
 
     value: Typed
     size_bytes: int
@@ -98,64 +110,91 @@ class LongValues:
         """
         if value.kind not in _STRINGS:
             return Sized(value, 0)
+
         if isinstance(value.constant, (str, bytes)):
             size_bytes = len(value.constant)
-            self._variable_bytes += size_bytes if isinstance(node, exp.Parameter) else 0
-            if self._variable_bytes > _MAX_VARIABLE_BYTES:
-                raise LimitExceeded(
-                    f"The user variables in the statement add up to more than {_MAX_VARIABLE_BYTES} bytes;"
-                    " refer to long variables fewer times"
-                )
+            if isinstance(node, exp.Parameter):
+                self._count_variable(size_bytes)
         elif operands:
             size_bytes = min(_result_bytes(node, operands), _UNKNOWN_BYTES)
         elif isinstance(node, exp.Column) and (column := get_column(node)) is not None:
-            is_computed = value.kind is Kind.JSON and column in column.table.computed
-            stored_bytes = _LONG_BYTES if value.kind is Kind.BINARY or is_computed else _SHORT_BYTES
-            is_derived = column.table.definition is None
-            size_bytes = self._columns.setdefault(column, self.longest_bytes if is_derived else stored_bytes)
+            size_bytes = self._estimate_column(column, value.kind)
+        elif isinstance(node, exp.Parameter):
+            # A variable that the statement has assigned may hold any of the values so far.
+            size_bytes = self.longest_bytes
         else:
-            size_bytes = self.longest_bytes if isinstance(node, exp.Parameter) else _SHORT_BYTES
+            size_bytes = _SHORT_BYTES
+
         self.longest_bytes = max(self.longest_bytes, size_bytes)
         return Sized(value, size_bytes)
 
+    def _count_variable(self, size_bytes: int) -> None:
+        self._variable_bytes += size_bytes
+        if self._variable_bytes > _MAX_VARIABLE_BYTES:
+            raise LimitExceeded(
+                f"The user variables in the statement add up to more than {_MAX_VARIABLE_BYTES} bytes;"
+                " refer to long variables fewer times"
+            )
+
+    def _estimate_column(self, column: BoundColumn, kind: Kind) -> int:
+        is_computed_json = kind is Kind.JSON and column in column.table.computed
+        is_derived = column.table.definition is None
+        if is_derived:
+            size_bytes = self.longest_bytes
+        elif kind is Kind.BINARY or is_computed_json:
+            size_bytes = _LONG_BYTES
+        else:
+            size_bytes = _SHORT_BYTES
+
+        # A column keeps its first estimate, although `longest_bytes` may have grown since.
+        return self._columns.setdefault(column, size_bytes)
+
     def guard_call(self, node: exp.Expression, value: Typed, operands: Sequence[Sized]) -> Typed:
         """Return ``value``, the result of a scalar function, with a memory check if it may be long."""
-        name, is_string = _name(node), value.kind in _STRINGS
+        name = _name(node)
+
         # A constant exists once, however many rows there are, unless it is copied into the result.
-        strings = [one for one in operands if one.size_bytes and (is_string or one.value.constant is None)]
+        strings = [operand for operand in operands if operand.size_bytes]
+        if value.kind not in _STRINGS:
+            strings = [operand for operand in strings if operand.value.constant is None]
         if not strings or isinstance(value.node, Constant):
             return value
+
         growth = _GROWTH.get(name, 1)
-        size_bytes = growth * sum(one.size_bytes for one in strings)
+        size_bytes = growth * sum(operand.size_bytes for operand in strings)
         self._total_bytes += min(size_bytes, _LONG_BYTES)
         if size_bytes < _LONG_BYTES and self._total_bytes < _MAX_UNCHECKED_BYTES:
             return value
-        lengths = [_length(one.value) for one in strings]
+
+        # Check the actual lengths of the arguments before the function runs.
         if name == "concat_ws":
-            present = call("list_count", sql("[{}]", join_operands(", ", map(_presence, operands[1:]))))
-            lengths = [_length(one.value) for one in operands[1:] if one.size_bytes]
-            lengths += (
-                [sql("{}*({}-1)", _length(operands[0].value), present)] if operands[0].size_bytes else []
-            )
-        # A chain of additions would exceed the engine's limit on the depth of expressions.
-        total = (
-            lengths[0] if len(lengths) == 1 else sql("list_sum([{}])::bigint", join_operands(", ", lengths))
-        )
-        if name in _CONCATENATING:
-            fits = call("my_fits", Constant(name), total, growth * _COPIES + len(operands).bit_length() - 2)
+            lengths = _concat_ws_lengths(operands)
         else:
-            fits = call("my_reserved", sql("{}*{}", total, growth * _COPIES))
+            lengths = [_length(operand.value) for operand in strings]
+        total_length = _add_lengths(lengths)
+
+        copies = growth * _COPIES
+        if name in _CONCATENATING:
+            # CONCAT becomes a balanced tree of `||`, whose height grows with the logarithm of the number of
+            # operands. Allow one more copy for 4 operands, two more for 8, and so on.
+            copies += len(operands).bit_length() - 2
+            fits = call("my_fits", Constant(name), total_length, copies)
+        else:
+            fits = call("my_reserved", sql("{}*{}", total_length, copies))
         checked = sql("case when {} then {} end", fits, value)
+
         if name in _PACKET_LIMITED:
-            length = "octet_length({1})" if value.kind is Kind.BINARY else "strlen({1})"
-            checked = sql(f"case when my_fits({{0}}, {length}, 0) then {{1}} end", Constant(name), checked)
+            # The result exists by now, so no copies are reserved.
+            measure = _length_function(value)
+            pattern = f"case when my_fits({{name}}, {measure}({{result}}), 0) then {{result}} end"
+            checked = sql(pattern, name=Constant(name), result=checked)
         return value.like(checked)
 
 
 def compares_huge_values(node: exp.Expression, operands: Sequence[Sized]) -> bool:
     """Return whether ``node`` is a comparison that may copy very long strings to apply their collation."""
     return (
-        any(one.size_bytes >= _HUGE_BYTES for one in operands)
+        any(operand.size_bytes >= _HUGE_BYTES for operand in operands)
         and isinstance(node, (*COMPARISONS, exp.Like, exp.Between, exp.In))
         and node.find(exp.Query) is None
     )
@@ -168,36 +207,79 @@ def guard_result(cell: Sized) -> Typed:
     """
     if cell.size_bytes <= _LONG_BYTES:
         return cell.value
-    length = "octet_length({0})" if cell.value.kind is Kind.BINARY else "strlen({0})"
-    return cell.value.like(sql(f"case when my_reserved({length}*{_COPIES}) then {{0}} end", cell.value))
+
+    value = cell.value
+    pattern = f"case when my_reserved({_length_function(value)}({{value}})*{_COPIES}) then {{value}} end"
+    return value.like(sql(pattern, value=value))
 
 
 def _name(node: exp.Expression) -> str:
     return node.name.lower() if isinstance(node, (exp.Anonymous, exp.AnonymousAggFunc)) else node.key
 
 
+def _length_function(value: Typed) -> str:
+    """Return the name of the DuckDB function that measures ``value`` in bytes."""
+    return "octet_length" if value.kind is Kind.BINARY else "strlen"
+
+
 def _length(value: Typed) -> Node:
-    if isinstance(value.constant, (str, bytes)):
-        return Constant(len(value.constant.encode() if isinstance(value.constant, str) else value.constant))
-    return call("octet_length" if value.kind is Kind.BINARY else "strlen", value)
+    """Return the expression for the actual length of ``value`` in bytes."""
+    if isinstance(value.constant, str):
+        return Constant(len(value.constant.encode()))
+    if isinstance(value.constant, bytes):
+        return Constant(len(value.constant))
+    return call(_length_function(value), value)
 
 
-def _presence(operand: Sized) -> Node:
-    return sql("nullif({} is null, true)", operand.value)
+def _concat_ws_lengths(operands: Sequence[Sized]) -> list[Node]:
+    """Return the lengths of the strings that ``CONCAT_WS(separator, item, ...)`` joins."""
+    separator, *items = operands
+    lengths = [_length(item.value) for item in items if item.size_bytes]
+
+    if separator.size_bytes:
+        # A separator stands between each two items that are not NULL. `list_count` skips NULL.
+        markers = [sql("nullif({} is null, true)", item.value) for item in items]
+        item_count = call("list_count", sql("[{}]", comma_list(markers)))
+        lengths.append(sql("{}*({}-1)", _length(separator.value), item_count))
+    return lengths
+
+
+def _add_lengths(lengths: Sequence[Node]) -> Node:
+    if len(lengths) == 1:
+        return lengths[0]
+    # A chain of additions would exceed the engine's limit on the depth of expressions.
+    return sql("list_sum([{}])::bigint", comma_list(lengths))
 
 
 def _result_bytes(node: exp.Expression, operands: Sequence[Sized]) -> int:
-    name, sizes = _name(node), [one.size_bytes or _SHORT_BYTES // 2 for one in operands]
+    """Estimate the length of the value of ``node`` from the lengths of its operands."""
+    name = _name(node)
+    sizes = [operand.size_bytes or _NUMBER_TEXT_BYTES for operand in operands]
+
     if name in _UNPREDICTABLE:
         return _UNKNOWN_BYTES
     if name in _ACCUMULATING:
         return max(ACCUMULATED_BYTES, *sizes)
+
     if name in _SIZED:
         count = node.expressions[_SIZED[name]]
         is_known = isinstance(count, exp.Literal) and count.name.isdecimal() and len(count.name) < 10
-        return int(count.name) * (sizes[0] if name == "repeat" else 1) if is_known else _UNKNOWN_BYTES
+        if not is_known:
+            return _UNKNOWN_BYTES
+        unit_bytes = sizes[0] if name == "repeat" else 1
+        return int(count.name) * unit_bytes
+
     if name in ("replace", "regexp_replace"):
-        return sizes[0] * max(operands[2].size_bytes, 1) if len(operands) > 2 else _UNKNOWN_BYTES
+        if len(operands) < 3:
+            return _UNKNOWN_BYTES
+        # Assume that each byte of the text is replaced.
+        replacement = operands[2]
+        return sizes[0] * max(replacement.size_bytes, 1)
+
+    if isinstance(node, exp.Anonymous):
+        return _GROWTH.get(name, 1) * sum(sizes)
+
     if isinstance(node, exp.Cast):
+        # CAST(x AS BINARY(n)) pads its result to n bytes.
         sizes += [int(size.name) for size in node.args["to"].expressions if size.name.isdecimal()]
-    return _GROWTH.get(name, 1) * sum(sizes) if isinstance(node, exp.Anonymous) else max(sizes)
+    return max(sizes)

@@ -21,7 +21,7 @@ from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.expressions import Lowering, lowers
 from z4sql.mysql.lowering.functions.operators import build_arithmetic
 from z4sql.mysql.lowering.functions.session import constant
-from z4sql.mysql.lowering.tree import Node, clause, comma_list, quote_identifier
+from z4sql.mysql.lowering.tree import Node, Operand, clause, comma_list, quote_identifier
 from z4sql.mysql.lowering.typed import Typed, bool_to_int, engine_type, number
 from z4sql.mysql.parser.nodes import strip_parentheses
 from z4sql.mysql.values.types import Kind, SqlType
@@ -50,11 +50,12 @@ class RunningTotal:
     def total(self, column: str) -> Typed:
         """Return the window expression that sums the per-row increments in ``column``."""
         type_ = self.step.type
-        added = Typed(clause("(sum({}) {})::{}", column, _RUNNING_FRAME, engine_type(type_)), type_)
-        total = build_arithmetic(self.start, added, self.operator)
+        steps_so_far = clause("(sum({}) {})::{}", column, _RUNNING_FRAME, engine_type(type_))
+        total = build_arithmetic(self.start, Typed(steps_so_far, type_), self.operator)
+
         # DuckDB's SUM skips NULL, but a variable stays NULL once NULL has been added to it.
-        whole = clause("count(*) {} = count({}) {}", _RUNNING_FRAME, column, _RUNNING_FRAME)
-        return Typed(clause("case when {} then {} end", whole, total), total.type)
+        has_no_null = clause("count(*) {} = count({}) {}", _RUNNING_FRAME, column, _RUNNING_FRAME)
+        return Typed(clause("case when {} then {} end", has_no_null, total), total.type)
 
 
 def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]:
@@ -69,21 +70,28 @@ def assigned_columns(query: exp.Expression, count: int) -> list[tuple[int, str]]
     """
     if not isinstance(query, exp.Select):
         return []
+
     items = query.expressions
     stars = [at for at, item in enumerate(items) if isinstance(item, (exp.Star, exp.Column)) and item.is_star]
-    found = []
+
+    assignments = []
     for at, item in enumerate(items):
-        for name in _variables(item):
-            if stars and stars[0] < at < stars[-1]:
+        for name in _assigned_variables(item):
+            if not stars or at < stars[0]:
+                column_index = at
+            elif at < stars[-1]:
                 raise _unsupported_assignment("between two '*' wildcards")
-            found.append((at if not stars or at < stars[0] else count - len(items) + at, name))
-    return found
+            else:
+                # The width of each `*` is unknown here, so count from the end.
+                column_index = count - (len(items) - at)
+            assignments.append((column_index, name))
+    return assignments
 
 
 def may_assign(lowering: Lowering, query: exp.Select) -> None:
     """Record ``query`` as the outermost query, together with the user variables that it assigns."""
     lowering.outermost = query
-    lowering.to_assign = {name for item in query.expressions for name in _variables(item)}
+    lowering.to_assign = {name for item in query.expressions for name in _assigned_variables(item)}
 
 
 def lower_assignment(
@@ -100,18 +108,27 @@ def lower_assignment(
     node = item.unalias().unnest()
     if not isinstance(node, exp.PropertyEQ):
         return None
-    name, value = variable_name(node.this), node.expression
-    if query.args.get("from_") is not None and _reads(value, name):
+    name = variable_name(node.this)
+    right_side = node.expression
+
+    # SELECT @n := @n + 1 FROM t: each row reads what the previous row has assigned.
+    if query.args.get("from_") is not None and _reads(right_side, name):
         if name in lowering.assigned or query.args.get("distinct") is not None:
             raise _unsupported_assignment("that is repeated or combined with DISTINCT")
-        return _running(lowering, name, value)
-    inner = lower_assignment(lowering, query, value)
-    typed = lowering.expression(value) if inner is None else inner
-    if isinstance(typed, RunningTotal):
+        return _lower_running_total(lowering, name, right_side)
+
+    # The right side may be another assignment, as in @a := @b := 1.
+    value = lower_assignment(lowering, query, right_side)
+    if isinstance(value, RunningTotal):
         raise _unsupported_assignment("inside another assignment")
-    typed = lowering.assigned[name] = lowering.assigned_by[id(node)] = bool_to_int(typed)
-    lowering.types.variables[name] = typed.type
-    return typed
+    if value is None:
+        value = lowering.expression(right_side)
+    value = bool_to_int(value)
+
+    lowering.assigned[name] = value
+    lowering.assigned_by[id(node)] = value
+    lowering.types.variables[name] = value.type
+    return value
 
 
 def with_running_totals(query: Node, names: Sequence[str], running: dict[int, RunningTotal]) -> Node:
@@ -122,21 +139,23 @@ def with_running_totals(query: Node, names: Sequence[str], running: dict[int, Ru
         names: The names of all columns of ``query``.
         running: The running totals, by column index.
     """
-    cells = [
-        clause("{} as {}", running[at].total(quote_identifier(name)), quote_identifier(name))
-        if at in running
-        else quote_identifier(name)
-        for at, name in enumerate(names)
-    ]
-    return clause(
-        "select {} from ({}) as rows_({})", comma_list(cells), query, comma_list(map(quote_identifier, names))
-    )
+    columns = [quote_identifier(name) for name in names]
+
+    select_list: list[Operand] = []
+    for at, column in enumerate(columns):
+        if at in running:
+            select_list.append(clause("{} as {}", running[at].total(column), column))
+        else:
+            select_list.append(column)
+
+    return clause("select {} from ({}) as rows_({})", comma_list(select_list), query, comma_list(columns))
 
 
 def variable_name(node: exp.Expression) -> str:
     """Return the name of a user variable in lower case, since these names are case-insensitive."""
     inner = node.this
-    return (inner.name if isinstance(inner, exp.Expression) else str(inner)).lower()
+    name = inner.name if isinstance(inner, exp.Expression) else str(inner)
+    return name.lower()
 
 
 def _type_of_assignment(types: Types, node: exp.Expression) -> SqlType:
@@ -146,52 +165,68 @@ def _type_of_assignment(types: Types, node: exp.Expression) -> SqlType:
 
 @lowers(exp.PropertyEQ, reads="this expression", result_type=_type_of_assignment)
 def _assignment(lowering: Lowering, node: exp.Expression) -> Typed:
-    known = lowering.assigned_by.get(id(node))
-    if known is None:
+    """Translate ``@name := value``, which is supported only if `lower_assignment` has already seen it."""
+    value = lowering.assigned_by.get(id(node))
+    if value is None:
         raise _unsupported_assignment("in this clause")
-    return known
+    return value
 
 
 def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
     name = variable_name(node)
     if name in types.variables and not node.meta.get(FIXED):
         return types.variables[name]
-    return replace(type_of_value(types.context.user_variables.get(name)), coercibility=IMPLICIT)
+
+    session_value = types.context.user_variables.get(name)
+    return replace(type_of_value(session_value), coercibility=IMPLICIT)
 
 
 @lowers(exp.Parameter, reads="this", result_type=_type_of_variable)
 def _user_variable(lowering: Lowering, node: exp.Expression) -> Node | Typed:
+    """Translate ``@name`` to the value that the statement has assigned so far, or else to the session's."""
     name = variable_name(node)
     if not node.meta.get(FIXED):
         if name in lowering.assigned:
             return lowering.assigned[name]
-        if name in lowering.to_assign and (len(lowering.scopes) > 1 or lowering.scopes[0].block.tables):
-            raise _unsupported_assignment(f"whose previous value is also read (@{name})")
+
+        # SELECT @n, @n := x FROM t: from the second row on, @n would not have the session's value.
+        if name in lowering.to_assign:
+            is_in_subquery = len(lowering.scopes) > 1
+            if is_in_subquery or lowering.scopes[0].block.tables:
+                raise _unsupported_assignment(f"whose previous value is also read (@{name})")
+
     return constant(lowering.context.user_variables.get(name))
 
 
-def _running(lowering: Lowering, name: str, value: exp.Expression) -> RunningTotal:
+def _lower_running_total(lowering: Lowering, name: str, value: exp.Expression) -> RunningTotal:
+    """Translate the right side of ``@n := @n + step``, ``@n := step + @n`` or ``@n := @n - step``."""
     value = strip_parentheses(value)
-    start, step = value.args.get("this"), value.args.get("expression")
     operator = "-" if isinstance(value, exp.Sub) else "+"
-    if isinstance(value, exp.Add) and not isinstance(start, exp.Parameter):
-        start, step = step, start
+    variable = value.args.get("this")
+    step = value.args.get("expression")
+    if isinstance(value, exp.Add) and not isinstance(variable, exp.Parameter):
+        variable, step = step, variable
+
+    # The caller has found @name in `value`. If the step does not read it, `variable` is therefore @name.
     if (
         not isinstance(value, (exp.Add, exp.Sub))
-        or not isinstance(start, exp.Parameter)
+        or not isinstance(variable, exp.Parameter)
         or not isinstance(step, exp.Expression)
         or isinstance(step, exp.Interval)
         or _reads(step, name)
     ):
         raise _unsupported_assignment("that refers to itself other than in a running total")
-    added = number(lowering.expression(step))
-    previous = lowering.context.user_variables.get(name)
-    initial = number(Typed(constant(previous), type_of_value(previous)))
-    return RunningTotal(initial, operator, Typed(added.node, added.type))
+
+    increment = number(lowering.expression(step))
+    session_value = lowering.context.user_variables.get(name)
+    start = number(Typed(constant(session_value), type_of_value(session_value)))
+    return RunningTotal(start, operator, Typed(increment.node, increment.type))
 
 
-def _variables(item: exp.Expression) -> list[str]:
-    node, names = item.unalias().unnest(), []
+def _assigned_variables(item: exp.Expression) -> list[str]:
+    """Return the variables that a select list item assigns, such as ``a`` and ``b`` for ``@a := @b := 1``."""
+    names = []
+    node = item.unalias().unnest()
     while isinstance(node, exp.PropertyEQ):
         names.append(variable_name(node.this))
         node = strip_parentheses(node.expression)
@@ -199,14 +234,15 @@ def _variables(item: exp.Expression) -> list[str]:
 
 
 def _reads(node: exp.Expression, name: str) -> bool:
-    return any(variable_name(each) == name for each in node.find_all(exp.Parameter))
+    return any(variable_name(variable) == name for variable in node.find_all(exp.Parameter))
 
 
 def _unsupported_assignment(where: str) -> SqlError:
     return mysql_error(ErrorCode.NOT_SUPPORTED_YET, where, _REMEDY)
 
 
-_INITIAL: Final = frozenset({"expressions", "limit"})
+_INITIAL_CLAUSES: Final = frozenset({"expressions", "limit"})
+"""The clauses that a derived table may have if it only initializes variables."""
 
 
 def split_initial(query: exp.Expression) -> tuple[exp.Expression, list[str]]:
@@ -218,29 +254,46 @@ def split_initial(query: exp.Expression) -> tuple[exp.Expression, list[str]]:
     """
     if not isinstance(query, exp.Select) or not any(_is_initial(table) for table in _tables(query)):
         return query, []
-    query, selects = query.copy(), []
+
+    query = query.copy()
+    selects = []
     for table in filter(_is_initial, _tables(query)):
-        selects.append(table.this.sql("mysql"))
-        for node in list(table.this.find_all(exp.PropertyEQ)):
-            parameter = node.this
-            parameter.meta[FIXED] = True
-            sql_text = node.sql("mysql")
-            aliased = isinstance(node.parent, exp.Alias)
-            node.replace(parameter if aliased else exp.alias_(parameter, sql_text, quoted=True, copy=False))
+        select = table.this
+        selects.append(select.sql("mysql"))
+        for assignment in list(select.find_all(exp.PropertyEQ)):
+            _replace_with_variable(assignment)
     return query, selects
 
 
+def _replace_with_variable(assignment: exp.Expression) -> None:
+    """Replace ``@n := 0`` with ``@n`` in its syntax tree, and keep the name of its column."""
+    variable = assignment.this
+    variable.meta[FIXED] = True
+
+    column_name = assignment.sql("mysql")
+    if isinstance(assignment.parent, exp.Alias):
+        assignment.replace(variable)
+    else:
+        assignment.replace(exp.alias_(variable, column_name, quoted=True, copy=False))
+
+
 def _tables(query: exp.Select) -> list[exp.Expression]:
+    """Return the table after FROM and the table after each JOIN."""
     from_ = query.args.get("from_")
-    return [each.this for each in (from_, *(query.args.get("joins") or ())) if each is not None]
+    joins = query.args.get("joins") or ()
+    return [part.this for part in (from_, *joins) if part is not None]
 
 
 def _is_initial(table: exp.Expression) -> bool:
+    """Return whether ``table`` is a derived table such as ``(SELECT @n := 0)``."""
     if not isinstance(table, exp.Subquery) or not isinstance(table.this, exp.Select):
         return False
     select = table.this
-    if any(value for name, value in select.args.items() if name not in _INITIAL):
+    if any(value for name, value in select.args.items() if name not in _INITIAL_CLAUSES):
         return False
+
     items = [item.unalias() for item in select.expressions]
-    set_to = [item.expression for item in items if isinstance(item, exp.PropertyEQ)]
-    return bool(set_to) and all(value.find(exp.PropertyEQ, exp.Query) is None for value in set_to)
+    assigned_values = [item.expression for item in items if isinstance(item, exp.PropertyEQ)]
+    if not assigned_values:
+        return False
+    return all(value.find(exp.PropertyEQ, exp.Query) is None for value in assigned_values)

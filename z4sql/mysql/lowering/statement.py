@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
-from functools import partial
 
 from sqlglot import exp
 
@@ -123,21 +122,33 @@ def lower(bound: BoundQuery, lowering: Lowering) -> Lowered:
     lowering.lower_query = lower_query
     if isinstance(query, exp.Select):
         may_assign(lowering, query)
+
     lowered = lower_query(lowering, query)
     if lowered.node.weight.size > MAX_SIZE:
         message = "The statement is too complex: nest fewer functions, or use a derived table for each step"
         raise SqlError(message, code=ErrorCode.STACK_OVERRUN_NEED_MORE)
-    sources = {}
-    for table in lowering.tables:
-        if table.definition is not None:
-            stored = lowering.columns.keys() - table.computed
-            used = [column for column in table.visible if column in stored]
-            used += [column for column in lowering.stored_inputs if column.table is table]
-            columns = tuple(dict.fromkeys(column.name for column in used))
-            sources[table.relation] = SourceUse(table.relation, table.definition, columns)
+
+    sources = _collect_sources(lowering)
     row = lowered.row if isinstance(query, exp.Select) else None
     is_deterministic = lowering.is_deterministic and not lowering.reads_deferred
     return Lowered(lowered.node, lowering.types.headers(query), sources, is_deterministic, row)
+
+
+def _collect_sources(lowering: Lowering) -> dict[str, SourceUse]:
+    """Return the catalog tables that the translated statement reads, with the columns to scan."""
+    sources = {}
+    for table in lowering.tables:
+        if table.definition is None:
+            continue
+
+        # A computed column is not scanned itself, but its inputs are.
+        stored = lowering.columns.keys() - table.computed
+        used = [column for column in table.visible if column in stored]
+        used += [column for column in lowering.stored_inputs if column.table is table]
+
+        names = tuple(dict.fromkeys(column.name for column in used))
+        sources[table.relation] = SourceUse(table.relation, table.definition, names)
+    return sources
 
 
 def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
@@ -146,84 +157,125 @@ def lower_query(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
 
 
 def _fetch_keys(lowered: LoweredQuery) -> LoweredQuery:
+    """Return a query in which the keys among the columns are replaced with their deferred values."""
     if not lowered.deferred_keys:
         return lowered
-    names = _headers(lowered.query)
-    values = {names[at]: fetch_deferred(Column("", names[at])) for at in lowered.deferred_keys}
+
+    headers = _headers(lowered.query)
+    key_names = [headers[at] for at in lowered.deferred_keys]
+    values = {name: fetch_deferred(Column("", name)) for name in key_names}
     return LoweredQuery(replace_columns(lowered.node, values), lowered.query)
 
 
 def _note_keys(lowering: Lowering, lowered: LoweredQuery, *readers: TableReference) -> None:
-    lowering.deferred_keys.update(table.visible[at] for table in readers for at in lowered.deferred_keys)
+    """Record which columns hold keys in ``readers``, the tables that consist of the rows of ``lowered``."""
+    for table in readers:
+        lowering.deferred_keys.update(table.visible[at] for at in lowered.deferred_keys)
 
 
 def _lower_with_keys(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
     """Translate a query like `lower_query`, but return keys in place of deferred values."""
     with_ = query.args.get("with_")
     prefix = None if with_ is None else _lower_with(lowering, with_)
+
     if isinstance(query, exp.Subquery):
-        lowered = _apply_order_and_limit(lowering, query, _lower_with_keys(lowering, query.this))
+        inner = _lower_with_keys(lowering, query.this)
+        lowered = _apply_order_and_limit(lowering, query, inner)
     elif isinstance(query, exp.SetOperation):
         lowered = _lower_set_operation(lowering, query)
     else:
+        # A subquery starts outside its own aggregates, even if it is the argument of an outer one.
         scope = Scope(get_block(query), in_aggregate=lowering.in_aggregate)
         lowering.scopes.append(scope)
         lowering.in_aggregate = False
         lowered = _Select(lowering, scope).lower()
         lowering.in_aggregate = scope.in_aggregate
         lowering.scopes.pop()
-    return lowered if prefix is None else replace(lowered, node=clause("{}{}", prefix, lowered), sides=())
+
+    if prefix is None:
+        return lowered
+    # The operands of a UNION may refer to the CTEs, so an enclosing UNION must not take them out.
+    return replace(lowered, node=clause("{}{}", prefix, lowered), sides=())
 
 
-def _lower_with(lowering: Lowering, clause_: exp.Expression) -> Node:
+def _lower_with(lowering: Lowering, with_: exp.Expression) -> Node:
+    """Translate ``WITH [RECURSIVE] name AS (query), ...`` into the prefix of a query."""
     definitions: list[Node] = []
-    for cte in clause_.expressions:
+    for cte in with_.expressions:
         table = cte_binding(cte)
         if table.recursive:
+            # Strings can grow in each iteration.
             lowering.long_values.longest_bytes += ACCUMULATED_BYTES
-            parts, defined = _recursive(lowering, table)
+            own_definitions, defined = _lower_recursive_cte(lowering, table)
+            definitions += own_definitions
         else:
-            lowered, columns = _lower_with_keys(lowering, cte.this), table.columns
+            lowered = _lower_with_keys(lowering, cte.this)
+            columns = _column_list(table.columns)
             _note_keys(lowering, lowered, *table.readers)
             name = quote_identifier(table.engine_name)
-            parts = [clause("{}({}) as ({})", name, comma_list(map(quote_identifier, columns)), lowered)]
+            definitions.append(clause("{}({}) as ({})", name, columns, lowered))
             defined = Cte(table.engine_name)
         lowering.with_tables[table] = defined
-        definitions += parts
-    recursive = "recursive " if clause_.args.get("recursive") else ""
+
+    recursive = "recursive " if with_.args.get("recursive") else ""
     return clause("with {}{} ", recursive, comma_list(definitions))
 
 
 def _lower_set_operation(lowering: Lowering, query: exp.Expression) -> LoweredQuery:
-    left, right = _lower_with_keys(lowering, query.this), _lower_with_keys(lowering, query.expression)
-    types, headers = lowering.types.columns(query), _headers(query)
+    """Translate ``left {UNION | INTERSECT | EXCEPT} [ALL] right [ORDER BY ...] [LIMIT ...]``."""
+    left = _lower_with_keys(lowering, query.this)
+    right = _lower_with_keys(lowering, query.expression)
+    types = lowering.types.columns(query)
+    headers = _headers(query)
+    operation = query.key
+    is_union = operation == "union"
     distinct = bool(query.args.get("distinct"))
-    word = query.key
-    if distinct or word != "union" or left.deferred_keys != right.deferred_keys:
+
+    # Keys can pass only through UNION ALL, which compares no values, and only in the same columns.
+    if distinct or not is_union or left.deferred_keys != right.deferred_keys:
         left, right = _fetch_keys(left), _fetch_keys(right)
-    flat = word == "union" and left.sides and (distinct or not left.distinct)
-    united = (*left.sides, right) if flat else (left, right)
-    names = [f"c{position}" for position in range(len(types))]
+
+    # `a UNION b UNION c` becomes one operation with three operands. That is impossible for
+    # `a UNION b UNION ALL c`, which removes duplicates only among the first two.
+    operands: tuple[LoweredQuery, ...] = (left, right)
+    if is_union and left.sides and (distinct or not left.distinct):
+        operands = (*left.sides, right)
+
+    # DuckDB's set operations compare values exactly. If a column needs a comparison key, the rows are
+    # matched by a join, and duplicates are removed by DISTINCT ON.
+    names = _positional_names(types)
     keys = _comparison_keys(names, types)
-    sides = [side(lowering, each, types) for each in united]
-    if keys and word != "union":
-        rows = _match_rows(sides, keys, is_except=word == "except", distinct=distinct)
+    selects = [side(lowering, operand, types) for operand in operands]
+    if keys and not is_union:
+        rows = _match_rows(selects, keys, is_except=operation == "except", distinct=distinct)
     else:
-        operator = f" {word}{'' if distinct and not keys else ' all'} "
-        rows = join_operands(operator, [clause("({})", each) for each in sides])
+        operator = f" {operation} " if distinct and not keys else f" {operation} all "
+        rows = join_operands(operator, [clause("({})", select) for select in selects])
+
     # Among rows that are equal under the collation, the first is returned with its original spelling.
-    distinction = clause("distinct on ({}) ", comma_list(keys)) if keys and distinct else ""
-    select_list = [
-        clause("{} as {}", *pair) for pair in zip(names, map(quote_identifier, headers), strict=True)
-    ]
+    distinct_on = clause("distinct on ({}) ", comma_list(keys)) if keys and distinct else ""
+    aliases = map(quote_identifier, headers)
+    select_list = [clause("{} as {}", name, alias) for name, alias in zip(names, aliases, strict=True)]
     node = clause(
-        "select {}{} from ({}) as set_({})", distinction, comma_list(select_list), rows, comma_list(names)
+        "select {distinct_on}{select_list} from ({rows}) as set_({names})",
+        distinct_on=distinct_on,
+        select_list=comma_list(select_list),
+        rows=rows,
+        names=comma_list(names),
     )
-    return _apply_order_and_limit(
-        lowering,
-        query,
-        LoweredQuery(node, query, united if word == "union" else (), distinct, left.deferred_keys),
-    )
+
+    sides = operands if is_union else ()
+    lowered = LoweredQuery(node, query, sides=sides, distinct=distinct, deferred_keys=left.deferred_keys)
+    return _apply_order_and_limit(lowering, query, lowered)
+
+
+def _positional_names(types: Sequence[SqlType]) -> list[str]:
+    """Return ``c0``, ``c1`` and so on, the names of the columns within a set operation."""
+    return [f"c{position}" for position in range(len(types))]
+
+
+def _column_list(names: Sequence[str]) -> Node:
+    return comma_list(map(quote_identifier, names))
 
 
 def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Node]:
@@ -240,7 +292,9 @@ def _comparison_keys(names: Sequence[str], types: Sequence[SqlType]) -> list[Nod
     """
     cells = [Typed(Column("", name), type_) for name, type_ in zip(names, types, strict=True)]
     keys = [group_key(cell) for cell in cells]
-    return [] if keys == [cell.node for cell in cells] else keys
+    if keys == [cell.node for cell in cells]:
+        return []
+    return keys
 
 
 def _match_rows(sides: Sequence[Node], keys: Sequence[Node], *, is_except: bool, distinct: bool) -> Node:
@@ -253,14 +307,26 @@ def _match_rows(sides: Sequence[Node], keys: Sequence[Node], *, is_except: bool,
         distinct: If false, each right row matches at most one left row, as in INTERSECT ALL and EXCEPT ALL.
             If true, a right row matches all equal left rows.
     """
-    parts = keys if distinct else [*keys, clause("row_number() over (partition by {})", comma_list(keys))]
-    left, right = (clause("(select *, row({}) as key_ from ({}))", comma_list(parts), each) for each in sides)
-    pattern = "select * from {} as left_ {} join {} as right_ on left_.key_ is not distinct from right_.key_"
-    return clause(pattern, left, "anti" if is_except else "semi", right)
+    key_fields = list(keys)
+    if not distinct:
+        # Number the equal rows of each side, so that the nth left row matches only the nth right row.
+        key_fields.append(clause("row_number() over (partition by {})", comma_list(keys)))
+
+    key = comma_list(key_fields)
+    left, right = (clause("(select *, row({}) as key_ from ({}))", key, select) for select in sides)
+    join_type = "anti" if is_except else "semi"
+    return clause(
+        "select * from {left} as left_ {join_type} join {right} as right_"
+        " on left_.key_ is not distinct from right_.key_",
+        left=left,
+        join_type=join_type,
+        right=right,
+    )
 
 
 def _headers(query: exp.Expression) -> list[str]:
     """Return the unique names that the result columns of ``query`` have in the generated SQL."""
+    # The leftmost SELECT of a set operation names the columns.
     while not isinstance(query, exp.Select):
         query = query.this
     return unique_names(get_block(query).headers)
@@ -286,15 +352,20 @@ def side(
         step: The name of the column that holds the recursion depth of a recursive CTE, or "" if the operand
             has no such column.
     """
-    cells, names = [], []
-    for at, (own, type_) in enumerate(zip(lowering.types.columns(lowered.query), types, strict=True)):
-        names.append(f"c{at}")
-        cell = convert(Typed(Column("side_", names[at]), own), type_)
-        cells.append(clause("{} as {}", cell, names[at]))
-    # The recursion depth is the operand's last column. It is named here so that `also` can refer to it.
-    inner = [*names, quote_identifier(step)] if step else names
-    select_list = cells if also is None else [*cells, also]
-    return clause("select {} from ({}) as side_({})", comma_list(select_list), lowered, comma_list(inner))
+    own_types = lowering.types.columns(lowered.query)
+    names = _positional_names(types)
+
+    select_list = []
+    for name, own_type, result_type in zip(names, own_types, types, strict=True):
+        cell = convert(Typed(Column("side_", name), own_type), result_type)
+        select_list.append(clause("{} as {}", cell, name))
+    if also is not None:
+        select_list.append(also)
+
+    if step:
+        # The recursion depth is the operand's last column. It is named here so that `also` can refer to it.
+        names.append(quote_identifier(step))
+    return clause("select {} from ({}) as side_({})", comma_list(select_list), lowered, comma_list(names))
 
 
 def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: LoweredQuery) -> LoweredQuery:
@@ -302,17 +373,23 @@ def _apply_order_and_limit(lowering: Lowering, query: exp.Expression, lowered: L
     order = query.args.get("order")
     if order is None and query.args.get("limit") is None and query.args.get("offset") is None:
         return lowered
-    node = clause(
-        "select * from ({}) as set_({})", lowered, comma_list(map(quote_identifier, _headers(query)))
-    )
+
+    node = clause("select * from ({}) as set_({})", lowered, _column_list(_headers(query)))
     if order is not None:
+        # The sort keys refer to the result columns, as if the result were a table.
         output = get_output_table(query)
         _note_keys(lowering, lowered, output)
         lowering.scopes.append(Scope(output.block))
-        keys = comma_list(order_key(lowering, each) for each in order.expressions)
+        keys = comma_list(order_key(lowering, ordered) for ordered in order.expressions)
         node = clause("{} order by {}", node, keys)
         lowering.scopes.pop()
-    return LoweredQuery(clause("{}{}", node, limit_clause(query)), query, deferred_keys=lowered.deferred_keys)
+
+    node = clause("{}{}", node, limit_clause(query))
+    return LoweredQuery(node, query, deferred_keys=lowered.deferred_keys)
+
+
+_MAX_LIMIT = 2**62
+"""The largest LIMIT or OFFSET that is passed to DuckDB. MySQL accepts values up to ``2**64 - 1``."""
 
 
 def limit_clause(query: exp.Expression) -> str:
@@ -322,21 +399,26 @@ def limit_clause(query: exp.Expression) -> str:
         Unsupported: If either value is not an integer literal.
     """
     limits = ""
-    for word in ("limit", "offset"):
-        node = query.args.get(word)
-        if node is not None:
-            count = node.expression
-            if not isinstance(count, exp.Literal) or not str(count.this).isdecimal():
-                raise unsupported(f"non-constant {word.upper()}")
-            limits += f" {word} {min(int(str(count.this)), 2**62)}"
+    for keyword in ("limit", "offset"):
+        node = query.args.get(keyword)
+        if node is None:
+            continue
+
+        literal = node.expression
+        if not isinstance(literal, exp.Literal) or not str(literal.this).isdecimal():
+            raise unsupported(f"non-constant {keyword.upper()}")
+        count = min(int(str(literal.this)), _MAX_LIMIT)
+        limits += f" {keyword} {count}"
     return limits
 
 
 @lowers(exp.Subquery, exp.Select, reads=" ".join(sorted({*exp.Select.arg_types, "this", "alias"})))
 def _scalar_subquery(lowering: Lowering, node: exp.Expression) -> Node | Typed:
-    alone = _trivial_subquery_value(node)
-    if alone is not None:
-        return bool_to_int(lowering.expression(alone))
+    """Translate a subquery that is used as a value, as in ``SELECT 1 + (SELECT MAX(a) FROM t)``."""
+    only_item = _trivial_subquery_value(node)
+    if only_item is not None:
+        return bool_to_int(lowering.expression(only_item))
+
     lowered = lower_query(lowering, node)
     if len(lowering.types.columns(node)) != 1:
         raise mysql_error(ErrorCode.OPERAND_COLUMNS, 1)
@@ -348,18 +430,33 @@ def _trivial_subquery_value(query: exp.Expression) -> exp.Expression | None:
 
     As in MySQL, the expression is then evaluated as part of the enclosing query.
     """
-    while isinstance(query, exp.Subquery) and not any(query.args.get(name) for name in _CLAUSES):
+    # Remove the parentheses that have no clause of their own.
+    while isinstance(query, exp.Subquery) and not any(query.args.get(name) for name in _OUTER_CLAUSES):
         query = query.this
-    if not isinstance(query, exp.Select) or any(query.args.get(name) for name in query.args.keys() - _ITEMS):
+
+    if not isinstance(query, exp.Select) or _has_other_clause(query, _TRIVIAL_CLAUSES):
         return None
-    (item, *others) = get_block(query).items
-    is_plain = not others and not has_aggregate(item) and item.find(exp.Window, exp.PropertyEQ) is None
-    return item if is_plain else None
+
+    item, *other_items = get_block(query).items
+    if other_items or has_aggregate(item) or item.find(exp.Window, exp.PropertyEQ) is not None:
+        return None
+    return item
 
 
-_CLAUSES = ("order", "limit", "offset", "with_")
-_ITEMS = frozenset({"expressions", "kind"})
-_OF_ONE_ROW = frozenset({"expressions", "kind", "limit"})
+def _has_other_clause(select: exp.Select, allowed: frozenset[str]) -> bool:
+    return any(value for name, value in select.args.items() if name not in allowed)
+
+
+def _has_own_window(select: exp.Select) -> bool:
+    """Return whether ``select`` has a window outside its subqueries."""
+    return any(window.parent_select is select for window in select.find_all(exp.Window))
+
+
+_OUTER_CLAUSES = ("order", "limit", "offset", "with_")
+"""The clauses that a parenthesized query or a set operation can have, in addition to those of its SELECTs."""
+_TRIVIAL_CLAUSES = frozenset({"expressions", "kind"})
+"""The clauses of a SELECT that has nothing but a select list."""
+_ONE_ROW_CLAUSES = frozenset({"expressions", "kind", "limit"})
 """The clauses that a SELECT may have and still be treated as a single row that reads no table."""
 _MAX_DIGITS = 38
 
@@ -390,53 +487,78 @@ class _Select:
         self._lowering = lowering
         self._scope = scope
         self._block = scope.block
-        self._query = query = scope.block.select
-        self._distinct = query.args.get("distinct") is not None
-        self._aggregated = aggregates(query)
-        self._strict = ONLY_FULL_GROUP_BY in lowering.context.sql_mode
-        self._cells: list[Typed] = []
-        self._running: dict[int, RunningTotal] = {}
+        self._query = scope.block.select
+        self._distinct = self._query.args.get("distinct") is not None
+        self._aggregated = aggregates(self._query)
+        self._only_full_group_by = ONLY_FULL_GROUP_BY in lowering.context.sql_mode
+        self._cells: list[Typed] = []  # The translated select list.
+        self._running_totals: dict[int, RunningTotal] = {}  # By index in the select list.
 
     def lower(self) -> LoweredQuery:
-        query, from_ = self._query, self._from()
+        # These clauses see the input rows.
+        from_ = self._from()
         self._require_aggregated()
-        condition = self._where()
-        group = self._group()
+        where_condition = self._where()
+        group_by = self._group()
+
+        # In an aggregated query, the remaining clauses see groups.
         if self._aggregated:
             self._scope.determined = functionally_dependent_columns(self._block)
-            self._scope.aggregated, self._scope.loose = True, not self._strict
-        self._list()
-        where, having = self._filters(condition, self._having())
-        for each in self._block.windows.values():
+            self._scope.aggregated = True
+            self._scope.loose = not self._only_full_group_by
+
+        self._lower_select_list()
+        having_condition = self._having()
+        where, having = self._filters(where_condition, having_condition)
+        for window in self._block.windows.values():
             # Named windows are inlined where they are used. Lower each one here to report errors in unused
             # ones.
-            window_specification(self._lowering, each)
-        order = self._order()
+            window_specification(self._lowering, window)
+        order_by = self._order()
+
+        # ORDER BY has reused the cells that it refers to, so they can now be changed for output.
         names = unique_names(self._block.headers)
         if self._uses_row_scale:
             self._cells = [cell if cell.text is None else cell.like(cell.text) for cell in self._cells]
         self._share_calls()
         deferred_keys, late = self._defer_columns(names)
-        cells = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
-        cells += [
-            clause("{} + 1 as {}", Column(table.engine_alias, step), quote_identifier(step))
-            for table in self._block.tables
-            if table.with_table is not None and (step := self._lowering.with_tables[table.with_table].step)
-        ]
-        parts = (
-            self._distinct_clause(),
-            comma_list(cells + late.list_inputs()),
-            from_,
-            where,
-            group,
-            having,
-            order,
-            limit_clause(query),
+
+        select_list = [_output_column(cell, name) for cell, name in zip(self._cells, names, strict=True)]
+        select_list += self._depth_columns()
+        select_list += late.list_inputs()
+        node = clause(
+            "select {distinct}{select_list}{from_}{where}{group_by}{having}{order_by}{limit}",
+            distinct=self._distinct_clause(),
+            select_list=comma_list(select_list),
+            from_=from_,
+            where=where,
+            group_by=group_by,
+            having=having,
+            order_by=order_by,
+            limit=limit_clause(self._query),
         )
-        node = clause("select {}{}{}{}{}{}{}{}", *parts)
-        if self._running:
-            node = with_running_totals(node, names, self._running)
-        return LoweredQuery(late.apply(node), query, deferred_keys=deferred_keys, row=self._row())
+
+        # Running totals and late columns are computed after ORDER BY and LIMIT, by enclosing queries.
+        if self._running_totals:
+            node = with_running_totals(node, names, self._running_totals)
+        node = late.apply(node)
+        return LoweredQuery(node, self._query, deferred_keys=deferred_keys, row=self._constant_row())
+
+    @property
+    def _is_outermost(self) -> bool:
+        return self._query is self._lowering.outermost
+
+    def _depth_columns(self) -> list[Node]:
+        """Return the hidden column that counts iterations, if this SELECT is a recursive part of a CTE."""
+        columns = []
+        for table in self._block.tables:
+            if table.with_table is None:
+                continue
+            step = self._lowering.with_tables[table.with_table].step
+            if step:
+                previous_depth = Column(table.engine_alias, step)
+                columns.append(clause("{} + 1 as {}", previous_depth, quote_identifier(step)))
+        return columns
 
     def _share_calls(self) -> None:
         """Let the computed columns of the statement's result share their work.
@@ -444,7 +566,7 @@ class _Select:
         Other uses of these columns are unchanged, because a condition, a sort key or the reader of a derived
         table may need only one of them.
         """
-        if self._query is not self._lowering.outermost or self._aggregated or self._distinct:
+        if not self._is_outermost or self._aggregated or self._distinct:
             return
 
         columns = {at: column for at, item in enumerate(self._block.items) if (column := get_column(item))}
@@ -459,21 +581,33 @@ class _Select:
                 self._cells[at] = cell.like(node)
 
     def _defer_columns(self, names: Sequence[str]) -> tuple[tuple[int, ...], LateColumns]:
-        """Remove expensive columns from the select list. Return the positions of keys, and the others."""
-        deferred_keys, late = [], LateColumns()
-        is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
-        defers_columns = (
-            is_top_n and self._lowering.is_deterministic and self._query is self._lowering.outermost
-        )
-        if not (self._lowering.reads_deferred or defers_columns) or self._distinct or self._running:
+        """Remove expensive columns from the select list, so that discarded rows do not compute them.
+
+        Returns:
+            The positions of the columns that now hold a key in place of a deferred value, and the columns to
+            compute after LIMIT.
+        """
+        late = LateColumns()
+        if self._distinct or self._running_totals:
             return (), late
+
+        is_top_n = self._query.args.get("order") and self._query.args.get("limit") and not self._aggregated
+        defers_expensive = is_top_n and self._is_outermost and self._lowering.is_deterministic
+        if not (self._lowering.reads_deferred or defers_expensive):
+            return (), late
+
+        deferred_keys = []
         for at, (item, cell) in enumerate(zip(self._block.items, self._cells, strict=True)):
-            if get_column(strip_parentheses(item)) and (key := find_key(cell.node)):
+            # A deferred column that is selected unchanged stays a key, which the query's reader resolves.
+            is_column = get_column(strip_parentheses(item)) is not None
+            key = find_key(cell.node) if is_column else None
+            if key is not None:
                 deferred_keys.append(at)
                 self._cells[at] = cell.like(key)
-            elif (
-                has_deferred(cell.node) or (defers_columns and _is_expensive(self._lowering, item))
-            ) and not (self._aggregated or item.find(exp.Window, exp.Query)):
+                continue
+
+            is_slow = has_deferred(cell.node) or (defers_expensive and _is_expensive(self._lowering, item))
+            if is_slow and not self._aggregated and item.find(exp.Window, exp.Query) is None:
                 late.add(names[at], cell.node)
                 self._cells[at] = cell.like(Constant(None))
         return tuple(deferred_keys), late
@@ -482,28 +616,35 @@ class _Select:
 
     def _from(self) -> Node:
         item = self._block.from_
-        return clause("") if item is None else clause(" from {}", self._item_of_from(item))
+        if item is None:
+            return clause("")
+        return clause(" from {}", self._item_of_from(item))
 
     def _item_of_from(self, item: FromItem) -> Node:
+        """Translate a table, or ``left [LEFT | RIGHT] JOIN right [ON condition]``."""
         if isinstance(item, TableReference):
-            return _table(self._lowering, item)
-        left, right = self._item_of_from(item.left), self._item_of_from(item.right)
+            return _lower_table(self._lowering, item)
+
+        left = self._item_of_from(item.left)
+        right = self._item_of_from(item.right)
         if isinstance(item.right, Join):
             right = clause("({})", right)
         elif item.side == "right" and isinstance(item.right.node, exp.Lateral):
             raise unsupported("RIGHT JOIN LATERAL")
+
         if item.on is None:
             return clause("{} cross join {}", left, right)
         condition = to_condition(self._lowering.expression(item.on))
         return clause("{} {} join {} on {}", left, item.side, right, condition)
 
-    def _row(self) -> tuple[Value, ...] | None:
+    def _constant_row(self) -> tuple[Value, ...] | None:
         """Return the result row if the query selects only constants and reads no table, or None otherwise."""
-        if any(value for name, value in self._query.args.items() if name not in _OF_ONE_ROW):
+        if _has_other_clause(self._query, _ONE_ROW_CLAUSES):
             return None
         limit = self._query.args.get("limit")
         if limit is not None and int(limit.expression.name) == 0:
             return None
+
         values = [cell.node.value for cell in self._cells if isinstance(cell.node, Constant)]
         if len(values) < len(self._cells) or any(map(_is_too_long, values)):
             return None
@@ -516,8 +657,7 @@ class _Select:
         If False, all values in a column are formatted with the column's scale. MySQL does that when the rows
         pass through a temporary table, as they do for DISTINCT and window functions.
         """
-        is_outermost = self._query is self._lowering.outermost
-        return is_outermost and not self._distinct and self._query.find(exp.Window) is None
+        return self._is_outermost and not self._distinct and self._query.find(exp.Window) is None
 
     @property
     def _has_collation_key(self) -> bool:
@@ -540,44 +680,56 @@ class _Select:
         return clause("distinct on ({}) ", comma_list(map(group_key, self._cells)))
 
     def _where(self) -> Node | None:
-        node = self._query.args.get("where")
-        condition = None if node is None else without_implied(node.this)
+        """Translate the condition of WHERE, or return None if there is none or the scans imply all of it."""
+        where = self._query.args.get("where")
+        if where is None:
+            return None
+        condition = without_implied(where.this)
         if condition is None:
             return None
-        whole = to_condition(self._lowering.expression(condition))
-        if self._lowering.reads_deferred and isinstance(condition, exp.And) and has_deferred(whole):
-            # The engine reorders the operands of AND, so it could fetch values for rejected rows.
-            operands = (each for each in condition.flatten() if isinstance(each, exp.Expression))
-            parts = [to_condition(self._lowering.expression(each)) for each in operands]
-            if self._lowering.is_deterministic and (
-                cheap := [each for each in parts if not has_deferred(each)]
-            ):
-                first = join_operands(" and ", cheap)
-                return sql("({} and case when {} then {} end)", first, first, whole)
-        return whole
+
+        lowered = to_condition(self._lowering.expression(condition))
+        if not (self._lowering.reads_deferred and isinstance(condition, exp.And) and has_deferred(lowered)):
+            return lowered
+
+        # The engine reorders the operands of AND, so it could fetch values for rejected rows. A CASE makes it
+        # test the cheap operands first. That evaluates them several times, so they must be deterministic.
+        operands = (operand for operand in condition.flatten() if isinstance(operand, exp.Expression))
+        lowered_operands = [to_condition(self._lowering.expression(operand)) for operand in operands]
+        if not self._lowering.is_deterministic:
+            return lowered
+
+        cheap_operands = [operand for operand in lowered_operands if not has_deferred(operand)]
+        if not cheap_operands:
+            return lowered
+        cheap = join_operands(" and ", cheap_operands)
+        return sql("({} and case when {} then {} end)", cheap, cheap, lowered)
 
     def _group(self) -> Operand:
+        """Translate ``GROUP BY a, b [WITH ROLLUP]``, and record its expressions for the later clauses."""
         group = self._query.args.get("group")
         if group is None:
             return ""
         rollup = bool(group.args.get("rollup"))
-        keys, grouped = [], []
-        for each in group.expressions:
-            node = self._grouped_node(each)
+
+        keys = []
+        grouped = []
+        for item in group.expressions:
+            node = self._grouped_node(item)
             value = self._lowering.expression(node)
             if rollup and isinstance(node, exp.Literal):
                 raise unsupported("a constant in GROUP BY ... WITH ROLLUP")
+
             key = group_key(value)
             keys.append(key)
-            output = Typed(value.node, value.type, value.exact, stored=value.stored, whole=value.whole)
-            if key != value.node and value.stored is None:
-                output = Typed(call("any_value", value), value.type)
-                if rollup:
-                    output = output.like(clause("case grouping({}) when 0 then {} end", key, output))
             if not isinstance(node, exp.Literal):
-                grouped.append(Grouped(node, value.node, output, key if rollup else None))
+                after_grouping = _value_after_grouping(value, key, rollup=rollup)
+                rolled_up = key if rollup else None
+                grouped.append(Grouped(node, value.node, after_grouping, rolled_up))
         self._scope.grouped = grouped
-        return clause(" group by rollup ({})" if rollup else " group by {}", comma_list(keys))
+
+        pattern = " group by rollup ({})" if rollup else " group by {}"
+        return clause(pattern, comma_list(keys))
 
     def _grouped_node(self, node: exp.Expression) -> exp.Expression:
         """Resolve a GROUP BY item, which may refer to the select list, to the expression to group by.
@@ -587,27 +739,35 @@ class _Select:
                 if it contains an aggregate itself (1111).
         """
         item = list_item(strip_parentheses(node))
-        if item is None and has_aggregate(node):
-            raise mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
-        if item is not None and (has_aggregate(item.node) or item.node.find(exp.Window) is not None):
+        if item is None:
+            if has_aggregate(node):
+                raise mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
+            return strip_parentheses(node)
+
+        if has_aggregate(item.node) or item.node.find(exp.Window) is not None:
             raise mysql_error(ErrorCode.WRONG_GROUP_FIELD, item.name)
-        return strip_parentheses(node if item is None else item.node)
+        return strip_parentheses(item.node)
 
-    def _list(self) -> None:
-        for at, each in enumerate(self._block.items):
-            self._cells.append(bool_to_int(self._item(each)))
-            self._require_grouped(f"expression #{at + 1} of SELECT list")
+    def _lower_select_list(self) -> None:
+        for position, item in enumerate(self._block.items, 1):
+            cell = bool_to_int(self._lower_item(item))
+            self._cells.append(cell)
+            self._require_grouped(f"expression #{position} of SELECT list")
 
-    def _item(self, node: exp.Expression) -> Typed:
-        if self._lowering.to_assign and self._query is self._lowering.outermost:
-            value = lower_assignment(self._lowering, self._query, node)
-            if isinstance(value, RunningTotal):
-                self._running[len(self._cells)] = value
-                return value.step
-            if value is not None:
-                return value
-        value = self._lowering.expression(node)
-        if self._query is self._lowering.outermost and self._block.tables and not self._distinct:
+    def _lower_item(self, item: exp.Expression) -> Typed:
+        """Translate the next item of the select list."""
+        if self._lowering.to_assign and self._is_outermost:
+            assigned = lower_assignment(self._lowering, self._query, item)
+            if isinstance(assigned, RunningTotal):
+                # This SELECT returns each row's increment, and an enclosing query adds them up.
+                self._running_totals[len(self._cells)] = assigned
+                return assigned.step
+            if assigned is not None:
+                return assigned
+
+        value = self._lowering.expression(item)
+        if self._is_outermost and self._block.tables and not self._distinct:
+            # `expression` has just appended the value, with its estimated length, to the operands.
             return guard_result(self._lowering.operands[-1])
         return value
 
@@ -632,8 +792,9 @@ class _Select:
         order = self._query.args.get("order")
         if order is None or not self._aggregated or aggregates(self._query, ordered=False):
             return
-        at = next(at for at, each in enumerate(order.expressions, 1) if has_aggregate(each))
-        raise mysql_error(ErrorCode.AGGREGATE_ORDER_NON_AGG_QUERY, at)
+
+        position = next(at for at, ordered in enumerate(order.expressions, 1) if has_aggregate(ordered))
+        raise mysql_error(ErrorCode.AGGREGATE_ORDER_NON_AGG_QUERY, position)
 
     def _having(self) -> Node | None:
         node = self._query.args.get("having")
@@ -651,114 +812,158 @@ class _Select:
 
         MySQL manual: SELECT Statement; Window Function Concepts and Syntax.
         """
-        after: Operand = ""
-        if having is not None and self._aggregated:
-            after = clause(" having {}", having)
-        elif having is not None and any(
-            one.parent_select is self._query for one in self._query.find_all(exp.Window)
-        ):
-            # Without aggregation, MySQL applies HAVING after WHERE but before any window function. Adding the
-            # condition to WHERE preserves that order.
-            where = having if where is None else sql("({} and {})", where, having)
-        elif having is not None:
-            after = clause(" qualify {} and row_number() over () > 0", having)
-        return "" if where is None else clause(" where {}", where), after
+        after_grouping: Operand = ""
+        if having is not None:
+            if self._aggregated:
+                after_grouping = clause(" having {}", having)
+            elif _has_own_window(self._query):
+                # Without aggregation, MySQL applies HAVING after WHERE but before any window function. Adding
+                # the condition to WHERE preserves that order.
+                where = having if where is None else sql("({} and {})", where, having)
+            else:
+                # DuckDB's HAVING would aggregate the rows. QUALIFY does not, but needs a window function.
+                after_grouping = clause(" qualify {} and row_number() over () > 0", having)
+
+        before_grouping = "" if where is None else clause(" where {}", where)
+        return before_grouping, after_grouping
 
     def _order(self) -> Operand:
-        order = self._query.args.get("order")
-        if self._lowering.in_order and self._query is self._lowering.outermost:
+        """Return the ORDER BY clause, or "" if the rows need no sorting."""
+        if self._lowering.in_order and self._is_outermost:
             return ""
+
+        order = self._query.args.get("order")
         if order is None:
             return "" if self._distinct else self._rollup_order()
+
         if self._aggregated and self._query.args.get("group") is None:
             # A single row needs no sorting, but the keys are still lowered to report errors in them.
-            for each in order.expressions:
-                self._ordered_value(each)
+            for ordered in order.expressions:
+                self._ordered_value(ordered)
             return ""
-        keys = [self._order_key(each, at) for at, each in enumerate(order.expressions, 1)]
+
+        keys = [self._order_key(ordered, position) for position, ordered in enumerate(order.expressions, 1)]
         if not (self._aggregated or self._distinct):
             keys.append(self._lowering.lower_sort_check(self._block))
+
         present = [key for key in keys if key is not None]
-        return clause(" order by {}", comma_list(present)) if present else ""
+        if not present:
+            return ""
+        return clause(" order by {}", comma_list(present))
 
     def _rollup_order(self) -> Operand:
         """Return the implicit ORDER BY of WITH ROLLUP, which puts each total after the rows it summarizes.
 
         MySQL manual: GROUP BY Modifiers.
         """
-        keys = [each.rolled_up for each in self._scope.grouped if each.rolled_up is not None]
+        keys = [grouped.rolled_up for grouped in self._scope.grouped if grouped.rolled_up is not None]
+        if not keys:
+            return ""
+
+        # grouping(key) is 1 in a row that is a total over that key, and 0 in the others.
         ordered = [clause("grouping({0}), {0} nulls first", key) for key in keys]
-        return clause(" order by {}", comma_list(ordered)) if keys else ""
+        return clause(" order by {}", comma_list(ordered))
 
     def _ordered_value(self, ordered: exp.Expression) -> tuple[exp.Expression, Typed]:
         """Return the expression of an ORDER BY item and its translation.
 
-        A reference to a select list item reuses that item's translation.
+        A reference to a select list item reuses that item's translation. A running total is the exception,
+        because its cell holds only the increment.
         """
         node = strip_parentheses(ordered.this)
         item = list_item(node)
-        if item is None or item.block is not self._block or item.at in self._running:
+        if item is None or item.block is not self._block or item.at in self._running_totals:
             return node, self._lowering.expression(node)
         return node, self._cells[item.at]
 
-    def _order_key(self, ordered: exp.Expression, at: int) -> Node | None:
+    def _order_key(self, ordered: exp.Expression, position: int) -> Node | None:
+        """Translate the ORDER BY item at the 1-based ``position``. Return None for ``ORDER BY NULL``."""
         node, value = self._ordered_value(ordered)
         if isinstance(node, exp.Null):
             return None
-        self._require_grouped(f"expression #{at} of ORDER BY clause")
+        self._require_grouped(f"expression #{position} of ORDER BY clause")
         key = order_text(value)
-        listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), 0)
-        if listed_at and key == value.node and not self._lowering.is_deterministic and not has_deferred(key):
-            # Sort by position, because evaluating RAND() again would give a different value.
-            return clause("{}{}", listed_at, direction(ordered))
+
+        # SELECT RAND() AS r ... ORDER BY r: sort by position, because evaluating RAND() again would give a
+        # different value.
+        listed_at = next((at for at, cell in enumerate(self._cells, 1) if cell is value), None)
+        if listed_at is not None and not self._lowering.is_deterministic:
+            if key == value.node and not has_deferred(key):
+                return clause("{}{}", listed_at, direction(ordered))
+
+        # With DISTINCT, the key must be in the select list, or be computed from columns that are.
         if self._distinct:
-            positions = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
-            if not positions:
-                self._require_listed(node, at)
+            equal_at = [at for at, cell in enumerate(self._cells, 1) if cell.node in (value.node, key)]
+            if not equal_at:
+                self._require_listed(node, position)
             elif not self._has_collation_key:
-                return clause("{}{}", positions[0], direction(ordered))
+                return clause("{}{}", equal_at[0], direction(ordered))
+
         return clause("{}{}", key, direction(ordered))
 
-    def _require_listed(self, node: exp.Expression, at: int) -> None:
+    def _require_listed(self, node: exp.Expression, position: int) -> None:
         """Check that an ORDER BY item of a DISTINCT query uses only selected values.
 
         Raises:
             SqlError: If ONLY_FULL_GROUP_BY is enabled and the item uses a column (3065) or an aggregate
                 (3066) that is not in the select list.
         """
-        if not self._strict:
+        if not self._only_full_group_by:
             return
-        description = f"Expression #{at} of ORDER BY clause is not in SELECT list"
+
+        description = f"Expression #{position} of ORDER BY clause is not in SELECT list"
         if has_aggregate(node):
             description += ", contains aggregate function"
             raise mysql_error(ErrorCode.AGGREGATE_IN_ORDER_NOT_SELECT, description)
+
+        # ANY_VALUE() exempts its argument from the check.
         listed_columns = set(map(get_column, self._block.items))
-        for each in node.walk(prune=lambda each: function_name(each) == "ANY_VALUE"):
-            found = get_column(each) if isinstance(each, exp.Column) else None
-            if found is not None and found.table in self._block.tables and found not in listed_columns:
-                column = self._lowering.types.named(found)
-                description += f", references column '{column}' which is not in SELECT list"
+        for part in node.walk(prune=lambda part: function_name(part) == "ANY_VALUE"):
+            column = get_column(part) if isinstance(part, exp.Column) else None
+            if column is not None and column.table in self._block.tables and column not in listed_columns:
+                name = self._lowering.types.named(column)
+                description += f", references column '{name}' which is not in SELECT list"
                 raise mysql_error(ErrorCode.FIELD_IN_ORDER_NOT_SELECT, description)
 
 
-_DEPTH = "cte_max_recursion_depth"
-_USUAL_DEPTH = 1000
+def _value_after_grouping(value: Typed, key: Node, *, rollup: bool) -> Typed:
+    """Return the expression for the GROUP BY item ``value`` in a query that groups its rows by ``key``."""
+    if key == value.node or value.stored is not None:
+        # The value is the key itself, or is the local time of the key.
+        return Typed(value.node, value.type, value.exact, stored=value.stored, whole=value.whole)
+
+    # The key is a normalized form, under which 'a' and 'A' may be one group. Return one original spelling.
+    original = Typed(call("any_value", value), value.type)
+    if not rollup:
+        return original
+
+    # In a total, DuckDB sets only the key to NULL.
+    return original.like(clause("case grouping({}) when 0 then {} end", key, original))
+
+
+# Recursive CTEs. MySQL manual: Recursive Common Table Expressions.
+
+_DEPTH_VARIABLE = "cte_max_recursion_depth"
+_DEFAULT_MAX_DEPTH = 1000
 _STEP = "#step"
 """The name of the hidden column that holds the recursion depth of each row."""
 
-_IN_BLOCK = "ORDER BY / LIMIT / SELECT DISTINCT in recursive query block of Common Table Expression"
+_FORBIDDEN_IN_STEP = "ORDER BY / LIMIT / SELECT DISTINCT in recursive query block of Common Table Expression"
 
 
 def _readers(table: CommonTable, query: exp.Expression) -> list[TableReference]:
     """Return the references to the CTE ``table`` within ``query``, which is part of its definition."""
-    return [each for each in table.readers if is_within(each.node, query)]
+    return [reader for reader in table.readers if is_within(reader.node, query)]
 
 
-def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]:
-    """Translate a recursive CTE.
+def _lower_recursive_cte(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]:
+    """Translate a recursive CTE: ``name AS (base UNION [ALL] step UNION [ALL] step ... [LIMIT n])``.
 
     The nonrecursive part determines the column types, and the rows of the recursive parts are converted to
     them.
+
+    The result has two definitions. The first performs the recursion. The second, which the rest of the
+    statement reads, omits the hidden depth column and applies the LIMIT.
 
     Returns:
         The definitions for DuckDB's WITH clause, and the `Cte` through which queries read the result.
@@ -766,33 +971,61 @@ def _recursive(lowering: Lowering, table: CommonTable) -> tuple[list[Node], Cte]
     Raises:
         SqlError: If the CTE violates MySQL's restrictions on recursion (3573-3577) or is unsupported (1235).
     """
-    query, name = table.node.this, table.engine_name
-    first_part, steps = _parts(table)
-    base, outer, rows = (
-        lower_query(lowering, first_part),
-        comma_list(map(quote_identifier, table.columns)),
-        f"{name}{_STEP}s",
-    )
-    distinct = bool(query.args.get("distinct"))
+    query = table.node.this
+    base, steps = _split_recursive_cte(table)
+    lowered_base = lower_query(lowering, base)
+    columns = _column_list(table.columns)
+
     # UNION DISTINCT gets no depth column, because it would prevent duplicates from being recognized.
-    step = "" if distinct else _STEP
-    lowering.with_tables[table] = Cte(rows, step)
-    following = [lower_query(lowering, each) for each in steps]
-    if any(len(lowering.types.columns(each)) != len(table.columns) for each in steps):
+    distinct = bool(query.args.get("distinct"))
+    depth_column = "" if distinct else _STEP
+
+    # While the steps are translated, the CTE's name refers to the first definition.
+    recursion_name = f"{table.engine_name}{_STEP}s"
+    lowering.with_tables[table] = Cte(recursion_name, depth_column)
+    lowered_steps = [lower_query(lowering, step) for step in steps]
+    if any(len(lowering.types.columns(step)) != len(table.columns) for step in steps):
         raise mysql_error(ErrorCode.WRONG_NUMBER_OF_COLUMNS_IN_SELECT)
+
     types = lowering.types.of_table(table)
-    united = partial(side, lowering, types=types)
-    first = united(base, also=clause("0") if step else None)
-    more = [united(each, also=_recursion_depth(lowering) if step else None, step=step) for each in following]
+    base_depth = clause("0") if depth_column else None
+    base_select = side(lowering, lowered_base, types, also=base_depth)
+
+    step_selects = []
+    for lowered_step in lowered_steps:
+        step_depth = _recursion_depth(lowering) if depth_column else None
+        step_selects.append(side(lowering, lowered_step, types, also=step_depth, step=depth_column))
+
     # DuckDB allows only one recursive SELECT, but that SELECT may read from a union.
-    rest = more[0] if len(more) == 1 else clause("select * from ({})", join_operands(" union all ", more))
+    if len(step_selects) == 1:
+        step_select = step_selects[0]
+    else:
+        step_select = clause("select * from ({})", join_operands(" union all ", step_selects))
+
     if distinct:
-        first, rest = _without_duplicates(first, rest, rows, types)
-    inner = clause("{}, {}", outer, quote_identifier(step)) if step else outer
-    word = "union" if distinct else "union all"
-    repeated = clause("{}({}) as ({} {} ({}))", quote_identifier(rows), inner, first, word, rest)
-    read = quote_identifier(name), outer, quote_identifier(rows), limit_clause(query)
-    return [repeated, clause("{0}({1}) as (select {1} from {2}{3})", *read)], Cte(name)
+        union = "union"
+        recursion_columns = columns
+        base_select, step_select = _without_duplicates(base_select, step_select, recursion_name, types)
+    else:
+        union = "union all"
+        recursion_columns = clause("{}, {}", columns, quote_identifier(depth_column))
+
+    recursion = clause(
+        "{name}({columns}) as ({base} {union} ({step}))",
+        name=quote_identifier(recursion_name),
+        columns=recursion_columns,
+        base=base_select,
+        union=union,
+        step=step_select,
+    )
+    result = clause(
+        "{name}({columns}) as (select {columns} from {recursion}{limit})",
+        name=quote_identifier(table.engine_name),
+        columns=columns,
+        recursion=quote_identifier(recursion_name),
+        limit=limit_clause(query),
+    )
+    return [recursion, result], Cte(table.engine_name)
 
 
 def _without_duplicates(first: Node, rest: Node, name: str, types: Sequence[SqlType]) -> tuple[Node, Node]:
@@ -809,32 +1042,46 @@ def _without_duplicates(first: Node, rest: Node, name: str, types: Sequence[SqlT
     Returns:
         The rewritten ``first`` and ``rest``.
     """
-    names = [f"c{position}" for position in range(len(types))]
+    names = _positional_names(types)
     keys = _comparison_keys(names, types)
     if not keys:
         return first, rest
+
+    # In DuckDB, `recurring.name` has the rows of all earlier iterations, and `name` only those of the last.
     columns = comma_list(names)
-    earlier = clause("select * from recurring.{} as earlier_({})", quote_identifier(name), columns)
-    new = _match_rows((rest, earlier), keys, is_except=True, distinct=True)
+    earlier_rows = clause("select * from recurring.{} as earlier_({})", quote_identifier(name), columns)
+    new_rows = _match_rows((rest, earlier_rows), keys, is_except=True, distinct=True)
+
+    # Each part can also have duplicates among its own rows.
     pattern = "select distinct on ({}) {} from ({})"
-    return clause(pattern, comma_list(keys), columns, first), clause(pattern, comma_list(keys), columns, new)
+    distinct_first = clause(pattern, comma_list(keys), columns, first)
+    distinct_rest = clause(pattern, comma_list(keys), columns, new_rows)
+    return distinct_first, distinct_rest
 
 
-def _parts(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:
+def _split_recursive_cte(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:
     """Split a recursive CTE into its nonrecursive part and its recursive parts.
 
     Raises:
         SqlError: If the CTE violates MySQL's restrictions on recursion (3573-3577) or is unsupported (1235).
     """
-    query, name = table.node.this, table.node.alias
+    query = table.node.this
+    name = table.node.alias
     if not isinstance(query, exp.Union):
         raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_UNION, name)
-    parts = [*_flatten_unions(query.this, bool(query.args.get("distinct"))), query.expression]
-    recursive = [bool(_readers(table, each)) for each in parts]
-    first = recursive.index(True)
-    if first == 0 or not all(recursive[first:]):
+
+    distinct = bool(query.args.get("distinct"))
+    operands = [*_flatten_unions(query.this, distinct), query.expression]
+
+    # There must be a nonrecursive operand, and all such operands must precede the recursive ones.
+    is_recursive = [bool(_readers(table, operand)) for operand in operands]
+    first_step_at = is_recursive.index(True)
+    if first_step_at == 0 or not all(is_recursive[first_step_at:]):
         raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_NONRECURSIVE_FIRST, name)
-    base, steps = query, parts[first:]
+
+    # Unions nest to the left, as in ((base UNION step) UNION step), so descend once for each step.
+    steps = operands[first_step_at:]
+    base = query
     for step in steps:
         _check_step(step, table)
         base = base.this
@@ -843,8 +1090,8 @@ def _parts(table: CommonTable) -> tuple[exp.Expression, list[exp.Expression]]:
 
 def _flatten_unions(query: exp.Expression, distinct: bool) -> list[exp.Expression]:
     """Return the operands of nested UNIONs. A UNION with WITH, ORDER BY or LIMIT remains one operand."""
-    own = any(query.args.get(key) for key in ("with_", "order", "limit", "offset"))
-    if own or not isinstance(query, exp.Union):
+    has_own_clause = any(query.args.get(name) for name in _OUTER_CLAUSES)
+    if has_own_clause or not isinstance(query, exp.Union):
         return [query]
     if bool(query.args.get("distinct")) is not distinct:
         raise unsupported("mixing UNION and UNION ALL in a recursive CTE", by="MySQL")
@@ -852,15 +1099,21 @@ def _flatten_unions(query: exp.Expression, distinct: bool) -> list[exp.Expressio
 
 
 def _check_step(step: exp.Expression, table: CommonTable) -> None:
+    """Check one recursive part of the CTE ``table`` against MySQL's restrictions."""
     name = table.node.alias
     select = step.unnest()
     if not isinstance(select, exp.Select):
         return
-    blocks = (step, select)
-    if any(each.args.get(key) is not None for each in blocks for key in ("order", "limit", "distinct")):
-        raise unsupported(_IN_BLOCK, by="MySQL")
-    if aggregates(select) or any(each.parent_select is select for each in select.find_all(exp.Window)):
+
+    # A clause may be inside or outside the parentheses of the step.
+    for query in (step, select):
+        if any(query.args.get(key) is not None for key in ("order", "limit", "distinct")):
+            raise unsupported(_FORBIDDEN_IN_STEP, by="MySQL")
+
+    if aggregates(select) or _has_own_window(select):
         raise mysql_error(ErrorCode.CTE_RECURSIVE_FORBIDS_AGGREGATION, name)
+
+    # The step must read the CTE exactly once, and not in a subquery.
     readers = _readers(table, select)
     if len(readers) > 1 or readers[0].block.select is not select:
         raise mysql_error(ErrorCode.CTE_RECURSIVE_REQUIRES_SINGLE_REFERENCE, name)
@@ -871,30 +1124,48 @@ def _recursion_depth(lowering: Lowering) -> Node:
 
     MySQL manual: Limiting CTE Recursion.
     """
-    variable = lowering.context.variable
-    depth = int(str(variable(_DEPTH))) if variable is not None else _USUAL_DEPTH
-    error = Constant(str(udf_error(ErrorCode.CTE_MAX_RECURSION_DEPTH, depth + 1, _DEPTH)))
-    step = Column("side_", _STEP)
-    return clause("case when {0} >= {1} then error({2})::integer else {0} end", step, depth, error)
+    get_variable = lowering.context.variable
+    max_depth = _DEFAULT_MAX_DEPTH
+    if get_variable is not None:
+        max_depth = int(str(get_variable(_DEPTH_VARIABLE)))
+
+    error = udf_error(ErrorCode.CTE_MAX_RECURSION_DEPTH, max_depth + 1, _DEPTH_VARIABLE)
+    return clause(
+        "case when {depth} >= {max_depth} then error({message})::integer else {depth} end",
+        depth=Column("side_", _STEP),
+        max_depth=max_depth,
+        message=Constant(str(error)),
+    )
 
 
-def _table(lowering: Lowering, table: TableReference) -> Node:
-    node, columns = table.node, ""
+def _lower_table(lowering: Lowering, table: TableReference) -> Node:
+    """Translate one table of a FROM clause, with its alias."""
+    node = table.node
+    alias = quote_identifier(table.engine_alias)
+    column_names = ""
+
     if table.definition is not None:
+        # FROM tasks, or a view of such a catalog table
         lowering.tables.append(table)
         rows: Operand = quote_identifier(table.relation)
-        if (condition := lowering.lower_view_condition(table)) is not None:
-            rows = clause(
-                "(select * from {} as {} where {})", rows, quote_identifier(table.engine_alias), condition
-            )
+        view_condition = lowering.lower_view_condition(table)
+        if view_condition is not None:
+            rows = clause("(select * from {} as {} where {})", rows, alias, view_condition)
     elif table.with_table is not None:
+        # WITH c AS (...) SELECT ... FROM c
         rows = quote_identifier(lowering.with_tables[table.with_table].source)
     elif isinstance(node.this, exp.JSONTable):
+        # FROM JSON_TABLE(...) AS j
         rows = clause("lateral ({})", json_table(lowering, node.this))
     else:
+        # FROM [LATERAL] (SELECT ...) AS d
         is_lateral = isinstance(node, exp.Lateral)
-        lowered = _lower_with_keys(lowering, node.this if is_lateral else node)
+        query = node.this if is_lateral else node
+        lowered = _lower_with_keys(lowering, query)
         _note_keys(lowering, lowered, table)
-        rows = clause("{}({})", "lateral " if is_lateral else "", lowered)
-        columns = f"({', '.join(map(quote_identifier, table.columns))})"
-    return clause("{} as {}{}", rows, quote_identifier(table.engine_alias), columns)
+
+        keyword = "lateral " if is_lateral else ""
+        rows = clause("{}({})", keyword, lowered)
+        column_names = f"({', '.join(map(quote_identifier, table.columns))})"
+
+    return clause("{} as {}{}", rows, alias, column_names)

@@ -4,6 +4,21 @@ The rules follow MySQL's own grammar (sql_yacc.yy), and a syntax error is report
 cannot continue the statement. The node classes come from sqlglot. Function calls become generic call nodes
 that hold the function's name, instead of sqlglot's function-specific nodes.
 
+Most methods of the parser are rules of a recursive descent. A rule starts at the first token of its
+construct, unless its docstring says otherwise. It often skips that token with ``_advance()``, because its
+caller has already checked it. Rules never backtrack.
+
+These members of sqlglot's parser read the tokens:
+
+- ``_prev``, ``_curr`` and ``_next`` are the last consumed token and the two after it. Beyond the end of the
+  statement, they are a sentinel token that is false.
+- ``_advance(n)`` consumes ``n`` tokens, or one by default.
+- ``_match(type)`` and ``_match_set(types)`` consume the current token if its type fits, and return whether
+  they did.
+
+Each level of nesting costs several Python stack frames, and a query at `MAX_NESTING` must fit in the stack. A
+rule that can recurse therefore calls the next rule directly, even where a helper would shorten it.
+
 MySQL manual: SELECT Statement; Expressions; Operator Precedence; Functions and Operators.
 """
 
@@ -43,7 +58,7 @@ MAX_LIST_ITEMS: Final = 4096
 
 IN lists are limited only by the size of the statement.
 """
-_MAX_COUNT: Final = 2**64 - 1
+_MAX_LIMIT_VALUE: Final = 2**64 - 1
 
 INTO: Final = "into"
 """Key in a query's ``meta`` for the lowercase names of the variables that ``INTO @a, @b`` assigns."""
@@ -59,34 +74,76 @@ _Read = TypeVar("_Read")
 
 # --- operators, from lowest to highest precedence
 
-_OR, _XOR, _AND, _NOT, _COMPARISON, _PREDICATE, _BIT_OR, _BIT_AND, _SHIFT, _SUM, _PRODUCT, _POWER, _CONCAT = (
-    range(1, 14)
-)
-_BINARY: Final[dict[T, tuple[int, type[_Node]]]] = {
-    T.OR: (_OR, exp.Or), T.DPIPE: (_OR, exp.Or), T.XOR: (_XOR, exp.Xor), T.AND: (_AND, exp.And),
-    T.DAMP: (_AND, exp.And), T.EQ: (_COMPARISON, exp.EQ), T.NEQ: (_COMPARISON, exp.NEQ),
-    T.LT: (_COMPARISON, exp.LT), T.LTE: (_COMPARISON, exp.LTE), T.GT: (_COMPARISON, exp.GT),
-    T.GTE: (_COMPARISON, exp.GTE), T.NULLSAFE_EQ: (_COMPARISON, exp.NullSafeEQ),
+_OR: Final = 1
+_XOR: Final = 2
+_AND: Final = 3
+_NOT: Final = 4
+_COMPARISON: Final = 5
+_PREDICATE: Final = 6
+_BIT_OR: Final = 7
+_BIT_AND: Final = 8
+_SHIFT: Final = 9
+_SUM: Final = 10
+_PRODUCT: Final = 11
+_POWER: Final = 12
+_CONCAT: Final = 13
+
+_BINARY_OPERATORS: Final[dict[T, tuple[int, type[_Node]]]] = {
+    T.OR: (_OR, exp.Or),
+    T.DPIPE: (_OR, exp.Or),  # ||
+    T.XOR: (_XOR, exp.Xor),
+    T.AND: (_AND, exp.And),
+    T.DAMP: (_AND, exp.And),  # &&
+    T.EQ: (_COMPARISON, exp.EQ),
+    T.NEQ: (_COMPARISON, exp.NEQ),
+    T.LT: (_COMPARISON, exp.LT),
+    T.LTE: (_COMPARISON, exp.LTE),
+    T.GT: (_COMPARISON, exp.GT),
+    T.GTE: (_COMPARISON, exp.GTE),
+    T.NULLSAFE_EQ: (_COMPARISON, exp.NullSafeEQ),
     T.PIPE: (_BIT_OR, exp.BitwiseOr),
-    T.AMP: (_BIT_AND, exp.BitwiseAnd), T.LT_AT: (_SHIFT, exp.BitwiseLeftShift),
-    T.AT_GT: (_SHIFT, exp.BitwiseRightShift), T.PLUS: (_SUM, exp.Add), T.DASH: (_SUM, exp.Sub),
-    T.STAR: (_PRODUCT, exp.Mul), T.SLASH: (_PRODUCT, exp.Div), T.PERCENT: (_PRODUCT, exp.Mod),
-    T.MOD: (_PRODUCT, exp.Mod), T.DIV: (_PRODUCT, exp.IntDiv), T.CARET: (_POWER, exp.BitwiseXor),
-    CONCAT: (_CONCAT, exp.DPipe),
-}  # fmt: skip
-_POSTFIX: Final = {T.IS: _COMPARISON} | dict.fromkeys(
-    (T.NOT, T.IN, T.BETWEEN, T.LIKE, T.RLIKE, T.MEMBER_OF, T.SOUNDS_LIKE), _PREDICATE
-)
+    T.AMP: (_BIT_AND, exp.BitwiseAnd),
+    T.LT_AT: (_SHIFT, exp.BitwiseLeftShift),  # <<
+    T.AT_GT: (_SHIFT, exp.BitwiseRightShift),  # >>
+    T.PLUS: (_SUM, exp.Add),
+    T.DASH: (_SUM, exp.Sub),
+    T.STAR: (_PRODUCT, exp.Mul),
+    T.SLASH: (_PRODUCT, exp.Div),
+    T.PERCENT: (_PRODUCT, exp.Mod),
+    T.MOD: (_PRODUCT, exp.Mod),
+    T.DIV: (_PRODUCT, exp.IntDiv),
+    T.CARET: (_POWER, exp.BitwiseXor),
+    CONCAT: (_CONCAT, exp.DPipe),  # || with PIPES_AS_CONCAT
+}
+"""The precedence and the node class of each operator that stands between two expressions."""
+
+_POSTFIX_OPERATORS: Final = {
+    T.IS: _COMPARISON,
+    T.NOT: _PREDICATE,  # as in NOT IN and NOT LIKE
+    T.IN: _PREDICATE,
+    T.BETWEEN: _PREDICATE,
+    T.LIKE: _PREDICATE,
+    T.RLIKE: _PREDICATE,
+    T.MEMBER_OF: _PREDICATE,
+    T.SOUNDS_LIKE: _PREDICATE,
+}
+"""The precedence of each operator that follows an expression and has its own syntax for the rest."""
 
 # --- words
 
 _NAMES: Final = frozenset(
     {T.VAR, T.IDENTIFIER, T.ANY, T.END, T.ESCAPE, T.MEMBER_OF, T.OFFSET, T.SOME, T.SOUNDS_LIKE, T.UNKNOWN}
 )
+"""Token types that can be an identifier. They include the keywords that MySQL does not reserve."""
 _ALIASES: Final = _NAMES | {T.STRING}
 _CODECS: Final = {
-    "_utf8mb4": "utf-8", "_utf8mb3": "utf-8", "_utf8": "utf-8", "_ascii": "ascii", "_latin1": "ascii",
-}  # fmt: skip
+    "_utf8mb4": "utf-8",
+    "_utf8mb3": "utf-8",
+    "_utf8": "utf-8",
+    "_ascii": "ascii",
+    "_latin1": "ascii",
+}
+"""The Python codec for each supported introducer. Only the ASCII part of latin1 is supported."""
 _UNITS: Final = _words(
     """
     MICROSECOND SECOND MINUTE HOUR DAY WEEK MONTH QUARTER YEAR SECOND_MICROSECOND MINUTE_MICROSECOND
@@ -102,22 +159,36 @@ _MODIFIERS: Final = _words(
 )
 """SELECT modifiers, other than ALL and DISTINCT, that are accepted and do not affect the returned rows."""
 _WRITES: Final = _words("ALTER CREATE DELETE DROP INSERT MERGE REPLACE TRUNCATE UPDATE")
-_SETS: Final = {T.UNION: exp.Union, T.EXCEPT: exp.Except, T.INTERSECT: exp.Intersect}
-_ORDERING: Final = ("order", "limit", "offset")
-_AFTER_QUERY: Final = frozenset({*_SETS, T.ORDER_BY, T.LIMIT})
+_SET_OPERATIONS: Final = {T.UNION: exp.Union, T.EXCEPT: exp.Except, T.INTERSECT: exp.Intersect}
+_AFTER_QUERY: Final = frozenset({*_SET_OPERATIONS, T.ORDER_BY, T.LIMIT})
+"""Token types that continue a query after a parenthesized operand, as in ``(SELECT 1) UNION SELECT 2``."""
 _JOINS: Final = frozenset({T.JOIN, T.INNER, T.CROSS, T.LEFT, T.RIGHT, T.NATURAL, T.STRAIGHT_JOIN})
+"""Token types that start a JOIN clause."""
 
 _TEMPORAL: Final = {"DATE": exp.DType.DATE, "TIME": exp.DType.TIME, "TIMESTAMP": exp.DType.TIMESTAMPTZ}
 _TEMPORAL_DISPLAY_NAMES: Final = {"DATE": "DATE", "TIME": "TIME", "TIMESTAMP": "DATETIME"}
-_CAST: Final = {
-    "BINARY": exp.DType.BINARY, "CHAR": exp.DType.CHAR, "CHARACTER": exp.DType.CHAR, "NCHAR": exp.DType.NCHAR,
-    "SIGNED": exp.DType.BIGINT, "UNSIGNED": exp.DType.UBIGINT, "DATE": exp.DType.DATE, "YEAR": exp.DType.YEAR,
-    "TIME": exp.DType.TIME, "DATETIME": exp.DType.DATETIME,
-    "DECIMAL": exp.DType.DECIMAL, "DEC": exp.DType.DECIMAL,
-    "JSON": exp.DType.JSON, "REAL": exp.DType.DOUBLE, "DOUBLE": exp.DType.DOUBLE, "FLOAT": exp.DType.FLOAT,
-    "POINT": exp.DType.POINT, "LINESTRING": exp.DType.LINESTRING, "POLYGON": exp.DType.POLYGON,
-}  # fmt: skip
-_COLUMN: Final = _CAST | {
+_CAST_TYPES: Final = {
+    "BINARY": exp.DType.BINARY,
+    "CHAR": exp.DType.CHAR,
+    "CHARACTER": exp.DType.CHAR,
+    "NCHAR": exp.DType.NCHAR,
+    "SIGNED": exp.DType.BIGINT,
+    "UNSIGNED": exp.DType.UBIGINT,
+    "DATE": exp.DType.DATE,
+    "YEAR": exp.DType.YEAR,
+    "TIME": exp.DType.TIME,
+    "DATETIME": exp.DType.DATETIME,
+    "DECIMAL": exp.DType.DECIMAL,
+    "DEC": exp.DType.DECIMAL,
+    "JSON": exp.DType.JSON,
+    "REAL": exp.DType.DOUBLE,
+    "DOUBLE": exp.DType.DOUBLE,
+    "FLOAT": exp.DType.FLOAT,
+    "POINT": exp.DType.POINT,
+    "LINESTRING": exp.DType.LINESTRING,
+    "POLYGON": exp.DType.POLYGON,
+}
+_COLUMN_TYPES: Final = _CAST_TYPES | {
     word: exp.DType[mysql.MySQL.tokenizer_class.KEYWORDS[word].name]
     for word in _words(
         """
@@ -128,8 +199,8 @@ _COLUMN: Final = _CAST | {
 }
 """Type names allowed for JSON_TABLE columns, which include all types allowed in CAST."""
 
-_DISTINCT: Final = _words("AVG COUNT MAX MIN SUM")
-_PRECISE: Final = _words(
+_DISTINCT_FUNCTIONS: Final = _words("AVG COUNT MAX MIN SUM")
+_PRECISION_FUNCTIONS: Final = _words(
     """
     CURRENT_TIME CURRENT_TIMESTAMP CURTIME LOCALTIME LOCALTIMESTAMP NOW SYSDATE UTC_TIME UTC_TIMESTAMP
     """
@@ -138,14 +209,16 @@ _PRECISE: Final = _words(
 
 The grammar does not allow an arbitrary expression for this argument.
 """
-_COMMENTED: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
+_TRIM_FUNCTIONS: Final = {"BOTH": "TRIM", "LEADING": "LTRIM", "TRAILING": "RTRIM"}
+_VERSION_COMMENT_DELIMITERS: Final = re.compile(r"/\*!(?:\d{5,6})?|\*/")
 
 
 def _build_call(name: str, arguments: list[_Node]) -> _Node:
     """Build a generic function call node, which is an aggregate node if `SIGNATURES` lists it as one."""
-    function = SIGNATURES.get(name.upper())
-    node = exp.AnonymousAggFunc if function is not None and function.kind == "aggregate" else exp.Anonymous
-    return node(this=name, expressions=arguments)
+    signature = SIGNATURES.get(name.upper())
+    if signature is not None and signature.kind == "aggregate":
+        return exp.AnonymousAggFunc(this=name, expressions=arguments)
+    return exp.Anonymous(this=name, expressions=arguments)
 
 
 class MySQL(mysql.MySQL):
@@ -158,7 +231,7 @@ class MySQL(mysql.MySQL):
         def reset(self) -> None:
             super().reset()
             self._depth = 0
-            self._variables: tuple[str, ...] = ()
+            self._into_variables: tuple[str, ...] = ()
             self._deferred_error: SqlError | None = None
 
         # --- tokens
@@ -169,8 +242,12 @@ class MySQL(mysql.MySQL):
             raise syntax_error(self.sql, token.start if token else len(self.sql))
 
         def _defer_error(self, error: SqlError) -> None:
-            """Defer ``error`` until the whole statement is parsed, so that syntax errors take precedence."""
-            self._deferred_error = self._deferred_error or error
+            """Defer ``error`` until the whole statement is parsed, so that syntax errors take precedence.
+
+            Only the first deferred error is raised.
+            """
+            if self._deferred_error is None:
+                self._deferred_error = error
 
         def _expect(self, kind: T) -> None:
             if self._curr.token_type is not kind:
@@ -188,6 +265,7 @@ class MySQL(mysql.MySQL):
             return str(self._prev.text).upper()
 
         def _at_word(self, *words: str) -> bool:
+            """Return whether the current token is one of ``words``, in any case and without quotes."""
             kind = self._curr.token_type
             return kind is not T.STRING and kind is not T.IDENTIFIER and self._curr.text.upper() in words
 
@@ -196,44 +274,50 @@ class MySQL(mysql.MySQL):
 
             If the first two words match but a later one does not, raise a syntax error.
             """
-            if not self._at_word(words[0]) or (len(words) > 1 and self._next.text.upper() != words[1]):
+            if not self._at_word(words[0]):
                 return False
+            if len(words) > 1 and self._next.text.upper() != words[1]:
+                return False
+
             self._advance()
             for word in words[1:]:
                 self._expect_word(word)
             return True
 
-        def _comma_list(self, rule: Callable[[], _Node], most: int = MAX_LIST_ITEMS) -> list[_Node]:
+        def _comma_list(self, rule: Callable[[], _Node], max_items: int = MAX_LIST_ITEMS) -> list[_Node]:
             """Parse a comma-separated list of one or more items, using ``rule`` for each item.
 
             Raises:
-                SqlError: If the list has more than ``most`` items (3170).
+                SqlError: If the list has more than ``max_items`` items (3170).
             """
             items = [rule()]
             while self._match(T.COMMA):
                 items.append(rule())
-            if len(items) > most:
-                raise _too_long(most)
+
+            if len(items) > max_items:
+                raise _too_long(max_items)
             return items
 
-        def _operations(self) -> list[_Node]:
-            return self._comma_list(self._operation)
+        def _expressions(self) -> list[_Node]:
+            return self._comma_list(self._expression)
 
         def _parenthesized(self, rule: Callable[[], _Read]) -> _Read:
             """Parse ``rule`` enclosed in parentheses and return its result."""
             self._enter_nesting()
             self._expect(T.L_PAREN)
-            found = rule()
+            result = rule()
             self._expect(T.R_PAREN)
             self._depth -= 1
-            return found
+            return result
 
         def _list_in_parentheses(self, rule: Callable[[], _Node]) -> list[_Node]:
             return self._parenthesized(partial(self._comma_list, rule))
 
-        def _names(self) -> list[_Node]:
+        def _column_names(self) -> list[_Node]:
             """Parse an optional parenthesized list of column names."""
-            return self._list_in_parentheses(self._identifier) if self._curr.token_type is T.L_PAREN else []
+            if self._curr.token_type is not T.L_PAREN:
+                return []
+            return self._list_in_parentheses(self._identifier)
 
         def _source_span(self, start: int) -> tuple[int, int]:
             """Return the start and end offsets of the text parsed from token index ``start`` up to now."""
@@ -247,7 +331,10 @@ class MySQL(mysql.MySQL):
             return exp.Identifier(this=token.text, quoted=token.token_type is T.IDENTIFIER)
 
         def _enter_nesting(self) -> None:
-            """Increase the nesting depth by one, and raise error 1436 if it exceeds `MAX_NESTING`."""
+            """Increase the nesting depth by one, and raise error 1436 if it exceeds `MAX_NESTING`.
+
+            The caller decreases ``_depth`` again, except after an error, which ends the parse.
+            """
             self._depth += 1
             if self._depth > MAX_NESTING:
                 raise nesting_error()
@@ -255,24 +342,29 @@ class MySQL(mysql.MySQL):
         # --- queries
 
         def _parse_statement(self) -> _Node:
+            """Parse the whole statement. This is the entry point that sqlglot calls."""
             if not self._curr:
                 raise mysql_error(ErrorCode.EMPTY_QUERY)
             if self._at_word(*_WRITES):
                 raise ReadOnly()
             if not self._at_query() and self._curr.token_type is not T.L_PAREN:
                 self._fail()
+
             query = self._query()
             if self._curr:
                 self._fail()
             if self._deferred_error is not None:
                 raise self._deferred_error
-            if self._variables:
-                query.meta[INTO] = self._variables
+
+            if self._into_variables:
+                query.meta[INTO] = self._into_variables
             return query
 
         def _at_query(self) -> bool:
+            """Return whether a query without enclosing parentheses starts at the current token."""
             kind = self._curr.token_type
             if kind is T.VALUES:
+                # Without ROW, this is a call of the function VALUES().
                 return self._next.token_type is T.ROW
             return kind is T.SELECT or kind is T.WITH or kind is T.TABLE
 
@@ -282,57 +374,74 @@ class MySQL(mysql.MySQL):
             ``first`` is the query's first operand, if the caller has already parsed it.
             """
             self._enter_nesting()
-            with_ = self._with() if first is None and self._curr.token_type is T.WITH else None
-            if with_ is not None and self._at_word("DELETE", "UPDATE"):
-                raise ReadOnly()
-            query = self._set_operations(first or self._single(), T.UNION, T.EXCEPT)
+
+            with_ = None
+            if first is None:
+                if self._curr.token_type is T.WITH:
+                    with_ = self._with()
+                    if self._at_word("DELETE", "UPDATE"):
+                        raise ReadOnly()
+                first = self._query_operand()
+            query = self._set_operations(first, T.UNION, T.EXCEPT)
+
             if self._curr.token_type in (T.ORDER_BY, T.LIMIT):
-                while isinstance(query, exp.Subquery) and not any(map(query.this.args.get, _ORDERING)):
-                    # Treat a clause after the parentheses as if it were inside them.
+                # `(SELECT a FROM t) LIMIT 1` means `SELECT a FROM t LIMIT 1`. The parentheses matter only if
+                # the query inside them has its own ORDER BY or LIMIT.
+                while isinstance(query, exp.Subquery) and not _has_order_or_limit(query.this):
                     query = query.this
             if self._curr.token_type is T.ORDER_BY:
                 query.set("order", self._order())
             if self._curr.token_type is T.LIMIT:
                 self._limit(query)
+
             while self._curr.token_type in (T.INTO, T.FOR, T.LOCK):
                 if self._curr.token_type is T.INTO:
                     self._into()
                 else:
                     self._lock()
+
             query.set("with_", with_)
             self._depth -= 1
             return query
 
-        def _set_operations(self, this: _Node, *kinds: T) -> _Node:
-            """Parse the set operations of the given ``kinds`` that follow the operand ``this``.
+        def _set_operations(self, left: _Node, *kinds: T) -> _Node:
+            """Parse the set operations of the given ``kinds`` that follow the operand ``left``.
 
-            INTERSECT has higher precedence than UNION and EXCEPT.
+            INTERSECT has higher precedence than UNION and EXCEPT, so each operand of those two first takes
+            the INTERSECT operations that follow it.
             """
-            if T.INTERSECT not in kinds:
-                this = self._set_operations(this, T.INTERSECT)
+            is_union_level = T.INTERSECT not in kinds
+            if is_union_level:
+                left = self._set_operations(left, T.INTERSECT)
+
             while self._curr.token_type in kinds:
-                if self._variables and self._depth == 1:
+                # Only the last SELECT of the statement may have an INTO clause.
+                if self._into_variables and self._depth == 1:
                     raise mysql_error(ErrorCode.MISPLACED_INTO)
-                operation = _SETS[self._curr.token_type]
+
+                operation = _SET_OPERATIONS[self._curr.token_type]
                 self._advance()
                 distinct = not self._match(T.ALL)
                 if distinct:
                     self._match(T.DISTINCT)
-                other = self._single()
-                if T.INTERSECT not in kinds and self._curr.token_type is T.INTERSECT:
-                    other = exp.Subquery(this=self._set_operations(other, T.INTERSECT))
-                this = operation(this=this, distinct=distinct, expression=other)
-            return this
 
-        def _single(self) -> _Node:
+                right = self._query_operand()
+                if is_union_level and self._curr.token_type is T.INTERSECT:
+                    right = exp.Subquery(this=self._set_operations(right, T.INTERSECT))
+                left = operation(this=left, distinct=distinct, expression=right)
+            return left
+
+        def _query_operand(self) -> _Node:
             """Parse one operand of a set operation: SELECT, TABLE, VALUES or a parenthesized query."""
             match self._curr.token_type:
                 case T.SELECT:
                     return self._select()
                 case T.TABLE:
+                    # `TABLE t` means `SELECT * FROM t`.
                     start = self._index
                     self._advance()
-                    query = exp.Select(expressions=[exp.Star()], from_=exp.From(this=self._table_name()))
+                    table = self._table_name()
+                    query = exp.Select(expressions=[exp.Star()], from_=exp.From(this=table))
                     query.meta[SOURCE_SPAN] = self._source_span(start)
                     return query
                 case T.VALUES if self._next.token_type is T.ROW:
@@ -341,68 +450,91 @@ class MySQL(mysql.MySQL):
                     return exp.Subquery(this=self._parenthesized(self._query))
 
         def _select(self) -> _Node:
+            """Parse a SELECT up to its WINDOW clause. ORDER BY and LIMIT belong to `_query`."""
             self._advance()
-            quantifiers = set()
-            while self._curr.token_type in (T.ALL, T.DISTINCT) or self._at_word(*_MODIFIERS):
-                quantifiers.add(self._curr.token_type)
-                self._advance()
-            if {T.ALL, T.DISTINCT} <= quantifiers:
-                raise mysql_error(ErrorCode.WRONG_USAGE)
-            headers: list[str] = []
-            columns = [exp.Star() if self._match(T.STAR) else self._column_of_list(headers)]
-            headers = headers or [""]
+            is_distinct = self._select_modifiers()
+
+            # Only the first item may be an unqualified `*`.
+            items: list[tuple[_Node, str]] = []
+            if self._match(T.STAR):
+                items.append((exp.Star(), ""))
+            else:
+                items.append(self._select_item())
             while self._match(T.COMMA):
-                columns.append(self._column_of_list(headers))
-            if len(columns) > MAX_COLUMNS:
+                items.append(self._select_item())
+            if len(items) > MAX_COLUMNS:
                 raise mysql_error(ErrorCode.TOO_MANY_FIELDS)
-            query = exp.Select(expressions=columns)
+
+            query = exp.Select(expressions=[column for column, _ in items])
+            headers = [header for _, header in items]
             if any(headers):
                 query.meta[HEADERS] = headers
-            if T.DISTINCT in quantifiers:
+            if is_distinct:
                 query.set("distinct", exp.Distinct())
             if self._curr.token_type is T.INTO:
                 self._into()
+
             if self._match(T.FROM) and not self._accept_word("DUAL"):
+                # sqlglot stores the outermost joins in the SELECT, and only nested joins in a table.
                 table = self._joined(self._table())
                 joins = table.args.pop("joins", None)
                 query.set("from_", exp.From(this=table))
                 query.set("joins", joins)
-            query.meta[SOURCE_SPAN] = (self._prev.end + 1,) * 2
+
             if self._match(T.WHERE):
                 start = self._index
-                query.set("where", exp.Where(this=self._operation()))
+                query.set("where", exp.Where(this=self._expression()))
                 query.meta[SOURCE_SPAN] = self._source_span(start)
+            else:
+                insertion_offset = self._prev.end + 1
+                query.meta[SOURCE_SPAN] = (insertion_offset, insertion_offset)
+
             if self._match(T.GROUP_BY):
                 query.set("group", self._group())
             if self._match(T.HAVING):
-                query.set("having", exp.Having(this=self._operation()))
+                query.set("having", exp.Having(this=self._expression()))
             if self._match(T.WINDOW):
                 query.set("windows", self._comma_list(self._named_window))
             return query
 
-        def _column_of_list(self, headers: list[str]) -> _Node:
-            """Parse one item of a select list and append its generated column name to ``headers``.
+        def _select_modifiers(self) -> bool:
+            """Parse the modifiers after SELECT, in any order, and return whether DISTINCT is among them."""
+            kinds = set()
+            while self._curr.token_type in (T.ALL, T.DISTINCT) or self._at_word(*_MODIFIERS):
+                kinds.add(self._curr.token_type)
+                self._advance()
 
-            The appended name is empty if the item has an alias or is a column reference.
+            if T.ALL in kinds and T.DISTINCT in kinds:
+                raise mysql_error(ErrorCode.WRONG_USAGE)
+            return T.DISTINCT in kinds
+
+        def _select_item(self) -> tuple[_Node, str]:
+            """Parse one item of a select list, and return it with its generated column name.
+
+            The name is empty if the item has an alias or is a column reference.
             """
-            stars = self._stars_of_table()
-            if stars is not None:
-                headers.append("")
-                return stars
-            start, column, end = self._index, self._operation(), self._index
+            star = self._qualified_star()
+            if star is not None:
+                return star, ""
+
+            start = self._index
+            column = self._expression()
+            end = self._index
+
             if self._accept_alias():
-                headers.append("")
-                return exp.Alias(this=column, alias=self._alias())
-            headers.append("" if isinstance(column, exp.Column) else self._header(start, end))
-            return column
+                return exp.Alias(this=column, alias=self._alias()), ""
+            if isinstance(column, exp.Column):
+                return column, ""
+            return column, self._header(start, end)
 
         def _header(self, start: int, end: int) -> str:
             """Return the result column name for an unnamed expression made of tokens ``start:end``.
 
-            The name is the expression's source text. A string literal is named by its value, and adjacent
-            string literals by the value of the first one.
+            The name is the expression's source text, with the exceptions that MySQL makes for literals.
             """
             tokens = self._tokens[start:end]
+
+            # Parentheses around one or two tokens are omitted: `(1)` is named `1`. A subquery keeps them.
             while (
                 tokens[0].token_type is T.L_PAREN
                 and tokens[1].token_type is not T.SELECT
@@ -410,13 +542,21 @@ class MySQL(mysql.MySQL):
                 and len(tokens) < 5
             ):
                 tokens = tokens[1:-1]
-            texts = tokens[1:] if tokens[0].token_type in (T.PLUS, T.INTRODUCER) else tokens
-            if all(token.token_type in (T.STRING, T.NATIONAL_STRING) for token in texts):
-                return str(texts[0].text).lstrip(" ")
+
+            # A string is named by its value, and adjacent strings by the first: `_utf8mb4'a' 'b'` is `a`.
+            has_prefix = tokens[0].token_type in (T.PLUS, T.INTRODUCER)
+            unprefixed = tokens[1:] if has_prefix else tokens
+            if all(token.token_type in (T.STRING, T.NATIONAL_STRING) for token in unprefixed):
+                return str(unprefixed[0].text).lstrip(" ")
+
+            # `+1` is named `1`.
             if len(tokens) == 2 and tokens[0].token_type is T.PLUS:
-                tokens = texts
+                tokens = unprefixed
+
             text = str(self.sql[tokens[0].start : tokens[-1].end + 1])
-            return _COMMENTED.sub("", text).rstrip() if "/*!" in text else text
+            if "/*!" in text:
+                return _VERSION_COMMENT_DELIMITERS.sub("", text).rstrip()
+            return text
 
         def _accept_alias(self) -> bool:
             """Consume an optional AS and return whether an alias follows."""
@@ -427,19 +567,22 @@ class MySQL(mysql.MySQL):
                 return exp.Identifier(this=self._prev.text, quoted=True)
             return self._identifier()
 
-        def _stars_of_table(self) -> _Node | None:
+        def _qualified_star(self) -> _Node | None:
             """Parse ``table.*`` or ``database.table.*``, or return None if neither comes next."""
-            tokens = self._tokens[self._index + 1 : self._index + 5]
-            dots = [token.token_type for token in tokens]
-            if dots[:2] != [T.DOT, T.STAR] and dots[::2] + dots[3:] != [T.DOT, T.DOT, T.STAR]:
-                return None
-            names = [self._identifier()]
-            self._advance()
-            if self._curr.token_type is not T.STAR:
-                names.insert(0, self._identifier())
-                self._advance()
-            self._advance()
-            return exp.Column(this=exp.Star(), table=names[0], db=names[1] if len(names) > 1 else None)
+            after_name = self._tokens[self._index + 1 : self._index + 5]
+            match [token.token_type for token in after_name]:
+                case [T.DOT, T.STAR, *_]:
+                    database = None
+                case [T.DOT, _, T.DOT, T.STAR]:
+                    database = self._identifier()
+                    self._expect(T.DOT)
+                case _:
+                    return None
+
+            table = self._identifier()
+            self._expect(T.DOT)
+            self._expect(T.STAR)
+            return exp.Column(this=exp.Star(), table=table, db=database)
 
         def _rows(self) -> _Node:
             """Parse ``VALUES ROW(1, 2), ROW(3, 4)`` into a UNION ALL of SELECTs.
@@ -447,71 +590,99 @@ class MySQL(mysql.MySQL):
             MySQL manual: VALUES Statement.
             """
             self._advance()
-            first, *others = [row.expressions for row in self._comma_list(self._row, MAX_DEPTH)]
-            named = [exp.alias_(one, f"column_{at}", quoted=True) for at, one in enumerate(first)]
-            query: _Node = exp.Select(expressions=named)
-            for number, cells in enumerate(others, 2):
+            rows = self._comma_list(self._row, MAX_DEPTH)  # Each row adds a level to the tree.
+            first, *others = [row.expressions for row in rows]
+
+            # The first SELECT of a union names its columns.
+            columns = [exp.alias_(cell, f"column_{index}", quoted=True) for index, cell in enumerate(first)]
+            query: _Node = exp.Select(expressions=columns)
+            for row_number, cells in enumerate(others, start=2):
                 if len(cells) != len(first):
-                    raise mysql_error(ErrorCode.WRONG_VALUE_COUNT_ON_ROW, number)
+                    raise mysql_error(ErrorCode.WRONG_VALUE_COUNT_ON_ROW, row_number)
                 query = exp.Union(this=query, expression=exp.Select(expressions=cells), distinct=False)
             return query
 
         def _row(self) -> _Node:
+            """Parse one ``ROW(1, 2)`` of a VALUES statement."""
             self._expect(T.ROW)
             if self._curr.token_type is T.L_PAREN and self._next.token_type is T.R_PAREN:
                 raise mysql_error(ErrorCode.TABLE_VALUE_CONSTRUCTOR_MUST_HAVE_COLUMNS)
-            return exp.Tuple(expressions=self._parenthesized(self._operations))
+            return exp.Tuple(expressions=self._parenthesized(self._expressions))
 
         def _with(self) -> _Node:
+            """Parse ``WITH [RECURSIVE]`` and its common table expressions."""
             self._advance()
-            recursive = self._match(T.RECURSIVE)
-            return exp.With(expressions=self._comma_list(self._common_table), recursive=recursive or None)
+            is_recursive = self._match(T.RECURSIVE)
+            tables = self._comma_list(self._common_table)
+            return exp.With(expressions=tables, recursive=is_recursive or None)
 
         def _common_table(self) -> _Node:
+            """Parse ``name [(columns)] AS (query)``."""
             name = self._identifier()
-            alias = exp.TableAlias(this=name, columns=self._names())
+            alias = exp.TableAlias(this=name, columns=self._column_names())
             self._expect(T.ALIAS)
             return exp.CTE(this=self._parenthesized(self._query), alias=alias)
 
         def _group(self) -> _Node:
+            """Parse ``BY a, b [WITH ROLLUP]`` or ``BY ROLLUP (a, b)``, after GROUP."""
             self._expect_word("BY")
             if self._at_word("ROLLUP") and self._next.token_type is T.L_PAREN:
                 self._advance()
-                return exp.Group(expressions=self._parenthesized(self._operations), rollup=[exp.Rollup()])
-            group = exp.Group(expressions=self._operations())
+                keys = self._parenthesized(self._expressions)
+                return exp.Group(expressions=keys, rollup=[exp.Rollup()])
+
+            group = exp.Group(expressions=self._expressions())
             if self._match(T.WITH):
                 self._expect_word("ROLLUP")
                 group.set("rollup", [exp.Rollup()])
             return group
 
         def _order(self, this: _Node | None = None) -> _Node:
+            """Parse an ORDER BY clause. Within GROUP_CONCAT, ``this`` is the value that it orders."""
             self._advance()
             self._expect_word("BY")
-            return exp.Order(this=this, expressions=self._comma_list(self._ordered))
+            return exp.Order(this=this, expressions=self._comma_list(self._sort_key))
 
-        def _ordered(self) -> _Node:
-            this = self._operation()
-            desc = True if self._match(T.DESC) else False if self._match(T.ASC) else None
-            return exp.Ordered(this=this, desc=desc, nulls_first=not desc)
+        def _sort_key(self) -> _Node:
+            """Parse ``expression [ASC | DESC]``."""
+            key = self._expression()
+
+            descending = None
+            if self._match(T.DESC):
+                descending = True
+            elif self._match(T.ASC):
+                descending = False
+
+            # MySQL sorts NULL below every other value.
+            return exp.Ordered(this=key, desc=descending, nulls_first=not descending)
 
         def _limit(self, query: _Node) -> None:
+            """Parse ``LIMIT [offset,] count`` or ``LIMIT count OFFSET offset`` into ``query``."""
             self._advance()
-            first = self._count()
-            if self._match(T.COMMA):
-                query.set("offset", exp.Offset(expression=first))
-                first = self._count()
-            elif self._match(T.OFFSET):
-                query.set("offset", exp.Offset(expression=self._count()))
-            query.set("limit", exp.Limit(expression=first))
+            count = self._limit_value()
 
-        def _count(self) -> _Node:
+            offset = None
+            if self._match(T.COMMA):
+                offset = count
+                count = self._limit_value()
+            elif self._match(T.OFFSET):
+                offset = self._limit_value()
+
+            if offset is not None:
+                query.set("offset", exp.Offset(expression=offset))
+            query.set("limit", exp.Limit(expression=count))
+
+        def _limit_value(self) -> _Node:
             """Parse a LIMIT or OFFSET value, which must be an integer literal or a placeholder."""
-            token = self._curr
             if self._match(T.PLACEHOLDER):
                 return exp.Placeholder()
-            digits = token.text if token.token_type is T.NUMBER else ""
-            if not (digits.isdecimal() and len(digits) <= 20 and int(digits) <= _MAX_COUNT):
+
+            digits = self._curr.text
+            if self._curr.token_type is not T.NUMBER or not digits.isdecimal():
                 self._fail()
+            if len(digits) > 20 or int(digits) > _MAX_LIMIT_VALUE:
+                self._fail()
+
             self._advance()
             return exp.Literal.number(digits)
 
@@ -524,21 +695,27 @@ class MySQL(mysql.MySQL):
             if self._at_word("OUTFILE", "DUMPFILE"):
                 raise ReadOnly()
             if self._curr.token_type is not T.PARAMETER:
+                # A name without `@` would be a variable of a stored program.
                 name = self._identifier().name
                 raise mysql_error(ErrorCode.SP_UNDECLARED_VAR, name)
             if self._depth > 1:
                 raise mysql_error(ErrorCode.MISPLACED_INTO)
-            if self._variables:
+            if self._into_variables:
                 raise mysql_error(ErrorCode.MULTIPLE_INTO_CLAUSES)
-            self._variables = tuple(one.name.lower() for one in self._comma_list(self._user_variable))
+
+            variables = self._comma_list(self._user_variable)
+            self._into_variables = tuple(variable.name.lower() for variable in variables)
 
         def _lock(self) -> None:
             """Parse and discard a locking clause. Queries read a snapshot, so they need no locks."""
+            # LOCK IN SHARE MODE
             if self._match(T.LOCK):
                 self._expect(T.IN)
                 self._expect_word("SHARE")
                 self._expect_word("MODE")
                 return
+
+            # FOR {UPDATE | SHARE} [OF tables] [SKIP LOCKED | NOWAIT]
             self._advance()
             self._expect_word("UPDATE", "SHARE")
             if self._accept_word("OF"):
@@ -553,65 +730,82 @@ class MySQL(mysql.MySQL):
         def _joins(self) -> list[exp.Join]:
             """Parse the JOIN clauses that come next in the statement.
 
-            An ON or USING clause is attached to the most recent join that has no condition yet.
+            An ON or USING clause is attached to the most recent join that has no condition yet. The joins in
+            between become nested: ``a JOIN b JOIN c ON x ON y`` means ``a JOIN (b JOIN c ON x) ON y``.
             """
             joins: list[exp.Join] = []
-            waiting: list[int] = []
+            open_indexes: list[int] = []  # A stack of the joins that can still receive a condition.
             while True:
                 kind = self._curr.token_type
-                if waiting and kind in (T.ON, T.USING):
-                    at = waiting.pop()
-                    self._condition(joins[at])
-                    _add_joins(joins[at].this, joins[at + 1 :])
-                    del joins[at + 1 :]
+                if open_indexes and kind in (T.ON, T.USING):
+                    index = open_indexes.pop()
+                    self._join_condition(joins[index])
+                    _add_joins(joins[index].this, joins[index + 1 :])
+                    del joins[index + 1 :]
                     continue
-                if any(joins[at].side for at in waiting) and kind not in _JOINS:
+
+                # LEFT and RIGHT joins require a condition, and only another join may come before it.
+                needs_condition = any(joins[index].side for index in open_indexes)
+                if needs_condition and kind not in _JOINS:
                     self._fail()
+
                 if kind is T.COMMA:
+                    # A comma has lower precedence than JOIN, so the joins before it are complete.
                     self._advance()
-                    waiting.clear()
+                    open_indexes.clear()
                     joins.append(exp.Join(this=self._table()))
                 elif kind in _JOINS:
-                    joins.append(self._join())
-                    if not joins[-1].args.get("method"):
-                        waiting.append(len(joins) - 1)
+                    join = self._join()
+                    if join.args.get("method") != "NATURAL":
+                        open_indexes.append(len(joins))
+                    joins.append(join)
                 else:
-                    break
+                    return joins
+
                 if len(joins) >= MAX_TABLES:
                     raise mysql_error(ErrorCode.TOO_MANY_TABLES, MAX_TABLES)
-            return joins
 
         def _join(self) -> exp.Join:
-            side = method = None
+            """Parse the keywords of a join and its table, as in ``LEFT OUTER JOIN t``, but no condition."""
+            side = None
+            method = None
             if not self._match(T.STRAIGHT_JOIN):
-                method = "NATURAL" if self._match(T.NATURAL) else None
+                if self._match(T.NATURAL):
+                    method = "NATURAL"
+
                 if self._match_set((T.LEFT, T.RIGHT)):
                     side = self._prev.text.upper()
                     self._match(T.OUTER)
-                elif not self._match(T.INNER) and method is None:
-                    self._match(T.CROSS)
+                elif method == "NATURAL":
+                    self._match(T.INNER)
+                else:
+                    self._match_set((T.INNER, T.CROSS))
                 self._expect(T.JOIN)
+
             return exp.Join(this=self._table(), side=side, method=method)
 
-        def _condition(self, join: _Node) -> None:
+        def _join_condition(self, join: _Node) -> None:
+            """Parse ``ON condition`` or ``USING (columns)`` into ``join``."""
             if self._match(T.ON):
                 start = self._index
-                join.set("on", self._operation())
+                join.set("on", self._expression())
                 join.meta[SOURCE_SPAN] = self._source_span(start)
             else:
-                self._advance()
+                self._expect(T.USING)
                 join.set("using", self._list_in_parentheses(self._identifier))
 
         def _table(self) -> _Node:
             """Parse one table reference of a FROM clause, including its alias."""
             if self._curr.token_type is T.L_PAREN:
-                return self._with_alias(self._inside_parentheses())
+                return self._with_alias(self._parenthesized_table())
+
             if self._match(T.LATERAL):
                 query = self._parenthesized(self._query)
                 alias = self._table_alias()
                 if alias is None:
                     self._defer_error(mysql_error(ErrorCode.DERIVED_MUST_HAVE_ALIAS))
                 return exp.Lateral(this=exp.Subquery(this=query), alias=alias)
+
             if self._at_word("JSON_TABLE") and self._next.token_type is T.L_PAREN:
                 self._advance()
                 table = exp.Table(this=self._parenthesized(self._json_table))
@@ -619,6 +813,8 @@ class MySQL(mysql.MySQL):
                 if not table.alias:
                     self._defer_error(mysql_error(ErrorCode.TF_MUST_HAVE_ALIAS))
                 return table
+
+            # name [PARTITION (names)] [alias] [index hints]
             start = self._index
             table = self._table_name()
             if self._match(T.PARTITION):
@@ -631,180 +827,236 @@ class MySQL(mysql.MySQL):
             return table
 
         def _table_name(self) -> exp.Table:
-            name, database = self._identifier(), None
+            """Parse ``table`` or ``database.table``."""
+            first = self._identifier()
             if self._match(T.DOT):
-                name, database = self._identifier(), name
-            return exp.Table(this=name, db=database)
+                return exp.Table(this=self._identifier(), db=first)
+            return exp.Table(this=first, db=None)
 
         def _table_alias(self) -> _Node | None:
+            """Parse ``[AS] name [(columns)]``, or return None if no alias comes next."""
             if not self._match(T.ALIAS) and self._curr.token_type not in _NAMES:
                 return None
-            return exp.TableAlias(this=self._identifier(), columns=self._names())
+            return exp.TableAlias(this=self._identifier(), columns=self._column_names())
 
         def _with_alias(self, table: _Node) -> _Node:
             """Parse the required alias after a derived table. Return any other table unchanged."""
-            if _is_nameless(table):
+            if _is_unnamed_subquery(table):
                 table.set("alias", self._table_alias())
-                if _is_nameless(table):
+                if _is_unnamed_subquery(table):
                     self._defer_error(mysql_error(ErrorCode.DERIVED_MUST_HAVE_ALIAS))
             return table
 
-        def _inside_parentheses(self) -> _Node:
+        def _parenthesized_table(self) -> _Node:
             """Parse parenthesized joined tables or a parenthesized query, allowing nested parentheses."""
             self._enter_nesting()
             self._advance()
+
             if self._at_query():
-                this: _Node = exp.Subquery(this=self._query())
+                table: _Node = exp.Subquery(this=self._query())
             elif self._curr.token_type is not T.L_PAREN:
-                this = self._joined(self._table())
+                table = self._joined(self._table())
             else:
-                this = self._inside_parentheses()
-                if _is_nameless(this) and self._curr.token_type in _AFTER_QUERY:
-                    this = exp.Subquery(this=self._query(this))
+                # Only the token after the inner parentheses shows what the outer ones contain.
+                table = self._parenthesized_table()
+                if _is_unnamed_subquery(table) and self._curr.token_type in _AFTER_QUERY:
+                    # ((SELECT 1) UNION SELECT 2)
+                    table = exp.Subquery(this=self._query(table))
                 elif not self._match(T.R_PAREN, advance=False):
-                    this = self._joined(self._with_alias(this))
+                    # ((SELECT 1) AS a JOIN b)
+                    table = self._joined(self._with_alias(table))
+
             self._expect(T.R_PAREN)
             self._depth -= 1
-            return this
+            return table
 
         def _joined(self, table: _Node) -> _Node:
+            """Parse the joins that follow ``table``, and return it with those joins attached."""
             _add_joins(table, self._joins())
             return table
 
         def _index_hint(self) -> None:
-            is_use = self._prev.token_type is T.USE
+            """Parse and discard ``{INDEX | KEY} [FOR purpose] (names)``, after USE, FORCE or IGNORE."""
+            allows_empty_list = self._prev.token_type is T.USE
             if not self._match(T.INDEX):
                 self._expect(T.KEY)
+
             if self._match(T.FOR) and not self._match(T.JOIN):
                 self._expect_word("ORDER", "GROUP")
                 self._expect_word("BY")
-            if is_use and self._next.token_type is T.R_PAREN:
+
+            if allows_empty_list and self._next.token_type is T.R_PAREN:
                 self._advance(2)
             else:
                 self._list_in_parentheses(self._index_name)
 
         def _index_name(self) -> _Node:
-            return exp.to_identifier("PRIMARY") if self._accept_word("PRIMARY") else self._identifier()
+            if self._accept_word("PRIMARY"):
+                return exp.to_identifier("PRIMARY")
+            return self._identifier()
 
         # --- expressions
 
-        def _operation(self, least: int = _OR, this: _Node | None = None) -> _Node:
-            """Parse an expression, stopping at the first operator whose precedence is lower than ``least``.
+        def _expression(self, min_precedence: int = _OR, left: _Node | None = None) -> _Node:
+            """Parse an expression, up to the first operator with a precedence below ``min_precedence``.
 
-            ``this`` is the first operand, if the caller has already parsed it.
+            ``left`` is the first operand, if the caller has already parsed it.
             """
-            most = _CONCAT
-            if this is not None:
-                pass
-            elif self._curr.token_type is T.NOT and least <= _NOT:
-                self._advance()
-                self._enter_nesting()
-                this, most = exp.Not(this=self._operation(_NOT)), _AND
-                self._depth -= 1
-            else:
-                this = self._operand()
+            # MySQL's grammar also has an upper bound: the result of NOT, IS or a predicate cannot be the left
+            # operand of an operator that binds more tightly. `a IS NULL + 1` is a syntax error.
+            max_precedence = _CONCAT
+
+            if left is None:
+                if self._curr.token_type is T.NOT and min_precedence <= _NOT:
+                    self._advance()
+                    self._enter_nesting()
+                    left = exp.Not(this=self._expression(_NOT))
+                    self._depth -= 1
+                    max_precedence = _AND
+                else:
+                    left = self._operand()
+
+            # Precedence climbing: each iteration applies one operator to everything on its left.
             while True:
                 kind = self._curr.token_type
-                found = _BINARY.get(kind)
-                if found is not None:
-                    rank, node = found
-                    if not least <= rank <= most:
-                        return this
-                    self._advance()
-                    compares = rank == _COMPARISON and self._curr.token_type in (T.ALL, T.ANY, T.SOME)
-                    other = self._quantified_subquery() if compares else self._operation(rank + 1)
-                    is_text = kind is CONCAT
-                    this = (
-                        _build_call("CONCAT", [this, other]) if is_text else node(this=this, expression=other)
-                    )
-                else:
-                    rank = _POSTFIX.get(kind, 0)
-                    if not least <= rank <= most:
-                        return this
-                    this, most = self._is(this) if kind is T.IS else (self._predicate(this), _COMPARISON)
+                binary = _BINARY_OPERATORS.get(kind)
+                if binary is None:
+                    precedence = _POSTFIX_OPERATORS.get(kind)
+                    if precedence is None or not min_precedence <= precedence <= max_precedence:
+                        return left
 
-        def _is(self, this: _Node) -> tuple[_Node, int]:
+                    if kind is T.IS:
+                        left, max_precedence = self._is(left)
+                    else:
+                        left = self._predicate(left)
+                        max_precedence = _COMPARISON
+                    continue
+
+                precedence, node_class = binary
+                if not min_precedence <= precedence <= max_precedence:
+                    return left
+
+                self._advance()
+                if precedence == _COMPARISON and self._curr.token_type in (T.ALL, T.ANY, T.SOME):
+                    right = self._quantified_subquery()
+                else:
+                    # Operators are left-associative, so the right operand takes only tighter ones.
+                    right = self._expression(precedence + 1)
+
+                if kind is CONCAT:
+                    left = _build_call("CONCAT", [left, right])
+                else:
+                    left = node_class(this=left, expression=right)
+
+        def _is(self, operand: _Node) -> tuple[_Node, int]:
             """Parse ``IS [NOT]`` followed by NULL, TRUE, FALSE or UNKNOWN.
 
             Returns:
                 The node, and the highest precedence allowed for the next operator.
             """
             self._advance()
-            negated, most = self._match(T.NOT), _AND
-            if self._match(T.NULL):
-                found, most = exp.Is(this=this, expression=exp.Null()), _COMPARISON
-            elif self._match(T.UNKNOWN):
-                found = exp.Is(this=this, expression=exp.Null())
-            elif self._match(T.TRUE) or self._match(T.FALSE):
-                found = exp.Is(this=this, expression=exp.Boolean(this=self._prev.token_type is T.TRUE))
+            negated = self._match(T.NOT)
+
+            # `a IS NULL = b` is valid, but only a logical operator may follow the other tests.
+            max_precedence = _COMPARISON if self._curr.token_type is T.NULL else _AND
+
+            if self._match_set((T.NULL, T.UNKNOWN)):
+                value: _Node = exp.Null()
+            elif self._match_set((T.TRUE, T.FALSE)):
+                value = exp.Boolean(this=self._prev.token_type is T.TRUE)
             else:
                 self._fail()
-            return exp.Not(this=found) if negated else found, most
 
-        def _predicate(self, this: _Node) -> _Node:
-            """Parse an IN, BETWEEN, LIKE, REGEXP, MEMBER OF or SOUNDS LIKE predicate on ``this``."""
+            test: _Node = exp.Is(this=operand, expression=value)
+            if negated:
+                test = exp.Not(this=test)
+            return test, max_precedence
+
+        def _predicate(self, left: _Node) -> _Node:
+            """Parse an IN, BETWEEN, LIKE, REGEXP, MEMBER OF or SOUNDS LIKE predicate on ``left``."""
             negated = self._match(T.NOT)
             kind = self._curr.token_type
-            if _POSTFIX.get(kind) != _PREDICATE or (negated and kind in (T.NOT, T.MEMBER_OF, T.SOUNDS_LIKE)):
+            if negated and kind not in (T.IN, T.BETWEEN, T.LIKE, T.RLIKE):
                 self._fail()
             self._advance()
+
+            predicate: _Node
             match kind:
                 case T.LIKE:
-                    pattern, escape = self._operand(), self._operand() if self._match(T.ESCAPE) else None
-                    return exp.Like(this=this, expression=pattern, negate=negated or None, escape=escape)
+                    pattern = self._operand()
+                    escape = self._operand() if self._match(T.ESCAPE) else None
+                    # Unlike the other nodes, this one holds its own negation.
+                    return exp.Like(this=left, expression=pattern, negate=negated or None, escape=escape)
                 case T.MEMBER_OF:
                     self._accept_word("OF")
-                    found: _Node = exp.JSONArrayContains(
-                        this=this, expression=self._parenthesized(self._operand)
-                    )
+                    array = self._parenthesized(self._operand)
+                    predicate = exp.JSONArrayContains(this=left, expression=array)
                 case T.SOUNDS_LIKE:
+                    # `a SOUNDS LIKE b` means `SOUNDEX(a) = SOUNDEX(b)`.
                     self._expect(T.LIKE)
-                    other = _build_call("SOUNDEX", [self._operation(_BIT_OR)])
-                    found = exp.EQ(this=_build_call("SOUNDEX", [this]), expression=other)
+                    right = self._expression(_BIT_OR)
+                    predicate = exp.EQ(
+                        this=_build_call("SOUNDEX", [left]), expression=_build_call("SOUNDEX", [right])
+                    )
                 case T.RLIKE:
-                    found = _build_call("REGEXP_LIKE", [this, self._operation(_BIT_OR)])
+                    pattern = self._expression(_BIT_OR)
+                    predicate = _build_call("REGEXP_LIKE", [left, pattern])
                 case T.BETWEEN:
-                    low = self._operation(_BIT_OR)
+                    low = self._expression(_BIT_OR)
                     self._expect(T.AND)
-                    found = exp.Between(this=this, low=low, high=self._operation(_PREDICATE))
+                    high = self._expression(_PREDICATE)
+                    predicate = exp.Between(this=left, low=low, high=high)
                 case _:
-                    found = self._in(this)
-            return exp.Not(this=found) if negated else found
+                    predicate = self._in(left)
 
-        def _in(self, this: _Node) -> _Node:
-            listed = self._parentheses(len(self._tokens))
-            if isinstance(listed, exp.Subquery):
-                return exp.In(this=this, query=listed)
-            return exp.In(this=this, expressions=listed.expressions or [listed.this])
+            return exp.Not(this=predicate) if negated else predicate
+
+        def _in(self, left: _Node) -> _Node:
+            """Parse the parenthesized list or subquery after IN."""
+            # No list has as many items as the statement has tokens, so this list is not limited.
+            right = self._parentheses(max_items=len(self._tokens))
+            if isinstance(right, exp.Subquery):
+                return exp.In(this=left, query=right)
+            if isinstance(right, exp.Tuple):
+                return exp.In(this=left, expressions=right.expressions)
+            return exp.In(this=left, expressions=[right.this])
 
         def _operand(self) -> _Node:
+            """Parse an operand, including its prefix operators and COLLATE clauses."""
             rule = self._OPERANDS.get(self._curr.token_type)
             if rule is None:
                 self._fail()
-            this = rule(self)
+            operand = rule(self)
+
             while self._match(T.COLLATE):
-                name = self._prev.text if self._match(T.STRING) else self._identifier().name
-                this = exp.Collate(this=this, expression=exp.var(name))
-            return this
+                if self._match(T.STRING):
+                    collation = self._prev.text
+                else:
+                    collation = self._identifier().name
+                operand = exp.Collate(this=operand, expression=exp.var(collation))
+            return operand
 
         def _prefixed(self) -> _Node:
+            """Parse ``-a``, ``+a``, ``~a``, ``!a`` or ``BINARY a``."""
             self._enter_nesting()
             kind = self._curr.token_type
             self._advance()
-            this = self._operand()
+            operand = self._operand()
             self._depth -= 1
+
             match kind:
                 case T.DASH:
-                    return exp.Neg(this=this)
+                    return exp.Neg(this=operand)
                 case T.TILDE:
-                    return exp.BitwiseNot(this=this)
+                    return exp.BitwiseNot(this=operand)
                 case T.EXCLAMATION:
-                    return exp.Paren(this=exp.Not(this=this))
+                    # `!` binds more tightly than NOT, so `!a = b` means `(NOT a) = b`.
+                    return exp.Paren(this=exp.Not(this=operand))
                 case T.BINARY:
-                    return exp.Cast(this=this, to=_data_type(exp.DType.BINARY))
+                    return exp.Cast(this=operand, to=_data_type(exp.DType.BINARY))
                 case _:
-                    this.meta[HAS_PLUS_SIGN] = True
-                    return this
+                    operand.meta[HAS_PLUS_SIGN] = True
+                    return operand
 
         def _string(self) -> _Node:
             """Parse a string literal, concatenating any adjacent string literals."""
@@ -815,11 +1067,16 @@ class MySQL(mysql.MySQL):
             return exp.Literal.string(text)
 
         def _constant(self) -> _Node:
+            """Parse a number, a hexadecimal or bit literal, NULL, TRUE, FALSE or a placeholder."""
+            kind = self._curr.token_type
+            text = self._curr.text
             self._advance()
-            kind, text = self._prev.token_type, self._prev.text
+
             match kind:
                 case T.NUMBER:
-                    return exp.Literal.number(f"0{text}" if text[0] == "." else text)
+                    if text.startswith("."):
+                        text = f"0{text}"
+                    return exp.Literal.number(text)
                 case T.HEX_STRING:
                     return exp.HexString(this=text)
                 case T.BIT_STRING:
@@ -843,82 +1100,98 @@ class MySQL(mysql.MySQL):
                 Unsupported: If the character set is not UTF-8, ASCII, latin1 or binary, or if a latin1
                     literal is not ASCII. All text in z4 is UTF-8.
             """
+            introducer = self._curr.text.lower()
             self._advance()
-            name = self._prev.text.lower()
-            if self._curr.token_type not in (T.STRING, T.HEX_STRING, T.BIT_STRING):
-                self._fail()
-            constant = self._string() if self._curr.token_type is T.STRING else self._constant()
-            is_text = isinstance(constant, exp.Literal)
-            if name == "_binary":
-                return exp.Cast(this=constant, to=_data_type(exp.DType.BINARY)) if is_text else constant
-            data = constant.name.encode() if is_text else constant_bytes(constant)
-            try:
-                return exp.Literal.string(data.decode(_CODECS[name]))
-            except KeyError:
-                self._defer_error(unsupported(f"the character set introducer {name}", by="MySQL"))
-            except UnicodeDecodeError as error:
-                hex_bytes = data[error.start : error.start + 6].hex().upper()
-                if len(data) > error.start + 6:
-                    hex_bytes += "..."
-                set_ = "utf8mb3" if name == "_utf8" else name[1:]
-                other = unsupported("_latin1 with non-ASCII characters", by="MySQL")
-                wrong = SqlError(
-                    f"Invalid {set_} character string: '{hex_bytes}'", code=ErrorCode.INVALID_CHARACTER_STRING
-                )
-                self._defer_error(other if name == "_latin1" else wrong)
-            return exp.Null()
 
-        def _parentheses(self, most: int = MAX_LIST_ITEMS) -> _Node:
+            is_text = self._curr.token_type is T.STRING
+            if is_text:
+                literal = self._string()
+            elif self._curr.token_type in (T.HEX_STRING, T.BIT_STRING):
+                literal = self._constant()
+            else:
+                self._fail()
+
+            if introducer == "_binary":
+                # Hexadecimal and bit literals are binary strings already.
+                return exp.Cast(this=literal, to=_data_type(exp.DType.BINARY)) if is_text else literal
+
+            # After a deferred error, NULL stands in for the literal so that parsing can continue.
+            if introducer not in _CODECS:
+                self._defer_error(unsupported(f"the character set introducer {introducer}", by="MySQL"))
+                return exp.Null()
+
+            data = literal.name.encode() if is_text else constant_bytes(literal)
+            try:
+                return exp.Literal.string(data.decode(_CODECS[introducer]))
+            except UnicodeDecodeError as error:
+                self._defer_error(_decoding_error(introducer, data[error.start :]))
+                return exp.Null()
+
+        def _parentheses(self, max_items: int = MAX_LIST_ITEMS) -> _Node:
             """Parse a parenthesized expression, row constructor or subquery."""
             self._enter_nesting()
             self._expect(T.L_PAREN)
+
             if self._at_query():
-                this: _Node = exp.Subquery(this=self._query())
+                node: _Node = exp.Subquery(this=self._query())
             else:
-                this = self._operation()
+                first = self._expression()
                 if self._match(T.COMMA):
-                    this = exp.Tuple(expressions=[this, *self._comma_list(self._operation, most)])
-                elif isinstance(this, exp.Subquery):
-                    continues = self._curr.token_type in _AFTER_QUERY
-                    this = exp.Subquery(this=self._query(this) if continues else this)
+                    others = self._comma_list(self._expression, max_items)
+                    node = exp.Tuple(expressions=[first, *others])
+                elif not isinstance(first, exp.Subquery):
+                    node = exp.Paren(this=first)
+                elif self._curr.token_type in _AFTER_QUERY:
+                    # ((SELECT 1) UNION SELECT 2)
+                    node = exp.Subquery(this=self._query(first))
                 else:
-                    this = exp.Paren(this=this)
+                    # ((SELECT 1))
+                    node = exp.Subquery(this=first)
+
             self._expect(T.R_PAREN)
             self._depth -= 1
-            return this
+            return node
 
         def _user_variable(self) -> _Node:
             """Parse a user variable, ``@name``. The name may contain dots or use any kind of quotes."""
             self._expect(T.PARAMETER)
             if self._match(T.STRING):
                 return exp.Parameter(this=exp.Literal.string(self._prev.text))
+
             name = self._identifier()
             if name.quoted:
                 return exp.Parameter(this=name)
+
             parts = [name.name]
             while self._match(T.DOT):
                 parts.append(self._identifier().name)
             return exp.Parameter(this=exp.var(".".join(parts)))
 
-        def _assignable(self) -> _Node:
-            this = self._user_variable()
-            is_set = self._match(T.COLON_EQ)
-            return exp.PropertyEQ(this=this, expression=self._operation()) if is_set else this
+        def _variable_or_assignment(self) -> _Node:
+            """Parse ``@name`` or ``@name := value``."""
+            variable = self._user_variable()
+            if self._match(T.COLON_EQ):
+                return exp.PropertyEQ(this=variable, expression=self._expression())
+            return variable
 
         def _system_variable(self) -> _Node:
+            """Parse ``@@name`` or ``@@scope.name``."""
             self._advance()
-            name, scope = self._identifier(), None
+            first = self._identifier()
             if self._match(T.DOT):
-                scope, name = name.name, self._identifier()
-            return exp.SessionParameter(this=name, kind=scope)
+                return exp.SessionParameter(this=self._identifier(), kind=first.name)
+            return exp.SessionParameter(this=first, kind=None)
 
         def _name(self) -> _Node:
             """Parse an operand that starts with a name: a column, a function call or ``DATE'..'``."""
-            token, next_type = self._curr, self._next.token_type
+            token = self._curr
+            next_type = self._next.token_type
             if next_type is T.L_PAREN:
                 return self._call()
             if next_type is T.STRING and token.token_type is T.VAR and token.text.upper() in _TEMPORAL:
                 return self._temporal_literal()
+
+            # [[database.]table.]column, or database.function(arguments)
             parts = [self._identifier()]
             while self._match(T.DOT):
                 if len(parts) == 3:
@@ -926,18 +1199,21 @@ class MySQL(mysql.MySQL):
                 if self._next.token_type is T.L_PAREN and self._curr.token_type is not T.L_PAREN:
                     return self._qualified_call(parts[0].name)
                 parts.append(self._identifier())
-            column = exp.Column(this=parts[-1])
-            if len(parts) > 1:
-                column.set("table", parts[-2])
-            if len(parts) > 2:
-                column.set("db", parts[0])
+
+            column = exp.Column(this=parts.pop())
+            if parts:
+                column.set("table", parts.pop())
+            if parts:
+                column.set("db", parts.pop())
+
+            # `column->'$.a'` extracts a JSON value, and `column->>'$.a'` also unquotes it.
             if not self._match_set((T.ARROW, T.DARROW)):
                 return column
-            is_text = self._prev.token_type is T.DARROW
-            member = _build_call("JSON_EXTRACT", [column, self._text()])
-            return _build_call("JSON_UNQUOTE", [member]) if is_text else member
+            unquotes = self._prev.token_type is T.DARROW
+            value = _build_call("JSON_EXTRACT", [column, self._single_string()])
+            return _build_call("JSON_UNQUOTE", [value]) if unquotes else value
 
-        def _text(self) -> _Node:
+        def _single_string(self) -> _Node:
             """Parse a single string literal at a position where the grammar allows no other expression."""
             self._expect(T.STRING)
             return exp.Literal.string(self._prev.text)
@@ -948,38 +1224,56 @@ class MySQL(mysql.MySQL):
 
         def _temporal_literal(self) -> _Node:
             """Parse a DATE, TIME or TIMESTAMP literal. An invalid value defers `InvalidTemporal` (1525)."""
-            word, text = self._curr.text.upper(), self._next.text
+            keyword = self._curr.text.upper()
+            text = self._next.text
             self._advance(2)
-            moment = None if word == "TIME" else try_temporal(text)
-            right = read_time(text)[1] if word == "TIME" else moment and moment.is_date == (word == "DATE")
-            if not right:
-                self._defer_error(
-                    InvalidTemporal(f"Incorrect {_TEMPORAL_DISPLAY_NAMES[word]} value: '{text}'")
-                )
-            to = _data_type(_TEMPORAL[word])
-            fraction = re.search(r"\.(\d{1,6})", text) if word == "TIME" else None
-            if fraction is not None:
-                to.set("expressions", [exp.DataTypeParam(this=exp.Literal.number(len(fraction[1])))])
-            return exp.Cast(this=exp.Literal.string(text), to=to)
+
+            data_type = _data_type(_TEMPORAL[keyword])
+            if keyword == "TIME":
+                _, is_valid = read_time(text)
+                # The digits of the fraction give the precision: TIME '10:00:00.25' is a TIME(2).
+                if fraction := re.search(r"\.(\d{1,6})", text):
+                    precision = exp.Literal.number(len(fraction[1]))
+                    data_type.set("expressions", [exp.DataTypeParam(this=precision)])
+            else:
+                # A DATE must not have a time of day, and a TIMESTAMP must have one.
+                value = try_temporal(text)
+                is_valid = value is not None and value.is_date == (keyword == "DATE")
+
+            if not is_valid:
+                type_name = _TEMPORAL_DISPLAY_NAMES[keyword]
+                self._defer_error(InvalidTemporal(f"Incorrect {type_name} value: '{text}'"))
+            return exp.Cast(this=exp.Literal.string(text), to=data_type)
 
         def _interval(self) -> _Node:
-            """Parse an interval such as ``INTERVAL 1 DAY``, or a call of the ``INTERVAL(a, b)`` function."""
-            self._advance()
-            amount = None
-            if self._curr.token_type is T.L_PAREN:
-                amount = self._operand()
-                if isinstance(amount, exp.Tuple):
-                    return exp.Interval(this=amount)
-            return exp.Interval(this=self._operation(this=amount), unit=self._unit())
+            """Parse an interval such as ``INTERVAL 1 DAY``, or a call of the ``INTERVAL(a, b)`` function.
 
-        def _interval_of_sum(self) -> _Node:
-            is_added = self._prev.token_type in (T.PLUS, T.DASH)
+            The node of the function has no ``unit``.
+            """
+            self._advance()
+
+            # A parenthesis starts either the arguments, or an amount as in `INTERVAL (1 + 2) * 3 DAY`.
+            first_operand = None
+            if self._curr.token_type is T.L_PAREN:
+                first_operand = self._operand()
+                if isinstance(first_operand, exp.Tuple):
+                    return exp.Interval(this=first_operand)
+
+            amount = self._expression(left=first_operand)
+            return exp.Interval(this=amount, unit=self._unit())
+
+        def _interval_operand(self) -> _Node:
+            """Parse INTERVAL as an operand. With a unit, it must follow ``+`` or ``-``, or precede ``+``."""
+            follows_sign = self._prev.token_type in (T.PLUS, T.DASH)
             interval = self._interval()
-            if not is_added and "unit" in interval.args and self._curr.token_type is not T.PLUS:
+            precedes_plus = self._curr.token_type is T.PLUS
+
+            if "unit" in interval.args and not follows_sign and not precedes_plus:
                 self._fail()
             return interval
 
         def _unit(self, known: Container[str] = _UNITS) -> _Node:
+            """Parse one of the ``known`` words, such as ``DAY`` or its ODBC spelling ``SQL_TSI_DAY``."""
             unit = self._curr.text.upper().removeprefix("SQL_TSI_")
             if unit not in known or self._curr.token_type in (T.STRING, T.IDENTIFIER):
                 self._fail()
@@ -987,137 +1281,203 @@ class MySQL(mysql.MySQL):
             return exp.var(unit)
 
         def _case(self) -> _Node:
+            """Parse ``CASE [value] WHEN a THEN b ... [ELSE c] END``."""
             self._enter_nesting()
             self._advance()
-            this = None if self._curr.token_type is T.WHEN else self._operation()
-            branches: list[_Node] = []
-            while self._match(T.WHEN) or not branches:
-                if not branches and self._prev.token_type is not T.WHEN:
+
+            value = None
+            if self._curr.token_type is not T.WHEN:
+                value = self._expression()
+                if not self._match(T.WHEN, advance=False):
                     self._fail()
-                condition = self._operation()
+
+            branches: list[_Node] = []
+            while self._match(T.WHEN):
+                condition = self._expression()
                 self._expect(T.THEN)
-                branches.append(exp.If(this=condition, true=self._operation()))
+                branches.append(exp.If(this=condition, true=self._expression()))
             if len(branches) > MAX_LIST_ITEMS:
                 raise _too_long(MAX_LIST_ITEMS)
-            otherwise = self._operation() if self._match(T.ELSE) else None
+
+            default = self._expression() if self._match(T.ELSE) else None
             self._expect(T.END)
             self._depth -= 1
-            return exp.Case(this=this, ifs=branches, default=otherwise)
+            return exp.Case(this=value, ifs=branches, default=default)
 
         def _quantified_subquery(self) -> _Node:
             """Parse EXISTS, ANY, SOME or ALL and the subquery that follows it."""
-            node: Any = self.SUBQUERY_PREDICATES[self._curr.token_type]
+            kind = self._curr.token_type
             self._advance()
             query = self._parenthesized(self._query)
-            return node(this=query if node is exp.Exists else exp.Subquery(this=query))  # type: ignore[no-any-return]
+
+            match kind:
+                case T.EXISTS:
+                    return exp.Exists(this=query)
+                case T.ALL:
+                    return exp.All(this=exp.Subquery(this=query))
+                case _:
+                    return exp.Any(this=exp.Subquery(this=query))
 
         # --- functions
 
         def _call(self) -> _Node:
-            token, name = self._curr, self._curr.text.upper()
-            if token.token_type is T.IDENTIFIER:
-                raise mysql_error(ErrorCode.FUNC_INEXISTENT_NAME_COLLISION, token.text)
+            """Parse ``name(arguments)`` and any OVER clause. The caller has checked the parenthesis."""
+            name_token = self._curr
+            if name_token.token_type is T.IDENTIFIER:
+                raise mysql_error(ErrorCode.FUNC_INEXISTENT_NAME_COLLISION, name_token.text)
+            name = name_token.text.upper()
+            signature = SIGNATURES.get(name)
+
             self._enter_nesting()
             self._advance(2)
-            function, rule = SIGNATURES.get(name), self._CALLS.get(name)
-            this = rule(self) if rule else _build_call(token.text, self._arguments(token, function))
+            if rule := self._CALLS.get(name):
+                call = rule(self)
+            else:
+                call = _build_call(name_token.text, self._arguments(name_token.text, signature))
             self._expect(T.R_PAREN)
             self._depth -= 1
-            kind = "" if function is None else function.kind
-            has_window = kind == "window" or (kind == "aggregate" and self._curr.token_type is T.OVER)
-            return self._over_clause(this, name) if has_window else this
+
+            # OVER is required after a window function, and optional after an aggregate.
+            kind = None if signature is None else signature.kind
+            if kind == "window" or (kind == "aggregate" and self._curr.token_type is T.OVER):
+                return self._over_clause(call, name)
+            return call
 
         def _qualified_call(self, database: str) -> _Node:
+            """Parse the call after ``database.``. Only the database ``sys`` has functions."""
             if database.lower() != "sys":
                 self._defer_error(UnknownFunction(f"FUNCTION {database}.{self._curr.text} does not exist"))
             return self._call()
 
-        def _arguments(self, token: Token, function: Signature | None) -> list[_Node]:
-            """Parse the arguments of a call and check their number against the signature ``function``.
+        def _arguments(self, name: str, signature: Signature | None) -> list[_Node]:
+            """Parse the arguments of the function ``name`` and check their number against ``signature``.
 
-            The number is not checked if ``function`` is None, which means that the function is unknown.
+            The number is not checked if ``signature`` is None, which means that the function is unknown.
 
             Raises:
                 SqlError: If there are too few or too many arguments. The code is 1064 for functions whose
                     argument count is part of MySQL's grammar, and 1582 for the others.
             """
-            found: list[_Node] = []
-            most = MAX_LIST_ITEMS if function is None or function.is_counted else function.most
-            if token.text.upper() in _DISTINCT and not self._match(T.ALL) and self._match(T.DISTINCT):
-                return [exp.Distinct(expressions=[self._operation()])]
-            is_precise = token.text.upper() in _PRECISE
-            if is_precise and self._curr.token_type not in (T.R_PAREN, T.NUMBER, T.PLACEHOLDER):
-                self._fail()
-            while self._curr.token_type is not T.R_PAREN or found:
-                if len(found) == most and most == MAX_LIST_ITEMS:
-                    raise _too_long(MAX_LIST_ITEMS)
-                if len(found) == most:
-                    self._fail(self._prev if found else None)
-                found.append(self._operation())
-                if (function is None or function.is_counted) and self._accept_alias():
+            if name.upper() in _DISTINCT_FUNCTIONS:
+                has_all = self._match(T.ALL)
+                if not has_all and self._match(T.DISTINCT):
+                    return [exp.Distinct(expressions=[self._expression()])]
+            if name.upper() in _PRECISION_FUNCTIONS:
+                if self._curr.token_type not in (T.R_PAREN, T.NUMBER, T.PLACEHOLDER):
+                    self._fail()
+
+            # MySQL reads a generic call to its end, and counts the arguments later. A function that has its
+            # own rule in MySQL's grammar fails at the first token that does not fit.
+            if signature is None or signature.is_counted:
+                is_generic = True
+                max_arguments = MAX_LIST_ITEMS
+            else:
+                is_generic = False
+                max_arguments = signature.most
+
+            arguments: list[_Node] = []
+            has_more = self._curr.token_type is not T.R_PAREN
+            while has_more:
+                if len(arguments) == max_arguments:
+                    self._reject_extra_argument(max_arguments)
+                arguments.append(self._expression())
+
+                if is_generic and self._accept_alias():
                     # MySQL's grammar allows an alias here because user-defined functions accept one.
                     self._alias()
-                    self._defer_error(mysql_error(ErrorCode.WRONG_PARAMETERS_TO_NATIVE_FCT, token.text))
-                if not self._match(T.COMMA):
-                    break
-            if function is not None and not function.least <= len(found) <= function.most:
-                if not function.is_counted:
+                    self._defer_error(mysql_error(ErrorCode.WRONG_PARAMETERS_TO_NATIVE_FCT, name))
+                has_more = self._match(T.COMMA)
+
+            if signature is not None and not signature.least <= len(arguments) <= signature.most:
+                if not is_generic:
                     self._fail()
-                self._defer_error(mysql_error(ErrorCode.WRONG_PARAMCOUNT_TO_NATIVE_FCT, token.text))
-            return found
+                self._defer_error(mysql_error(ErrorCode.WRONG_PARAMCOUNT_TO_NATIVE_FCT, name))
+            return arguments
+
+        def _reject_extra_argument(self, max_arguments: int) -> NoReturn:
+            """Raise the error for an argument at the current token, which exceeds ``max_arguments``."""
+            if max_arguments == MAX_LIST_ITEMS:
+                raise _too_long(MAX_LIST_ITEMS)
+            if max_arguments == 0:
+                self._fail()
+            self._fail(self._prev)  # The comma before the argument is already unexpected.
+
+        # --- functions with special syntax
+        #
+        # The rules of `_CALLS` start after the opening parenthesis, and stop before the closing one.
+
+        def _called_name(self) -> str:
+            """Return the function's name as written. A rule must call this before it consumes a token."""
+            return str(self._tokens[self._index - 2].text)
 
         def _count_arguments(self) -> _Node:
-            """Parse the arguments of COUNT."""
+            """Parse the arguments of ``COUNT(*)``, ``COUNT(DISTINCT a, b)`` or ``COUNT([ALL] a)``."""
             if self._match(T.STAR):
                 return _build_call("COUNT", [exp.Star()])
             if self._match(T.DISTINCT):
-                return _build_call("COUNT", [exp.Distinct(expressions=self._operations())])
+                return _build_call("COUNT", [exp.Distinct(expressions=self._expressions())])
             self._match(T.ALL)
-            return _build_call("COUNT", [self._operation()])
+            return _build_call("COUNT", [self._expression()])
 
         def _date_add_arguments(self) -> _Node:
-            """Parse the arguments of DATE_ADD, DATE_SUB, ADDDATE or SUBDATE.
+            """Parse the arguments of ``DATE_ADD(date, INTERVAL 1 DAY)``, DATE_SUB, ADDDATE or SUBDATE.
 
             ADDDATE and SUBDATE also accept a number of days instead of an interval.
             """
-            name, this = self._tokens[self._index - 2].text, self._operation()
+            name = self._called_name()
+            date = self._expression()
             self._expect(T.COMMA)
-            has_unit = self._curr.token_type is T.INTERVAL
-            if not has_unit and name.upper() in ("DATE_ADD", "DATE_SUB"):
-                self._fail()
-            return _build_call(name, [this, self._interval() if has_unit else self._operation()])
 
-        def _with_unit(self) -> _Node:
-            """Parse the arguments of TIMESTAMPADD or TIMESTAMPDIFF, the first of which is a unit."""
-            token, unit = self._tokens[self._index - 2], self._unit()
+            if self._curr.token_type is T.INTERVAL:
+                amount = self._interval()
+            elif name.upper() in ("ADDDATE", "SUBDATE"):
+                amount = self._expression()
+            else:
+                self._fail()
+            return _build_call(name, [date, amount])
+
+        def _timestamp_arguments(self) -> _Node:
+            """Parse the arguments of ``TIMESTAMPADD(DAY, 1, date)`` or ``TIMESTAMPDIFF(DAY, a, b)``."""
+            name = self._called_name()
+            unit = self._unit()
             self._expect(T.COMMA)
-            first = self._operation()
+            first = self._expression()
             self._expect(T.COMMA)
-            return _build_call(token.text, [unit, first, self._operation()])
+            second = self._expression()
+            return _build_call(name, [unit, first, second])
 
         def _get_format(self) -> _Node:
-            kind = self._unit(_COLUMN)
+            """Parse the arguments of ``GET_FORMAT(DATE, 'ISO')``."""
+            kind = self._unit(_COLUMN_TYPES)
             self._expect(T.COMMA)
-            return _build_call("GET_FORMAT", [kind, self._operation()])
+            return _build_call("GET_FORMAT", [kind, self._expression()])
 
         def _extract(self) -> _Node:
+            """Parse the arguments of ``EXTRACT(DAY FROM date)``."""
             unit = self._unit()
             self._expect(T.FROM)
-            return exp.Extract(this=unit, expression=self._operation())
+            return exp.Extract(this=unit, expression=self._expression())
 
         def _position(self) -> _Node:
-            sought = self._operation(_BIT_OR)
+            """Parse the arguments of ``POSITION(substring IN text)`` into a call of LOCATE."""
+            substring = self._expression(_BIT_OR)  # A lower precedence would read IN as a predicate.
             self._expect(T.IN)
-            return _build_call("LOCATE", [sought, self._operation()])
+            return _build_call("LOCATE", [substring, self._expression()])
 
         def _substring(self) -> _Node:
-            name, arguments = self._tokens[self._index - 2].text, [self._operation()]
-            mark = T.FOR if self._curr.token_type is T.FROM else T.COMMA
-            if not self._match(T.FROM):
+            """Parse the arguments of ``SUBSTRING(text, 2[, 3])`` or ``SUBSTRING(text FROM 2 [FOR 3])``."""
+            name = self._called_name()
+            text = self._expression()
+
+            if self._match(T.FROM):
+                length_separator = T.FOR
+            else:
                 self._expect(T.COMMA)
-            arguments.append(self._operation())
-            if self._match(mark):
-                arguments.append(self._operation())
+                length_separator = T.COMMA
+
+            arguments = [text, self._expression()]
+            if self._match(length_separator):
+                arguments.append(self._expression())
             return _build_call(name, arguments)
 
         def _trim(self) -> _Node:
@@ -1126,109 +1486,151 @@ class MySQL(mysql.MySQL):
             LEADING and TRAILING become calls of LTRIM and RTRIM, with the string to remove as an optional
             second argument.
             """
-            sides = {"BOTH": "TRIM", "LEADING": "LTRIM", "TRAILING": "RTRIM"}
-            name = sides[self._expect_word(*sides)] if self._at_word(*sides) else ""
-            removed = [] if name and self._curr.token_type is T.FROM else [self._operation()]
-            if not name and self._curr.token_type is not T.FROM:
-                return _build_call("TRIM", removed)
-            self._expect(T.FROM)
-            return _build_call(name or "TRIM", [self._operation(), *removed])
+            if self._at_word(*_TRIM_FUNCTIONS):
+                # TRIM(LEADING FROM text)
+                name = _TRIM_FUNCTIONS[self._expect_word(*_TRIM_FUNCTIONS)]
+                if self._match(T.FROM):
+                    return _build_call(name, [self._expression()])
+
+                # TRIM(LEADING removed FROM text)
+                removed = self._expression()
+                self._expect(T.FROM)
+                return _build_call(name, [self._expression(), removed])
+
+            # TRIM(text) or TRIM(removed FROM text)
+            first = self._expression()
+            if self._match(T.FROM):
+                return _build_call("TRIM", [self._expression(), first])
+            return _build_call("TRIM", [first])
 
         def _group_concat(self) -> _Node:
-            distinct, listed = self._match(T.DISTINCT), self._operations()
-            this = listed[0] if len(listed) == 1 else exp.Concat(expressions=listed)
-            this = exp.Distinct(expressions=[this]) if distinct else this
+            """Parse the arguments of ``GROUP_CONCAT([DISTINCT] a, b [ORDER BY c] [SEPARATOR ','])``."""
+            is_distinct = self._match(T.DISTINCT)
+            parts = self._expressions()
+
+            value = parts[0] if len(parts) == 1 else exp.Concat(expressions=parts)
+            if is_distinct:
+                value = exp.Distinct(expressions=[value])
             if self._curr.token_type is T.ORDER_BY:
-                this = self._order(this)
-            separator = self._text() if self._match(T.SEPARATOR) else None
-            return exp.GroupConcat(this=this, separator=separator)
+                value = self._order(value)
+
+            separator = self._single_string() if self._match(T.SEPARATOR) else None
+            return exp.GroupConcat(this=value, separator=separator)
 
         def _percentile(self) -> _Node:
-            """Parse ``fraction) WITHIN GROUP (ORDER BY value``, the standard form, which MySQL lacks."""
-            fraction = self._operation()
+            """Parse the arguments of ``PERCENTILE_CONT(0.5) WITHIN GROUP (ORDER BY value)``.
+
+            This is the standard form, which MySQL lacks. The caller consumes the last parenthesis.
+            """
+            fraction = self._expression()
             self._expect(T.R_PAREN)
+
             self._expect_word("WITHIN")
             self._expect_word("GROUP")
             self._expect(T.L_PAREN)
             self._expect_word("ORDER")
             self._expect_word("BY")
-            key = self._ordered()
-            return _build_call("PERCENTILE_CONT", [key.this, fraction, exp.Boolean(this=key.args["desc"])])
+            key = self._sort_key()
+
+            descending = exp.Boolean(this=key.args["desc"])
+            return _build_call("PERCENTILE_CONT", [key.this, fraction, descending])
 
         def _cast(self) -> _Node:
-            this = self._operation()
+            """Parse the arguments of ``CAST(value AS type)``."""
+            value = self._expression()
             if self._accept_word("AT", "TIME"):
                 raise unsupported("AT TIME ZONE (use CONVERT_TZ)")
             self._expect(T.ALIAS)
-            return exp.Cast(this=this, to=self._type(_CAST))
+            return exp.Cast(this=value, to=self._type(_CAST_TYPES))
 
         def _convert(self) -> _Node:
-            this = self._operation()
+            """Parse the arguments of ``CONVERT(value, type)`` or ``CONVERT(value USING charset)``."""
+            value = self._expression()
             if self._match(T.USING):
-                return self._in_character_set(this)
+                return self._in_character_set(value)
             self._expect(T.COMMA)
-            return exp.Cast(this=this, to=self._type(_CAST))
+            return exp.Cast(this=value, to=self._type(_CAST_TYPES))
 
-        def _in_character_set(self, this: _Node) -> _Node:
-            kind = exp.var(self._character_set())
-            to = exp.DataType(this=exp.DType.CHARACTER_SET, kind=kind, nested=False)
-            return exp.Cast(this=this, to=to)
+        def _in_character_set(self, value: _Node) -> _Node:
+            """Parse the character set after USING, and return a cast of ``value`` to it."""
+            character_set = exp.var(self._character_set())
+            data_type = exp.DataType(this=exp.DType.CHARACTER_SET, kind=character_set, nested=False)
+            return exp.Cast(this=value, to=data_type)
 
         def _character_set(self) -> str:
-            if not self._match(T.STRING) and not self._match(T.BINARY):
-                return self._identifier().name
-            return self._prev.text
+            """Parse the name of a character set or collation: a string, BINARY or an identifier."""
+            if self._match_set((T.STRING, T.BINARY)):
+                return self._prev.text
+            return self._identifier().name
 
-        def _characters(self) -> _Node:
-            """Parse the arguments of CHAR, including an optional ``USING charset``."""
-            this = _build_call("CHAR", self._operations())
-            return self._in_character_set(this) if self._match(T.USING) else this
+        def _char_arguments(self) -> _Node:
+            """Parse the arguments of ``CHAR(65, 66 [USING charset])``."""
+            call = _build_call("CHAR", self._expressions())
+            if self._match(T.USING):
+                return self._in_character_set(call)
+            return call
 
         def _match_against(self) -> NoReturn:
             raise unsupported("MATCH ... AGAINST (use LIKE or REGEXP)")
 
         def _type(self, types: dict[str, Any]) -> _Node:
+            """Parse a type such as ``DECIMAL(10, 2)``. ``types`` is `_CAST_TYPES` or `_COLUMN_TYPES`."""
+            is_column = types is _COLUMN_TYPES
+
             word = self._curr.text.upper()
-            kind = None if self._curr.token_type in (T.STRING, T.IDENTIFIER) else types.get(word)
-            if kind is None:
+            if word not in types or self._curr.token_type in (T.STRING, T.IDENTIFIER):
                 self._fail()
             self._advance()
-            if word in ("SIGNED", "UNSIGNED"):
-                _ = self._accept_word("INTEGER") or self._accept_word("INT")
-            if word == "DOUBLE":
+            kind = types[word]
+            data_type = _data_type(kind)
+
+            # The second word of SIGNED INTEGER or DOUBLE PRECISION has no effect.
+            if word in ("SIGNED", "UNSIGNED") and self._at_word("INTEGER", "INT"):
+                self._advance()
+            elif word == "DOUBLE":
                 self._accept_word("PRECISION")
-            to = _data_type(kind)
+
             if self._curr.token_type is T.L_PAREN:
-                is_enum = word == "ENUM"
-                sizes = self._list_in_parentheses(self._text if is_enum else self._number)
-                to.set("expressions", sizes if is_enum else [exp.DataTypeParam(this=size) for size in sizes])
-            if types is _COLUMN and self._accept_word("UNSIGNED"):
-                to.set("this", exp.DType[f"U{kind.name}"])
+                if word == "ENUM":
+                    parameters = self._list_in_parentheses(self._single_string)
+                else:
+                    sizes = self._list_in_parentheses(self._number)
+                    parameters = [exp.DataTypeParam(this=size) for size in sizes]
+                data_type.set("expressions", parameters)
+
+            if is_column and self._accept_word("UNSIGNED"):
+                # sqlglot names the unsigned types UINT, UBIGINT and so on.
+                data_type.set("this", exp.DType[f"U{kind.name}"])
+
+            # The character set and the collation of a JSON_TABLE column are ignored.
             if self._accept_word("CHARACTER", "SET") or self._accept_word("CHARSET"):
                 character_set = exp.var(self._character_set())
-                if types is _CAST:
-                    to.set("this", exp.DType.CHARACTER_SET)
-                    to.set("kind", character_set)
-            if types is _COLUMN and self._match(T.COLLATE):
+                if not is_column:
+                    data_type.set("this", exp.DType.CHARACTER_SET)
+                    data_type.set("kind", character_set)
+            if is_column and self._match(T.COLLATE):
                 self._character_set()
-            return to
+            return data_type
 
         # --- JSON
 
         def _json_value(self) -> _Node:
-            this = self._operation()
+            """Parse the arguments of ``JSON_VALUE(document, '$.a' [RETURNING type] [NULL ON EMPTY] ...)``."""
+            document = self._expression()
             self._expect(T.COMMA)
-            found = exp.JSONValue(this=this, path=self._text())
+            node = exp.JSONValue(this=document, path=self._single_string())
+
             if self._accept_word("RETURNING"):
-                found.set("returning", self._type(_CAST))
-            self._error_clauses(found, self._operand)
-            return found
+                node.set("returning", self._type(_CAST_TYPES))
+            self._error_clauses(node, self._operand)
+            return node
 
         def _json_table(self) -> _Node:
-            this = self._operation()
+            """Parse the arguments of ``JSON_TABLE(document, '$[*]' COLUMNS (...))``."""
+            document = self._expression()
             self._expect(T.COMMA)
-            path = self._text()
-            return exp.JSONTable(this=this, path=path, schema=self._json_columns())
+            path = self._single_string()
+            return exp.JSONTable(this=document, path=path, schema=self._json_columns())
 
         def _json_columns(self) -> _Node:
             self._expect_word("COLUMNS")
@@ -1239,96 +1641,120 @@ class MySQL(mysql.MySQL):
 
             The node arguments ``exists``, ``empty`` and ``error`` are z4's additions to sqlglot's node.
             """
+            # NESTED PATH '$.a' COLUMNS (...)
             if self._accept_word("NESTED"):
                 self._expect_word("PATH")
-                path = self._text()
+                path = self._single_string()
                 return exp.JSONColumnDef(path=path, nested_schema=self._json_columns())
+
+            # name FOR ORDINALITY
             name = self._identifier()
             if self._match(T.FOR):
                 self._expect_word("ORDINALITY")
                 return exp.JSONColumnDef(this=name, ordinality=True)
-            column = exp.JSONColumnDef(this=name, kind=self._type(_COLUMN))
+
+            # name type [EXISTS] PATH '$.a' [action ON EMPTY] [action ON ERROR]
+            column = exp.JSONColumnDef(this=name, kind=self._type(_COLUMN_TYPES))
             if self._match(T.EXISTS):
                 column.set("exists", True)
             self._expect_word("PATH")
-            column.set("path", self._text())
-            self._error_clauses(column, self._default_text)
+            column.set("path", self._single_string())
+            self._error_clauses(column, self._column_default)
             return column
 
-        def _error_clauses(self, node: _Node, default: Callable[[], _Node]) -> None:
+        def _error_clauses(self, node: _Node, default_rule: Callable[[], _Node]) -> None:
             """Parse ON EMPTY and ON ERROR clauses into the ``empty`` and ``error`` arguments of ``node``.
 
-            Each action is NULL, ERROR, or DEFAULT followed by a value that ``default`` parses.
+            Each action is NULL, ERROR, or DEFAULT followed by a value that ``default_rule`` parses.
             """
             while self._at_word("NULL", "ERROR", "DEFAULT"):
-                action = self._expect_word("NULL", "ERROR", "DEFAULT")
-                handling = default() if action == "DEFAULT" else exp.var(action)
+                word = self._expect_word("NULL", "ERROR", "DEFAULT")
+                action = default_rule() if word == "DEFAULT" else exp.var(word)
+
                 self._expect(T.ON)
                 event = self._expect_word("EMPTY", "ERROR").lower()
                 if event in node.args:
                     self._fail(self._prev)
-                node.set(event, handling)
+                node.set(event, action)
 
-        def _default_text(self) -> _Node:
+        def _column_default(self) -> _Node:
+            """Parse the value after DEFAULT in a JSON_TABLE column. Only a string is supported."""
             if self._curr.token_type is not T.STRING:
                 feature = "non-string DEFAULT value for a column in a JSON_TABLE expression"
                 self._defer_error(unsupported(feature, by="MySQL"))
                 return self._operand()
-            return self._text()
+            return self._single_string()
 
         # --- windows
 
-        def _over_clause(self, this: _Node, name: str) -> _Node:
-            """Parse the required OVER clause after the call ``this`` and return the window node."""
+        def _over_clause(self, call: _Node, name: str) -> _Node:
+            """Parse the required OVER clause after a ``call`` of ``name``, and return the window node."""
+            # FROM FIRST and RESPECT NULLS only state the defaults.
             if name == "NTH_VALUE" and self._match(T.FROM):
                 self._expect_word("FIRST")
             if self._accept_word("RESPECT"):
                 self._expect_word("NULLS")
+
             self._expect(T.OVER)
             if self._curr.token_type is not T.L_PAREN:
-                return exp.Window(this=this, alias=self._identifier(), over="OVER")
-            return self._window(this, over="OVER")
+                return exp.Window(this=call, alias=self._identifier(), over="OVER")
+            return self._window(call, over="OVER")
 
         def _named_window(self) -> _Node:
+            """Parse ``name AS (...)`` in a WINDOW clause."""
             name = self._identifier()
             self._expect(T.ALIAS)
             return self._window(name)
 
         def _window(self, this: _Node, over: str | None = None) -> _Node:
+            """Parse ``([base_window] [PARTITION BY a] [ORDER BY b] [frame])``.
+
+            ``this`` is the call before OVER, or the name that a WINDOW clause defines.
+            """
             self._expect(T.L_PAREN)
             window = exp.Window(this=this, over=over)
+
             if self._curr.token_type in _NAMES:
                 window.set("alias", self._identifier())
             if self._match(T.PARTITION):
                 self._expect_word("BY")
-                window.set("partition_by", self._operations())
+                window.set("partition_by", self._expressions())
             if self._curr.token_type is T.ORDER_BY:
                 window.set("order", self._order())
             if self._curr.token_type in (T.ROWS, T.RANGE):
                 window.set("spec", self._frame())
+
             self._expect(T.R_PAREN)
             return window
 
         def _frame(self) -> _Node:
+            """Parse a frame such as ``ROWS 1 PRECEDING`` or ``RANGE BETWEEN CURRENT ROW AND 1 FOLLOWING``."""
             frame = exp.WindowSpec(kind=self._expect_word("ROWS", "RANGE"))
-            ends = ("start", "end") if self._match(T.BETWEEN) else ("start",)
-            for end in ends:
-                if end == "end":
+            bounds = ("start", "end") if self._match(T.BETWEEN) else ("start",)
+
+            for bound in bounds:
+                if bound == "end":
                     self._expect(T.AND)
+
                 if self._accept_word("CURRENT"):
                     self._expect(T.ROW)
-                    frame.set(end, "CURRENT ROW")
+                    frame.set(bound, "CURRENT ROW")
                     continue
+
                 if self._accept_word("UNBOUNDED"):
-                    frame.set(end, "UNBOUNDED")
+                    frame.set(bound, "UNBOUNDED")
                 elif self._curr.token_type is T.INTERVAL:
-                    frame.set(end, self._interval())
+                    frame.set(bound, self._interval())
+                elif self._match(T.PLACEHOLDER):
+                    frame.set(bound, exp.Placeholder())
                 else:
-                    frame.set(end, exp.Placeholder() if self._match(T.PLACEHOLDER) else self._number())
-                frame.set(f"{end}_side", self._expect_word("PRECEDING", "FOLLOWING"))
+                    frame.set(bound, self._number())
+                frame.set(f"{bound}_side", self._expect_word("PRECEDING", "FOLLOWING"))
             return frame
 
-        def _no_parentheses(self) -> _Node:
+        # --- calls that start with a reserved word
+
+        def _call_with_optional_parentheses(self) -> _Node:
             """Parse a call of a function whose parentheses are optional, such as CURRENT_TIMESTAMP."""
             if self._next.token_type is T.L_PAREN:
                 return self._call()
@@ -1336,8 +1762,10 @@ class MySQL(mysql.MySQL):
             return _build_call(self._prev.text, [])
 
         def _reserved_call(self) -> _Node:
+            """Parse a call such as ``LEFT(a, 1)``, whose name is reserved and so cannot be a column."""
             if self._next.token_type is not T.L_PAREN:
-                self._fail(self._next if self._next else None)
+                # At the end of the statement, `_next` is false, so the error is located at the name.
+                self._fail(self._next)
             return self._call()
 
         _OPERANDS: ClassVar[dict[T, _Rule]] = {
@@ -1350,16 +1778,16 @@ class MySQL(mysql.MySQL):
             **dict.fromkeys(
                 (T.CURRENT_DATE, T.CURRENT_TIME, T.CURRENT_TIMESTAMP, T.CURRENT_USER, T.LOCALTIME,
                  T.LOCALTIMESTAMP, T.UTC_DATE, T.UTC_TIME, T.UTC_TIMESTAMP),
-                _no_parentheses,
+                _call_with_optional_parentheses,
             ),
             **dict.fromkeys((T.FUNCTION, T.LEFT, T.RIGHT, T.MOD, T.VALUES, T.ROW, T.DEFAULT), _reserved_call),
             T.STRING: _string,
             T.NATIONAL_STRING: _string,
             T.INTRODUCER: _introduced_literal,
             T.L_PAREN: _parentheses,
-            T.PARAMETER: _assignable,
+            T.PARAMETER: _variable_or_assignment,
             T.SESSION_PARAMETER: _system_variable,
-            T.INTERVAL: _interval_of_sum,
+            T.INTERVAL: _interval_operand,
             T.CASE: _case,
         }  # fmt: skip
         """The parsing rule for each token type that can start an operand."""
@@ -1367,7 +1795,7 @@ class MySQL(mysql.MySQL):
         _CALLS: ClassVar[dict[str, _Rule]] = {
             "ADDDATE": _date_add_arguments,
             "CAST": _cast,
-            "CHAR": _characters,
+            "CHAR": _char_arguments,
             "CONVERT": _convert,
             "COUNT": _count_arguments,
             "DATE_ADD": _date_add_arguments,
@@ -1383,14 +1811,11 @@ class MySQL(mysql.MySQL):
             "SUBDATE": _date_add_arguments,
             "SUBSTR": _substring,
             "SUBSTRING": _substring,
-            "TIMESTAMPADD": _with_unit,
-            "TIMESTAMPDIFF": _with_unit,
+            "TIMESTAMPADD": _timestamp_arguments,
+            "TIMESTAMPDIFF": _timestamp_arguments,
             "TRIM": _trim,
         }
-        """The parsing rules for functions with special argument syntax, keyed by function name.
-
-        Each rule parses the arguments but does not consume the closing parenthesis.
-        """
+        """The parsing rules for functions with special argument syntax, keyed by function name."""
 
 
 _DIALECT: Final = MySQL()
@@ -1426,12 +1851,15 @@ def parse_query(statement: Statement) -> exp.Expression:
     except RecursionError:
         raise nesting_error() from None
     assert isinstance(query, exp.Expression)
+
+    # A chain such as `1 + 1 + 1` deepens the tree without nesting. Only a long statement can be too deep.
     if len(statement.tokens) > MAX_DEPTH:
         _check_depth(query)
     return query
 
 
 def _check_depth(query: exp.Expression) -> None:
+    """Raise error 1436 if the tree is deeper than `MAX_DEPTH`. The walk is breadth-first, not recursive."""
     level: list[exp.Expr] = [query]
     for _ in range(MAX_DEPTH):
         level = [child for node in level for child in node.iter_expressions()]
@@ -1441,11 +1869,15 @@ def _check_depth(query: exp.Expression) -> None:
 
 
 def constant_bytes(node: exp.Expression) -> bytes:
-    """Return the bytes of a hexadecimal or bit literal."""
+    """Return the bytes of a hexadecimal or bit literal, padded on the left to whole bytes."""
     digits = str(node.this)
     if isinstance(node, exp.BitString):
-        return int(digits or "0", 2).to_bytes((len(digits) + 7) // 8)
-    return bytes.fromhex(digits.rjust(len(digits) + len(digits) % 2, "0"))
+        byte_count = (len(digits) + 7) // 8
+        return int(digits or "0", 2).to_bytes(byte_count)
+
+    if len(digits) % 2:
+        digits = f"0{digits}"
+    return bytes.fromhex(digits)
 
 
 def nesting_error() -> SqlError:
@@ -1455,20 +1887,39 @@ def nesting_error() -> SqlError:
     )
 
 
-def _too_long(most: int) -> SqlError:
+def _too_long(max_items: int) -> SqlError:
     return SqlError(
-        f"The list exceeds the limit of {most} items; shorten it", code=ErrorCode.CAPACITY_EXCEEDED
+        f"The list exceeds the limit of {max_items} items; shorten it", code=ErrorCode.CAPACITY_EXCEEDED
     )
+
+
+def _decoding_error(introducer: str, undecoded: bytes) -> SqlError:
+    """Return the error for a literal whose bytes ``undecoded`` start with an invalid character."""
+    if introducer == "_latin1":
+        return unsupported("_latin1 with non-ASCII characters", by="MySQL")
+
+    excerpt = undecoded[:6].hex().upper()
+    if len(undecoded) > 6:
+        excerpt += "..."
+
+    character_set = "utf8mb3" if introducer == "_utf8" else introducer.removeprefix("_")
+    message = f"Invalid {character_set} character string: '{excerpt}'"
+    return SqlError(message, code=ErrorCode.INVALID_CHARACTER_STRING)
 
 
 def _data_type(kind: exp.DType) -> exp.DataType:
     return exp.DataType(this=kind, nested=False)
 
 
-def _is_nameless(table: _Node) -> bool:
+def _has_order_or_limit(query: _Node) -> bool:
+    return any(map(query.args.get, ("order", "limit", "offset")))
+
+
+def _is_unnamed_subquery(table: _Node) -> bool:
     return isinstance(table, exp.Subquery) and not table.alias
 
 
 def _add_joins(table: _Node, joins: list[exp.Join]) -> None:
     if joins:
-        table.set("joins", [*(table.args.get("joins") or ()), *joins])
+        existing = table.args.get("joins") or []
+        table.set("joins", [*existing, *joins])

@@ -42,14 +42,18 @@ def column_header(query: exp.Select, at: int) -> str:
     column = query.expressions[at]
     if isinstance(column, exp.Alias):
         return column.alias.lstrip(" ")
+
     bare = column.unnest()
     if isinstance(bare, exp.Column):
         return bare.name
     if function_name(bare) == "NAME_CONST" and bare.expressions:
+        # NAME_CONST('name', value) names its own column.
         return str(bare.expressions[0].name)
+
+    # The parser's headers apply only if the select list still has the same length.
     headers = query.meta.get(HEADERS, ())
-    known: str = headers[at] if len(headers) == len(query.expressions) else ""
-    return known or column.sql("mysql")
+    header: str = headers[at] if len(headers) == len(query.expressions) else ""
+    return header or column.sql("mysql")
 
 
 def strip_parentheses(node: exp.Expression) -> exp.Expression:
@@ -73,10 +77,10 @@ def without_implied(node: exp.Expression) -> exp.Expression | None:
     Such operands are marked with `IMPLIED`. Return None if no operand remains.
     """
     parts = conjuncts(node)
-    left = [part for part in parts if not part.meta.get(IMPLIED)]
-    if len(left) == len(parts):
+    remaining = [part for part in parts if not part.meta.get(IMPLIED)]
+    if len(remaining) == len(parts):
         return node
-    return join_with_and(left) if left else None
+    return join_with_and(remaining) if remaining else None
 
 
 def join_with_and(conditions: Sequence[exp.Expression]) -> exp.Expression:
@@ -110,7 +114,10 @@ def aggregates(query: exp.Select, *, ordered: bool = True) -> bool:
     """
     if query.args.get("group") is not None:
         return True
-    parts = [*query.expressions, query.args.get("having"), query.args.get("order") if ordered else None]
+
+    parts = [*query.expressions, query.args.get("having")]
+    if ordered:
+        parts.append(query.args.get("order"))
     return any(has_aggregate(part) for part in parts if part is not None)
 
 
@@ -118,16 +125,17 @@ def has_aggregate(node: exp.Expression) -> bool:
     """Return whether ``node`` contains an aggregate call, excluding subqueries and window functions."""
     if isinstance(node, exp.Query):
         return False
-    if isinstance(node, exp.Window):
-        # A window function is not an aggregate, but its arguments and window may contain one.
-        return any(
-            has_aggregate(child)
-            for part in node.iter_expressions()
-            for child in (part.iter_expressions() if part is node.this else (part,))
-        )
     if isinstance(node, exp.AggFunc):
         return True
-    return any(has_aggregate(child) for child in node.iter_expressions())
+
+    children: list[exp.Expression] = []
+    for child in node.iter_expressions():
+        if isinstance(node, exp.Window) and child is node.this:
+            # In `SUM(a) OVER w`, SUM is not an aggregate, but its arguments and its window may contain one.
+            children.extend(child.iter_expressions())
+        else:
+            children.append(child)
+    return any(has_aggregate(child) for child in children)
 
 
 def is_within(node: exp.Expression | None, top: exp.Expression) -> bool:

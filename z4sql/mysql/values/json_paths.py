@@ -31,6 +31,10 @@ _LEG: Final = re.compile(
     )\s*""",
     re.ASCII | re.VERBOSE,
 )
+"""Pattern for one step: ``**``, ``.*``, ``.name``, ``."a name"``, ``[*]``, ``[1]`` or ``[1 to last-1]``.
+
+Another step must follow ``**``.
+"""
 
 
 @cache_patterns
@@ -40,18 +44,23 @@ def path_legs(text: str) -> JsonPath:
     Raises:
         UdfError: If the path is invalid (3143).
     """
-    found, legs, at = _START.match(text), [], 0
-    while found is not None and found.end() < len(text):
-        at = found.end()
+    root = _START.match(text)
+    if root is None:
+        raise udf_error(ErrorCode.INVALID_JSON_PATH, 0)
+
+    legs = []
+    at = root.end()
+    while at < len(text):
         found = _LEG.match(text, at)
-        if found is not None:
-            legs.append(_leg(found))
-    if found is None:
-        raise udf_error(ErrorCode.INVALID_JSON_PATH, at)
+        if found is None:
+            raise udf_error(ErrorCode.INVALID_JSON_PATH, at)
+        legs.append(_leg(found))
+        at = found.end()
     return tuple(legs)
 
 
 def _leg(found: re.Match[str]) -> Leg:
+    """Convert a match of `_LEG` to a step, or raise error 3143 if its name or indexes are invalid."""
     match found.lastgroup:
         case "any" | "members" | "cells" as kind:
             return (kind,)
@@ -61,12 +70,18 @@ def _leg(found: re.Match[str]) -> Leg:
             raise udf_error(ErrorCode.INVALID_JSON_PATH, found.end("name"))
         case "quoted":
             return str(json.loads(found["quoted"], strict=False))
-    first, last = (_position(found[each] or "0") for each in ("first", "last"))
+
+    # The remaining cases are `[first]` and `[first to last]`.
+    first = _position(found["first"])
+    last = _position(found["last"] or "0")
     if max(abs(first), abs(last)) >= _POSITION_END:
         raise udf_error(ErrorCode.INVALID_JSON_PATH, found.start("first"))
     if found["last"] is None:
         return first
-    if (first < 0) == (last < 0) and first > last:
+
+    # If the indexes count from different ends, their order depends on the array.
+    from_same_end = (first < 0) == (last < 0)
+    if from_same_end and first > last:
         raise udf_error(ErrorCode.INVALID_JSON_PATH, found.start("last"))
     return ("to", first, last)
 
@@ -81,8 +96,9 @@ def is_identifier(name: str) -> bool:
 
 
 def _position(text: str) -> int:
-    digits = int(re.sub(r"\D", "", text) or 0)
-    return -1 - digits if text.startswith("last") else digits
+    """Convert an array position to an index: ``2`` is 2, ``last`` is -1 and ``last-2`` is -3."""
+    number = int(re.sub(r"\D", "", text) or 0)
+    return -1 - number if text.startswith("last") else number
 
 
 @cache_patterns

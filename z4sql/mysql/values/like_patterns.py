@@ -15,14 +15,22 @@ _COMPARISONS_PER_STEP: Final = 1 << 20
 
 
 class _Segment:
-    """A part of a pattern that contains no ``%``, and therefore matches exactly `length` characters."""
+    """A part of a pattern that contains no ``%``, and therefore matches exactly `length` characters.
+
+    Args:
+        characters: The regular expression for each character.
+        is_anchored: Whether the segment matches at a known position, so that it needs no search.
+    """
 
     def __init__(self, characters: list[str], *, is_anchored: bool = True) -> None:
         require_running()
         self.length = len(characters)
-        self._step = 1 if is_anchored else max(1, _COMPARISONS_PER_STEP // self.length)
+
+        # One match tries `_step` positions, because the expression may first skip `_step - 1` characters.
         # `Pattern.search` would also try every position at which the segment no longer fits.
-        self.expression = re.compile(f".{{0,{self._step - 1}}}?" + "".join(characters), re.DOTALL)
+        self._step = 1 if is_anchored else max(1, _COMPARISONS_PER_STEP // self.length)
+        skip = f".{{0,{self._step - 1}}}?"
+        self.expression = re.compile(skip + "".join(characters), re.DOTALL)
 
     def search(self, text: str, start: int, end: int) -> re.Match[str] | None:
         """Return a match that ends where the first occurrence within ``text[start:end]`` ends."""
@@ -42,12 +50,16 @@ class LikePattern:
     """
 
     def __init__(self, pattern: str, escape: str) -> None:
+        # Split the pattern at each `%`, and translate the other characters to regular expressions.
         parts: list[list[str]] = [[]]
         for escaped, plain in re.findall(rf"{re.escape(escape)}(.)|(.)", pattern, re.DOTALL):
             if plain == "%":
                 parts.append([])
+            elif plain == "_":
+                parts[-1].append(".")
             else:
-                parts[-1].append("." if plain == "_" else re.escape(escaped or plain))
+                parts[-1].append(re.escape(escaped or plain))
+
         self._prefix = _Segment(parts[0])
         self._middle = [_Segment(part, is_anchored=False) for part in parts[1:-1] if part]
         self._suffix = _Segment(parts[-1]) if len(parts) > 1 else None
@@ -58,15 +70,22 @@ class LikePattern:
         Raises:
             SqlError: If this thread's query has been canceled or has timed out.
         """
-        prefix, suffix = self._prefix, self._suffix
-        if suffix is None:
-            return prefix.expression.fullmatch(text) is not None
-        start, end = prefix.length, len(text) - suffix.length
-        if start > end or not (prefix.expression.match(text) and suffix.expression.match(text, end)):
+        if self._suffix is None:
+            # The pattern has no `%`.
+            return self._prefix.expression.fullmatch(text) is not None
+
+        # The prefix and the suffix must match at the two ends without overlapping.
+        start = self._prefix.length
+        end = len(text) - self._suffix.length
+        if start > end:
             return False
+        if not self._prefix.expression.match(text) or not self._suffix.expression.match(text, end):
+            return False
+
         # The first match of a segment leaves the most room for the others, so no later match needs a try.
         for segment in self._middle:
-            if (found := segment.search(text, start, end)) is None:
+            found = segment.search(text, start, end)
+            if found is None:
                 return False
             start = found.end()
         return True

@@ -26,10 +26,21 @@ class Signature(NamedTuple):
 
 def _read_signatures() -> Iterator[Signature]:
     for line in Path(__file__).with_name("signatures.txt").read_text().splitlines():
-        if line and not line.startswith("#"):
-            kind, count, error, *names = line.split()
-            least, most = count.split("-")[0], count.split("-")[-1] or _MAX_ARGUMENTS
-            yield from (Signature(name, kind, int(least), int(most), error == "1582") for name in names)
+        if not line or line.startswith("#"):
+            continue
+
+        kind, count, error, *names = line.split()
+        least, most = _read_count(count)
+        for name in names:
+            yield Signature(name, kind, least, most, is_counted=error == "1582")
+
+
+def _read_count(count: str) -> tuple[int, int]:
+    """Return the minimum and maximum number of arguments for ``2``, ``1-3`` or ``1-``."""
+    least, dash, most = count.partition("-")
+    if not dash:
+        return int(least), int(least)
+    return int(least), int(most or _MAX_ARGUMENTS)
 
 
 SIGNATURES: Final = {signature.name: signature for signature in _read_signatures()}

@@ -38,14 +38,18 @@ _MARK: Final = r"[!-/:-@\[-`{-~]+"
 MySQL manual: Date and Time Literals.
 """
 _DELIMITED: Final = re.compile(
+    # The year, month and day
     rf"(\d{{1,9}}){_MARK}(\d{{1,9}}){_MARK}(\d{{1,9}})"
+    # The hour, minute, second and fraction, each of which is optional but requires the one before it
     rf"(?:(?:T|\s+|{_MARK})(\d{{1,9}})(?:{_MARK}(\d{{1,9}})(?:{_MARK}(\d{{1,9}})(?:\.(\d*))?)?)?)?"
+    # The UTC offset
     r"(Z|[+-]\d{2}:\d{2})?",
     re.ASCII,
 )
+"""Pattern for a date with delimiters, such as ``2026-03-03T14:02:03.5+01:00`` or ``26/3/3``."""
 _DIGITS: Final = re.compile(r"([\dT]+)(?=[.\s]|$)(?:\.(\d*))?", re.ASCII)
 """Pattern for a date without delimiters: YYYYMMDD[HHMMSS] or YYMMDD[HHMMSS]."""
-_TIMED_DIGITS: Final = 12
+_MIN_DIGITS_FOR_FRACTION: Final = len("YYMMDDHHMMSS")
 
 
 def get_interval_fields(unit: str) -> tuple[str, ...]:
@@ -75,11 +79,14 @@ class Temporal:
     @property
     def moment(self) -> datetime:
         """The value as a naive datetime, converted to UTC if the string had a UTC offset."""
-        return EPOCH + timedelta(microseconds=self.naive_us - (self.offset_us or 0))
+        offset_us = self.offset_us or 0
+        return EPOCH + timedelta(microseconds=self.naive_us - offset_us)
 
     def local_us(self, zone: tzinfo) -> int:
         """Return the local time in ``zone``, as naive microseconds since 1970."""
-        return self.naive_us if self.offset_us is None else from_utc_us(self.naive_us - self.offset_us, zone)
+        if self.offset_us is None:
+            return self.naive_us
+        return from_utc_us(self.naive_us - self.offset_us, zone)
 
 
 def parse_temporal(text: str) -> Temporal:
@@ -119,13 +126,27 @@ def read_temporal(text: str) -> Temporal | None:
     found = split_temporal(text)
     if found is None:
         return None
-    micros = (int(found.fraction[:7].ljust(7, "0")) + 5) // 10
+
+    # The fraction is added, because rounding may carry it into the next second.
+    fraction = timedelta(microseconds=fraction_to_us(found.fraction))
     try:
-        moment = datetime(*found.fields) + timedelta(microseconds=micros)
+        moment = datetime(*found.fields) + fraction
     except (ValueError, OverflowError):
         return None
-    naive_us, fsp = (moment - EPOCH) // MICROSECOND, min(len(found.fraction), 6)
-    return Temporal(naive_us, fsp, found.is_date, _offset_us(found.zone), found.has_trailing_text)
+
+    return Temporal(
+        naive_us=(moment - EPOCH) // MICROSECOND,
+        fsp=min(len(found.fraction), 6),
+        is_date=found.is_date,
+        offset_us=_offset_us(found.zone),
+        has_trailing_text=found.has_trailing_text,
+    )
+
+
+def fraction_to_us(digits: str) -> int:
+    """Convert the digits after a decimal point to microseconds, rounding on the seventh digit."""
+    tenths_of_us = int(digits[:7].ljust(7, "0"))
+    return (tenths_of_us + 5) // 10
 
 
 def split_temporal(text: str) -> TemporalFields | None:
@@ -136,30 +157,54 @@ def split_temporal(text: str) -> TemporalFields | None:
     """
     text = text.lstrip()
     if found := _DELIMITED.match(text):
-        *parts, fraction, zone = found.groups()
-        if parts[3] is not None and zone is None and text.startswith(("+", "-"), found.end()):
+        *groups, fraction, zone = found.groups()
+        parts = [group for group in groups if group is not None]
+        if len(parts) > 3 and zone is None and text.startswith(("+", "-"), found.end()):
             # The time is followed by a malformed UTC offset.
             return None
     elif found := _DIGITS.match(text):
-        digits, zone = found[1].replace("T", ""), None
-        fraction = found[2] if len(digits) >= _TIMED_DIGITS else None
-        year_digits = 4 if len(digits) in (4, 8) or len(digits) >= 14 else 2
-        parts = [digits[:year_digits], *re.findall("..?", digits[year_digits:])]
-    if found is None or len(parts) < 3:
+        digits = found[1].replace("T", "")
+        parts = _split_digits(digits)
+        if len(parts) < 3:
+            return None
+        fraction = found[2] if len(digits) >= _MIN_DIGITS_FOR_FRACTION else None
+        zone = None
+    else:
         return None
-    year, month, day, hour, minute, second = [*(int(part or 0) for part in parts), 0, 0, 0][:6]
-    year += 0 if len(parts[0]) > 2 else 2000 if year < 70 else 1900
-    fields, is_date = (year, month, day, hour, minute, second), len(parts) == 3 or parts[3] is None
-    return TemporalFields(fields, fraction or "", is_date, zone, bool(text[found.end() :].strip()))
+
+    # Missing fields of the time are zero, and surplus digits are ignored.
+    numbers = [int(part) for part in parts] + [0, 0, 0]
+    year, month, day, hour, minute, second = numbers[:6]
+
+    # A year of one or two digits is between 1970 and 2069.
+    if len(parts[0]) <= 2:
+        year += 2000 if year < 70 else 1900
+
+    return TemporalFields(
+        fields=(year, month, day, hour, minute, second),
+        fraction=fraction or "",
+        is_date=len(parts) == 3,
+        zone=zone,
+        has_trailing_text=bool(text[found.end() :].strip()),
+    )
+
+
+def _split_digits(digits: str) -> list[str]:
+    """Split a date without delimiters into its year and pairs of digits. The length gives the year's size."""
+    year_length = 4 if len(digits) in (4, 8) or len(digits) >= 14 else 2
+    return [digits[:year_length], *re.findall("..?", digits[year_length:])]
 
 
 def _offset_us(zone: str | None) -> int | None:
+    """Convert ``Z`` or a UTC offset such as ``-05:30`` to microseconds, or return None if there is none."""
     if not zone:
         return None
     if zone == "Z":
         return 0
-    minutes = int(zone[1:3]) * 60 + int(zone[4:6])
-    return (-minutes if zone[0] == "-" else minutes) * 60_000_000
+
+    hours, minutes = zone[1:].split(":")
+    offset_us = int(hours) * UNIT_US["HOUR"] + int(minutes) * UNIT_US["MINUTE"]
+    return -offset_us if zone.startswith("-") else offset_us
 
 
 _MIN_OFFSET, _MAX_OFFSET = -(13 * 60 + 59), 14 * 60
@@ -174,17 +219,24 @@ def find_time_zone(text: str) -> tzinfo | None:
 
 @lru_cache(maxsize=512)
 def _find_zone(text: str) -> tzinfo | None:
-    match = re.fullmatch(r"([+-])(\d{1,2}):([0-5]\d)", text)
-    if match:
-        minutes = (int(match[2]) * 60 + int(match[3])) * (-1 if match[1] == "-" else 1)
-        if not _MIN_OFFSET <= minutes <= _MAX_OFFSET:
+    if match := re.fullmatch(r"([+-])(\d{1,2}):([0-5]\d)", text):
+        sign, hours, minutes = match.groups()
+        offset_minutes = int(hours) * 60 + int(minutes)
+        if sign == "-":
+            offset_minutes = -offset_minutes
+
+        if not _MIN_OFFSET <= offset_minutes <= _MAX_OFFSET:
             return None
-        return timezone(timedelta(minutes=minutes)) if minutes else UTC
+        return timezone(timedelta(minutes=offset_minutes)) if offset_minutes else UTC
+
     if text.upper() in ("SYSTEM", "UTC"):
         return UTC
+
     name = _zone_names().get(text.lower())
+    if name is None:
+        return None
     try:
-        return None if name is None else ZoneInfo(name)
+        return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         return None
 
@@ -202,33 +254,46 @@ def to_utc_us(naive_us: int, zone: tzinfo) -> int:
     not exist because the clocks were set forward, the result is the time of the transition plus the original
     fraction of a second. This matches MySQL's ``TIME_to_gmt_sec()``.
     """
-    offset = fixed_offset_us(zone)
-    if offset is not None:
-        return naive_us - offset
-    before = transitions(zone)[0][1]
-    for start, after in transitions(zone)[1:]:
-        if naive_us < start + max(before, after):
-            return start + naive_us % 1_000_000 if naive_us >= start + before else naive_us - before
-        before = after
-    return naive_us - before
+    offset_us = fixed_offset_us(zone)
+    if offset_us is not None:
+        return naive_us - offset_us
+
+    # A transition moves the clocks from its time plus the old offset to its time plus the next offset.
+    (_, offset_us), *changes = transitions(zone)
+    for transition_us, next_offset_us in changes:
+        if naive_us < transition_us + offset_us:
+            break
+        if naive_us < transition_us + next_offset_us:
+            # The clocks were set forward, and skipped this time.
+            return transition_us + naive_us % 1_000_000
+        offset_us = next_offset_us
+    return naive_us - offset_us
 
 
 def from_utc_us(utc_us: int, zone: tzinfo) -> int:
     """Convert a UTC time to the local time in ``zone``. Both are in microseconds since 1970."""
     if zone is UTC:
         return utc_us
+
     try:
-        local = (EPOCH + timedelta(microseconds=utc_us)).replace(tzinfo=UTC).astimezone(zone)
+        moment = (EPOCH + timedelta(microseconds=utc_us)).replace(tzinfo=UTC)
+        offset = moment.astimezone(zone).utcoffset() or timedelta()
     except OverflowError:
+        # The time is outside the years 1 to 9999, in UTC or in the zone.
         return utc_us
-    return utc_us + (local.utcoffset() or timedelta()) // MICROSECOND
+    return utc_us + offset // MICROSECOND
 
 
 def naive_text(naive_us: int, fsp: int = 6) -> str:
     """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
     moment = EPOCH + timedelta(microseconds=naive_us)
+    # Some C libraries do not pad a year before 1000.
     text = moment.strftime("%Y-%m-%d %H:%M:%S").rjust(19, "0")
-    return f"{text}.{moment.microsecond:06d}"[: 20 + fsp] if fsp else text
+    if not fsp:
+        return text
+
+    fraction = f"{moment.microsecond:06d}"
+    return f"{text}.{fraction[:fsp]}"
 
 
 def fixed_offset_us(zone: tzinfo) -> int | None:
@@ -237,8 +302,9 @@ def fixed_offset_us(zone: tzinfo) -> int | None:
         return 0
     if isinstance(zone, timezone):
         return zone.utcoffset(None) // MICROSECOND
-    (_, offset_us), *others = transitions(zone)
-    return None if others else offset_us
+
+    (_, offset_us), *changes = transitions(zone)
+    return None if changes else offset_us
 
 
 @lru_cache(maxsize=64)
@@ -252,11 +318,20 @@ def transitions(zone: tzinfo) -> tuple[tuple[int, int], ...]:
     def get_offset_us(utc_s: int) -> int:
         return from_utc_us(utc_s * 1_000_000, zone) - utc_s * 1_000_000
 
-    found = [(-(1 << 62), get_offset_us(0))]
-    step_s, end_s = 14 * 86_400, (datetime(2038, 1, 1) - EPOCH) // timedelta(seconds=1)
+    offset_us = get_offset_us(0)
+    changes = [(-(1 << 62), offset_us)]
+
+    # `tzinfo` does not list its transitions. Sample the offset every two weeks, and find the exact second of
+    # each change by binary search. This assumes at most one change between two samples.
+    step_s = 14 * 86_400
+    end_s = (datetime(2038, 1, 1) - EPOCH) // timedelta(seconds=1)
     for start_s in range(0, end_s, step_s):
-        if (after_us := get_offset_us(start_s + step_s)) != found[-1][1]:
-            seconds = range(start_s, start_s + step_s)
-            unchanged_s = bisect_left(seconds, True, key=lambda at_s: get_offset_us(at_s) != found[-1][1])
-            found.append(((start_s + unchanged_s) * 1_000_000, after_us))
-    return tuple(found)
+        next_offset_us = get_offset_us(start_s + step_s)
+        if next_offset_us == offset_us:
+            continue
+
+        seconds = range(start_s, start_s + step_s)
+        unchanged_s = bisect_left(seconds, True, key=lambda at_s: get_offset_us(at_s) != offset_us)
+        changes.append(((start_s + unchanged_s) * 1_000_000, next_offset_us))
+        offset_us = next_offset_us
+    return tuple(changes)

@@ -55,6 +55,7 @@ def encode_short_column(column: pa.Array, type: SqlType) -> list[bytes | None]:
         case Kind.DATETIME | Kind.TIMESTAMP if column.type == _MICROSECONDS:
             times_us = column.view(pa.int64()).to_pylist()
             return [None if us is None else format_timestamp_us(us, type.scale) for us in times_us]
+
     cells: list[bytes | None] = render_text(column, type).to_pylist()
     return cells
 
@@ -63,15 +64,22 @@ def format_timestamp_us(timestamp_us: int, fsp: int) -> bytes:
     """Format microseconds since 1970 as ``YYYY-MM-DD HH:MM:SS``, with ``fsp`` fractional digits."""
     seconds, micros = divmod(timestamp_us, _SECOND_US)
     text = _second_text(seconds)
-    return b"%b.%06d" % (text, micros) if fsp == 6 else text + (b".%06d" % micros)[: fsp + 1] if fsp else text
+    if fsp == 6:
+        return b"%b.%06d" % (text, micros)
+    if fsp == 0:
+        return text
+
+    fraction = b"%06d" % micros
+    return b"%b.%b" % (text, fraction[:fsp])
 
 
 @lru_cache(maxsize=4096)
 def _second_text(seconds: int) -> bytes:
     """Format seconds since 1970 as a datetime. It is cached because adjacent rows often share a time."""
-    days, second = divmod(seconds, _DAY_S)
-    minute = second // 60
-    return b"%b %02d:%02d:%02d" % (_day_text(days), minute // 60, minute % 60, second % 60)
+    days, second_of_day = divmod(seconds, _DAY_S)
+    minute_of_day, second = divmod(second_of_day, 60)
+    hour, minute = divmod(minute_of_day, 60)
+    return b"%b %02d:%02d:%02d" % (_day_text(days), hour, minute, second)
 
 
 @lru_cache(maxsize=1024)
@@ -83,37 +91,45 @@ def _timestamps(column: pa.Array, fsp: int) -> pa.Array:
     # Arrow formats timestamps as `YYYY-MM-DD HH:MM:SS.ffffff`, which matches MySQL with 6 fractional digits.
     text = column.cast(pa.timestamp("us")).cast(pa.string())
     if fsp < 6:
-        text = pc.utf8_slice_codeunits(text, 0, 19 if fsp == 0 else 20 + fsp)
+        length = len("YYYY-MM-DD HH:MM:SS")
+        if fsp:
+            length += len(".") + fsp
+        text = pc.utf8_slice_codeunits(text, 0, length)
     return text.cast(pa.binary())
 
 
 def _decimals(column: pa.Array, scale: int) -> pa.Array:
-    if not pa.types.is_decimal(column.type) and not pa.types.is_integer(column.type):
+    is_decimal = pa.types.is_decimal(column.type)
+    if not is_decimal and not pa.types.is_integer(column.type):
         return column.cast(pa.binary())  # Already strings, each with its own number of digits.
-    if pa.types.is_decimal(column.type) and column.type.scale == scale:
-        # Arrow prints very small decimals with an exponent, as Java does.
-        text = column.cast(pa.string()).to_pylist() if column.type.scale > 6 else None
-        if text is None:
-            return column.cast(pa.string()).cast(pa.binary())
-        return pa.array([None if value is None else _plain(value, scale) for value in text], pa.binary())
-    return column.cast(pa.decimal128(38, scale)).cast(pa.string()).cast(pa.binary())
+    if not is_decimal or column.type.scale != scale:
+        return column.cast(pa.decimal128(38, scale)).cast(pa.string()).cast(pa.binary())
+
+    texts = column.cast(pa.string())
+    if scale <= 6:
+        return texts.cast(pa.binary())
+
+    # Arrow prints decimals below 0.000001 with an exponent, as Java does.
+    cells = [None if text is None else _without_exponent(text, scale) for text in texts.to_pylist()]
+    return pa.array(cells, pa.binary())
 
 
-def _plain(text: str, scale: int) -> bytes:
-    return f"{Decimal(text):.{scale}f}".encode() if "E" in text else text.encode()
+def _without_exponent(text: str, scale: int) -> bytes:
+    if "E" in text:
+        text = f"{Decimal(text):.{scale}f}"
+    return text.encode()
 
 
 def _doubles(column: pa.Array) -> pa.Array:
-    values = column.cast(pa.float64())
-    numbers = values.to_numpy(zero_copy_only=False)
-    missing = np.isnan(numbers) | np.isinf(numbers)
-    return pa.array(
-        [
-            None if is_null else double_text(number)
-            for number, is_null in zip(numbers.tolist(), missing, strict=True)
-        ],
-        pa.binary(),
-    )
+    # NumPy represents NULL as NaN. MySQL has neither NaN nor infinity, so all of them are sent as NULL.
+    numbers = column.cast(pa.float64()).to_numpy(zero_copy_only=False)
+    finite = np.isfinite(numbers)
+
+    cells = [
+        double_text(number) if is_finite else None
+        for number, is_finite in zip(numbers.tolist(), finite, strict=True)
+    ]
+    return pa.array(cells, pa.binary())
 
 
 def _times(column: pa.Array, fsp: int) -> pa.Array:

@@ -69,6 +69,7 @@ def find_collation(name: str) -> Collation | None:
         return Collation.BIN
     if name in (Collation.AS_CI.value, Collation.AS_CS.value):
         return Collation(name)
+
     insensitive = ("_ai_ci", "_general_ci", "_swedish_ci", "_unicode_ci", "_520_ci")
     return Collation.AI_CI if name.endswith(insensitive) else None
 
@@ -198,10 +199,14 @@ class TableDefinition:
         """Return the column with this name or alias, ignoring case, or None if there is none."""
         wanted = name.lower()
         wanted = self.aliases.get(wanted, wanted)
+
         for column in self.columns:
             if column.name.lower() == wanted:
                 return column
-        return next((column for column in (*self.computed, *self.unlisted) if column.name == wanted), None)
+        for column in (*self.computed, *self.unlisted):
+            if column.name == wanted:
+                return column
+        return None
 
 
 @dataclass(slots=True, frozen=True, kw_only=True)
@@ -258,7 +263,9 @@ _ARROW_TYPES: Final[dict[Kind, pa.DataType]] = {
 
 def arrow_type(sql_type: SqlType) -> pa.DataType:
     """Return the Arrow type that represents a result column of type ``sql_type``."""
-    return pa.decimal128(38, sql_type.scale) if sql_type.kind is Kind.DECIMAL else _ARROW_TYPES[sql_type.kind]
+    if sql_type.kind is Kind.DECIMAL:
+        return pa.decimal128(38, sql_type.scale)
+    return _ARROW_TYPES[sql_type.kind]
 
 
 # Formatting of numbers and times, as in MySQL.
@@ -278,29 +285,44 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
     plain form is longer than ``width`` characters. The mantissa is then rounded to fit in ``width``. This
     matches MySQL's ``my_gcvt``.
     """
+    # Python's shortest form is already right for most numbers.
     text = repr(number).removesuffix(".0")
     if "e" not in text and abs(number) < _EXACT_LIMIT and len(text) <= width:
         return text.encode()
-    sign, digits, power_of_ten = Decimal(text).normalize().as_tuple()
-    exponent = int(power_of_ten)
-    point = len(digits) + exponent
-    written = f"{Decimal(text):f}"
-    if point > -_EXACT_DIGITS and (point <= _EXACT_DIGITS or exponent < 0) and len(written) <= width:
-        return written.encode()
-    power = f"e{point - 1}"
-    capacity = width - sign - len(power)
-    if len(digits) > 1 and len(digits) + 1 > capacity:
-        number = float(f"{number:.{capacity - 2}e}")
-        digits = Decimal(repr(number)).normalize().as_tuple().digits
-    first, *others = digits
-    trailing = "." + "".join(map(str, others)) if others else ""
-    return f"{'-' if sign else ''}{first}{trailing}{power}".encode()
+
+    # The number is 0.DIGITS times 10 to the power of `point`.
+    is_negative, digits, last_digit_exponent = Decimal(text).normalize().as_tuple()
+    point = len(digits) + int(last_digit_exponent)
+
+    is_tiny = point <= -_EXACT_DIGITS
+    is_huge_integer = point > _EXACT_DIGITS and point >= len(digits)
+    plain = f"{Decimal(text):f}"
+    if not is_tiny and not is_huge_integer and len(plain) <= width:
+        return plain.encode()
+
+    sign = "-" if is_negative else ""
+    exponent = f"e{point - 1}"
+    mantissa_width = width - len(sign) - len(exponent)
+    if len(digits) > 1 and len(digits) + len(".") > mantissa_width:
+        # The first digit and the point take two characters.
+        rounded = float(f"{number:.{mantissa_width - 2}e}")
+        digits = Decimal(repr(rounded)).normalize().as_tuple().digits
+
+    mantissa = "".join(map(str, digits))
+    if len(mantissa) > 1:
+        mantissa = f"{mantissa[0]}.{mantissa[1:]}"
+    return f"{sign}{mantissa}{exponent}".encode()
 
 
 def time_text(microseconds: int, fsp: int) -> bytes:
     """Format a TIME as ``[-]HH:MM:SS`` with ``fsp`` fractional digits. The hours may exceed 24."""
     sign = "-" if microseconds < 0 else ""
-    seconds, fraction = divmod(abs(microseconds), 1_000_000)
-    hours, rest = divmod(seconds, 3600)
-    text = f"{sign}{hours:02d}:{rest // 60:02d}:{rest % 60:02d}"
-    return f"{text}.{fraction:06d}"[: len(text) + 1 + fsp].encode() if fsp else text.encode()
+    total_seconds, fraction_us = divmod(abs(microseconds), 1_000_000)
+    total_minutes, seconds = divmod(total_seconds, 60)
+    hours, minutes = divmod(total_minutes, 60)
+
+    text = f"{sign}{hours:02d}:{minutes:02d}:{seconds:02d}"
+    if fsp:
+        fraction = f"{fraction_us:06d}"
+        text += f".{fraction[:fsp]}"
+    return text.encode()

@@ -48,8 +48,11 @@ class Warnings:
     def add(self, code: int, messages: Iterable[str], count: int) -> None:
         """Record ``count`` warnings, consuming only as many ``messages`` as can still be stored."""
         self.count += count
+
         capacity = self._max_stored - len(self.conditions)
-        for _, message in zip(range(min(capacity, count)), messages, strict=False):
+        stored_count = min(capacity, count)
+        # The range comes first, so `zip` stops before it takes a message that would not be stored.
+        for _, message in zip(range(stored_count), messages, strict=False):
             self.conditions.append(RaisedCondition(code, message))
 
     def precede(self, conditions: Sequence[RaisedCondition]) -> None:
@@ -74,11 +77,12 @@ _current = _Current()
 @contextmanager
 def collect_warnings(warnings: Warnings) -> Iterator[None]:
     """Record the warnings that this thread raises in ``warnings``, until the block exits."""
-    before, _current.warnings = _current.warnings, warnings
+    previous = _current.warnings
+    _current.warnings = warnings
     try:
         yield
     finally:
-        _current.warnings = before
+        _current.warnings = previous
 
 
 def current_warnings() -> Warnings | None:
@@ -111,8 +115,13 @@ def query_sequence(call_number: int, create: Callable[[], Iterator[float]]) -> I
         call_number: The number that identifies the RAND() expression within its statement.
         create: A function that creates the generator on first use.
     """
-    found = {} if _current.warnings is None else _current.warnings.sequences
-    return found[call_number] if call_number in found else found.setdefault(call_number, create())
+    if _current.warnings is None:
+        return create()
+
+    sequences = _current.warnings.sequences
+    if call_number not in sequences:
+        sequences[call_number] = create()
+    return sequences[call_number]
 
 
 def truncate_for_message(value: str) -> str:

@@ -25,55 +25,73 @@ from z4sql.mysql.values.warnings import (
     warn_once,
 )
 
+_ARROW_TYPES: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.timestamp("us")}
+_TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"
 
-def _warning(name: str, arguments: str, code: ErrorCode, form: str, result_type: str = "TINYINT") -> None:
+
+def _register_warning(
+    name: str, arguments: str, code: ErrorCode, template: str, result_type: str = "TINYINT"
+) -> None:
     """Register the DuckDB function ``name``, which raises the MySQL warning ``code``.
 
     The function raises one warning for each row in which none of its arguments is NULL. The arguments fill
-    the placeholders of the message template ``form``. The function returns zeros if ``result_type`` is
-    TINYINT, and NULLs of that type otherwise.
+    the placeholders of the message ``template``. The function returns zeros if ``result_type`` is TINYINT,
+    and NULLs of that type otherwise.
     """
 
-    def warned(*columns: pa.Array) -> pa.Array:
-        present_mask = reduce(pc.and_, [column.is_valid() for column in columns])
-        rows = zip(*(column.filter(present_mask) for column in columns if "{" in form), strict=True)
-        warning_texts = (form.format(*(truncate_for_message(cell.as_py()) for cell in row)) for row in rows)
-        if (warnings := current_warnings()) is not None:
-            warnings.add(
-                code, warning_texts if "{" in form else repeat(form), pc.sum(present_mask).as_py() or 0
-            )
-        size = len(present_mask)
-        return (
-            pa.array(np.zeros(size, np.int8))
-            if result_type == "TINYINT"
-            else pa.nulls(size, _NULLS[result_type])
-        )
+    def warn_for_rows(*columns: pa.Array) -> pa.Array:
+        is_complete = reduce(pc.and_, [column.is_valid() for column in columns])
+
+        # All warnings are counted, but only the first ones are stored, so the messages are formatted lazily.
+        messages: Iterator[str]
+        if "{" in template:
+            rows = zip(*[column.filter(is_complete) for column in columns], strict=True)
+            messages = (_format_message(template, row) for row in rows)
+        else:
+            messages = repeat(template)
+
+        warnings = current_warnings()
+        if warnings is not None:
+            count = pc.sum(is_complete).as_py() or 0
+            warnings.add(code, messages, count)
+
+        row_count = len(is_complete)
+        if result_type == "TINYINT":
+            return pa.array(np.zeros(row_count, np.int8))
+        return pa.nulls(row_count, _ARROW_TYPES[result_type])
 
     # DuckDB checks the number of parameters, so a variadic function cannot be registered directly.
-    def warned_of_one(column: pa.Array) -> pa.Array:
-        return warned(column)
+    def warn_for_one(column: pa.Array) -> pa.Array:
+        return warn_for_rows(column)
 
-    def warned_of_two(first: pa.Array, second: pa.Array) -> pa.Array:
-        return warned(first, second)
+    def warn_for_two(first: pa.Array, second: pa.Array) -> pa.Array:
+        return warn_for_rows(first, second)
 
-    over_columns(name, arguments, result_type)(warned_of_two if " " in arguments else warned_of_one)
+    implementation = warn_for_one if len(arguments.split()) == 1 else warn_for_two
+    over_columns(name, arguments, result_type)(implementation)
 
 
-_NULLS: Final = {"DOUBLE": pa.float64(), "INTEGER": pa.int32(), "TIMESTAMP": pa.timestamp("us")}
-_JSON_CAST: Final = "Invalid JSON value for CAST to {} from column json_extract at row 1"
-_TRUNCATED: Final = f"Result of {{}}() was larger than max_allowed_packet ({PACKET_BYTES}) - truncated"
+def _format_message(template: str, row: tuple[pa.Scalar, ...]) -> str:
+    values = [truncate_for_message(cell.as_py()) for cell in row]
+    return template.format(*values)
 
-_warning(
+
+_register_warning(
     "my_bad_value", "VARCHAR VARCHAR", ErrorCode.TRUNCATED_WRONG_VALUE, "Truncated incorrect {} value: '{}'"
 )
-_warning(
+_register_warning(
     "my_bad_argument",
     "VARCHAR VARCHAR",
     ErrorCode.WRONG_VALUE_FOR_TYPE,
     "Incorrect string value: ''{1}'' for function {0}",
 )
-_warning("my_bad_json", "VARCHAR VARCHAR", ErrorCode.INVALID_JSON_VALUE_FOR_CAST, _JSON_CAST)
-_warning(
+_register_warning(
+    "my_bad_json",
+    "VARCHAR VARCHAR",
+    ErrorCode.INVALID_JSON_VALUE_FOR_CAST,
+    "Invalid JSON value for CAST to {} from column json_extract at row 1",
+)
+_register_warning(
     "my_out_of_range",
     "VARCHAR VARCHAR",
     ErrorCode.WARN_DATA_OUT_OF_RANGE,
@@ -81,22 +99,24 @@ _warning(
 )
 # The divisor is passed only so that the call is not constant. With a constant dividend, DuckDB would
 # otherwise evaluate it unconditionally.
-_warning("my_by_zero", "VARCHAR VARCHAR", ErrorCode.DIVISION_BY_ZERO, "Division by 0")
-_warning(
+_register_warning("my_by_zero", "VARCHAR VARCHAR", ErrorCode.DIVISION_BY_ZERO, "Division by 0")
+_register_warning(
     "my_no_logarithm",
     "DOUBLE",
     ErrorCode.INVALID_ARGUMENT_FOR_LOGARITHM,
     "Invalid argument for logarithm",
     "DOUBLE",
 )
-_warning(
+_register_warning(
     "my_out_of_calendar",
     "TIMESTAMP",
     ErrorCode.DATETIME_FUNCTION_OVERFLOW,
     "Datetime function: datetime field overflow",
     "TIMESTAMP",
 )
-_warning("my_too_long", "VARCHAR VARCHAR", ErrorCode.WARN_ALLOWED_PACKET_OVERFLOWED, _TRUNCATED, "INTEGER")
+_register_warning(
+    "my_too_long", "VARCHAR VARCHAR", ErrorCode.WARN_ALLOWED_PACKET_OVERFLOWED, _TRUNCATED, "INTEGER"
+)
 
 
 @over_columns("my_bad_constant", "VARCHAR VARCHAR", "TINYINT")
@@ -136,22 +156,29 @@ def fits_packet(function: str, size_bytes: int) -> bool:
 def cut_concat(texts: pa.Array, separators: pa.Array) -> pa.Array:
     """Truncate GROUP_CONCAT results to ``group_concat_max_len`` bytes, with a warning for each one cut."""
     warnings = current_warnings()
-    most = MAX_CONCAT_BYTES if warnings is None else warnings.max_concat_bytes
+    max_bytes = MAX_CONCAT_BYTES if warnings is None else warnings.max_concat_bytes
+
     sizes = pc.binary_length(texts)
-    if (pc.max(sizes).as_py() or 0) <= most:
+    longest_bytes = pc.max(sizes).as_py() or 0
+    if longest_bytes <= max_bytes:
         return texts
+
     reserve(2 * pc.sum(sizes).as_py())
-    cut = []
+    results = []
     for text, separator in _pairs(texts, separators):
-        data = None if text is None else text.encode()
-        if data is None or len(data) <= most:
-            cut.append(text)
+        encoded = None if text is None else text.encode()
+        if encoded is None or len(encoded) <= max_bytes:
+            results.append(text)
             continue
-        prefix = data[:most].decode(errors="ignore")
-        row = prefix.count(separator) + 1 if separator else 1
-        warn(ErrorCode.CUT_VALUE_GROUP_CONCAT, f"Row {row} was cut by GROUP_CONCAT()")
-        cut.append(prefix)
-    return pa.array(cut, pa.string())
+
+        # The limit may fall inside a character, which is then dropped.
+        prefix = encoded[:max_bytes].decode(errors="ignore")
+        results.append(prefix)
+
+        # The original rows are no longer known, so estimate the row from the separators that remain.
+        row_number = prefix.count(separator) + 1 if separator else 1
+        warn(ErrorCode.CUT_VALUE_GROUP_CONCAT, f"Row {row_number} was cut by GROUP_CONCAT()")
+    return pa.array(results, pa.string())
 
 
 def _pairs(one: pa.Array, other: pa.Array) -> Iterator[tuple[str, str]]:

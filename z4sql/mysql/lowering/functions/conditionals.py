@@ -37,14 +37,16 @@ def _type_of_choice(types: Types, nodes: Arguments) -> SqlType:
 
     If the branches mix TIME with dates, TIME is treated as DATETIME.
     """
-    found = types.each(nodes)
-    kinds = {type_.kind for type_ in found} - {Kind.NULL}
+    branch_types = types.each(nodes)
+
+    kinds = {type_.kind for type_ in branch_types} - {Kind.NULL}
     if kinds & _DATED and kinds <= _DATED | {Kind.TIME}:
-        found = [datetime(type_.scale) if type_.kind is Kind.TIME else type_ for type_ in found]
-    return unify(found)
+        branch_types = [datetime(type_.scale) if type_.kind is Kind.TIME else type_ for type_ in branch_types]
+
+    return unify(branch_types)
 
 
-def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
+def _lower_results(lowering: Lowering, nodes: Arguments) -> list[Typed]:
     """Translate the possible results ``nodes`` of a conditional expression such as IF or COALESCE.
 
     If the expression's type is a datetime, each TIME value is combined with the current date.
@@ -52,25 +54,31 @@ def _operands(lowering: Lowering, nodes: Arguments) -> list[Typed]:
     values = [lowering.expression(node) for node in nodes]
     if lowering.result_type.kind not in TIMESTAMP_KINDS:
         return values
-    return [lowering.to_datetime(one) if one.kind is Kind.TIME else one for one in values]
+    return [lowering.to_datetime(value) if value.kind is Kind.TIME else value for value in values]
 
 
 def _combine_results(
-    lowering: Lowering, values: Sequence[Typed], built: Callable[[Sequence[Node]], Node]
+    lowering: Lowering, values: Sequence[Typed], choose: Callable[[Sequence[Node]], Node]
 ) -> Typed:
-    """Convert ``values`` to the result type, and combine them into one expression with ``built``."""
+    """Convert ``values`` to the result type, and combine them into one expression with ``choose``."""
     type_ = lowering.result_type
+
+    # When converted to a string, each decimal keeps its own scale: CONCAT(IF(1, 1.5, 2.25)) is '1.5'.
+    # That needs a second expression, which chooses among the strings.
+    text = None
     scales = {value.type.scale for value in values if value.kind is not Kind.NULL}
-    # When displayed as a string, each decimal keeps its own scale.
-    is_mixed = type_.kind is Kind.DECIMAL and len(scales) > 1
-    text = built([as_text(value).node for value in values]) if is_mixed else None
-    return Typed(built([convert(value, type_) for value in values]), type_, text=text)
+    if type_.kind is Kind.DECIMAL and len(scales) > 1:
+        text = choose([as_text(value).node for value in values])
+
+    chosen = choose([convert(value, type_) for value in values])
+    return Typed(chosen, type_, text=text)
 
 
 @function("IF", lambda types, arguments: _type_of_choice(types, arguments[1:]))
 def _if(lowering: Lowering, arguments: Arguments) -> Typed:
-    condition, values = lowering.expression(arguments[0]), _operands(lowering, arguments[1:])
-    return _combine_results(lowering, values, lambda results: _cases([_to_condition(condition)], results))
+    tested = lowering.expression(arguments[0])
+    values = _lower_results(lowering, arguments[1:])
+    return _combine_results(lowering, values, lambda results: _build_case([_to_condition(tested)], results))
 
 
 def _to_condition(value: Typed) -> Node:
@@ -82,33 +90,45 @@ def _to_condition(value: Typed) -> Node:
     return sql("({}<>0)", number(value)) if value.kind is Kind.JSON else to_condition(value)
 
 
-def _results(node: exp.Expression) -> list[exp.Expression]:
-    return [*(branch.args["true"] for branch in node.args["ifs"]), node.args.get("default") or exp.Null()]
+def _list_case_results(node: exp.Expression) -> list[exp.Expression]:
+    """Return the result of each THEN of a CASE, followed by that of its ELSE, which is NULL by default."""
+    results = [branch.args["true"] for branch in node.args["ifs"]]
+    default = node.args.get("default") or exp.Null()
+    return [*results, default]
 
 
-@lowers(
-    exp.Case, reads="this ifs default", result_type=lambda types, node: _type_of_choice(types, _results(node))
-)
+def _type_of_case(types: Types, node: exp.Expression) -> SqlType:
+    return _type_of_choice(types, _list_case_results(node))
+
+
+@lowers(exp.Case, reads="this ifs default", result_type=_type_of_case)
 def _case(lowering: Lowering, node: exp.Expression) -> Typed:
-    tested = [lowering.expression(branch.this) for branch in node.args["ifs"]]
-    values = _operands(lowering, _results(node))
+    """Translate ``CASE WHEN condition THEN ... END`` or ``CASE subject WHEN candidate THEN ... END``."""
+    when_values = [lowering.expression(branch.this) for branch in node.args["ifs"]]
+    values = _lower_results(lowering, _list_case_results(node))
+
     if node.this is None:
-        conditions = [_to_condition(value) for value in tested]
-        return _combine_results(lowering, values, lambda results: _cases(conditions, results))
-    base, *others = unify_collations([lowering.expression(node.this), *tested])
+        conditions = [_to_condition(value) for value in when_values]
+        return _combine_results(lowering, values, partial(_build_case, conditions))
 
-    def compared(value: Typed, results: Sequence[Node]) -> Node:
-        return _cases([compare_scalars(lowering, "=", value, other) for other in others], results)
+    subject, *candidates = unify_collations([lowering.expression(node.this), *when_values])
 
-    return _combine_results(
-        lowering, values, lambda results: evaluate_once([base], lambda parts: compared(parts[0], results))
-    )
+    def choose(results: Sequence[Node]) -> Node:
+        matches = [compare_scalars(lowering, "=", subject, candidate) for candidate in candidates]
+        # Every branch repeats the subject.
+        return evaluate_once([subject], lambda _: _build_case(matches, results))
+
+    return _combine_results(lowering, values, choose)
 
 
-def _cases(conditions: Sequence[Node], results: Sequence[Node]) -> Node:
+def _build_case(conditions: Sequence[Node], results: Sequence[Node]) -> Node:
     """Build a CASE expression. ``results`` has one more item than ``conditions``, for the ELSE branch."""
-    branches = [clause("when {} then {}", *each) for each in zip(conditions, results, strict=False)]
-    return clause("(case {} else {} end)", join_operands(" ", branches), results[-1])
+    *then_results, else_result = results
+    branches = [
+        clause("when {} then {}", condition, result)
+        for condition, result in zip(conditions, then_results, strict=True)
+    ]
+    return clause("(case {} else {} end)", join_operands(" ", branches), else_result)
 
 
 @function("ISNULL", BOOL)
@@ -119,52 +139,52 @@ def _is_null(lowering: Lowering, arguments: Arguments) -> Node:
 @function("IFNULL", _type_of_choice)
 @function("COALESCE", _type_of_choice)
 def _coalesce(lowering: Lowering, arguments: Arguments) -> Node:
-    return call(
-        "coalesce", *(convert(value, lowering.result_type) for value in _operands(lowering, arguments))
-    )
+    values = _lower_results(lowering, arguments)
+    converted = [convert(value, lowering.result_type) for value in values]
+    return call("coalesce", *converted)
 
 
 @function("NULLIF", lambda types, arguments: types.of(arguments[0]))
 def _nullif(lowering: Lowering, arguments: Arguments) -> Node:
     value, other = map(lowering.expression, arguments)
-    return sql("(case when {} then null else {} end)", compare(lowering, "=", value, other), value)
+    is_equal = compare(lowering, "=", value, other)
+    return sql("(case when {} then null else {} end)", is_equal, value)
 
 
-def _extreme(lowering: Lowering, arguments: Arguments, word: str) -> Node | Typed:
+def _extreme(lowering: Lowering, arguments: Arguments, engine_function: str) -> Node | Typed:
     """Translate GREATEST or LEAST, which return NULL if any argument is NULL. DuckDB's versions skip NULL.
 
     If any argument is a date, all are compared as dates. Otherwise, if any is a string, all are compared as
     strings. MySQL manual: Comparison Functions.
     """
-    values, type_ = _operands(lowering, arguments), lowering.result_type
-    is_date = type_.kind is Kind.STRING and any(value.kind in _DATED for value in values)
-    if is_date:
+    values = _lower_results(lowering, arguments)
+    type_ = lowering.result_type
+
+    is_date_string = type_.kind is Kind.STRING and any(value.kind in _DATED for value in values)
+    if is_date_string:
         values = _format_as_dates(lowering, values)
+
     converted = [Typed(convert(value, type_), type_) for value in values]
     if type_.kind is not Kind.STRING:
-        return _null_if_any_null(converted, lambda parts: call(word, *parts))
+        return _null_if_any_null(converted, call(engine_function, *converted))
 
-    def found(parts: Sequence[Typed]) -> Node:
-        # Among strings that are equal under the collation, LEAST returns the first and GREATEST the last.
-        keyed = [sql("row({}, {}, {})", order_text(part), at, part) for at, part in enumerate(parts)]
-        return sql("{}[3]", call(word, *keyed))
+    # Compare rows of (sort key, position, string), and take the string from the row that wins. Among strings
+    # that are equal under the collation, LEAST thus returns the first and GREATEST the last.
+    rows = [sql("row({}, {}, {})", order_text(text), index, text) for index, text in enumerate(converted)]
+    winner = sql("{}[3]", call(engine_function, *rows))
+    result = _null_if_any_null(converted, winner)
+    if not is_date_string:
+        return Typed(result, type_)
 
-    text = _null_if_any_null(converted, found)
     # In arithmetic, a date is the number YYYYMMDD rather than the numeric prefix of its string.
-    return Typed(text, type_, sql("translate({}, '-: ', '')::double", text) if is_date else None)
+    return Typed(result, type_, exact=sql("translate({}, '-: ', '')::double", result))
 
 
-def _null_if_any_null(values: Sequence[Typed], found: Callable[[Sequence[Typed]], Node]) -> Node:
-    """Return the SQL expression that ``found(values)`` builds, with an added check for NULL.
-
-    The expression evaluates to NULL if any of ``values`` is NULL.
-    """
-
-    def whole(parts: Sequence[Typed]) -> Node:
-        missing = join_operands(" or ", [sql("{} is null", part) for part in parts])
-        return sql("(case when {} then null else {} end)", missing, found(parts))
-
-    return evaluate_once(values, whole)
+def _null_if_any_null(values: Sequence[Typed], result: Node) -> Node:
+    """Wrap ``result``, an expression over ``values``, so that it is NULL if any of them is NULL."""
+    any_null = join_operands(" or ", [sql("{} is null", value) for value in values])
+    checked = sql("(case when {} then null else {} end)", any_null, result)
+    return evaluate_once(values, lambda _: checked)
 
 
 def _format_as_dates(lowering: Lowering, values: list[Typed]) -> list[Typed]:
@@ -173,15 +193,24 @@ def _format_as_dates(lowering: Lowering, values: list[Typed]) -> list[Typed]:
     An invalid date is replaced by the earliest supported date.
     """
     moments = [lowering.to_datetime(value) for value in values]
-    whole_days = all(value.kind is Kind.DATE for value in values if value.kind in _DATED)
-    type_ = DATE if whole_days else datetime(max(moment.type.scale for moment in moments))
+
+    # The format includes the time of day only if one of the values is a DATETIME or TIMESTAMP.
+    has_time = any(value.kind in TIMESTAMP_KINDS for value in values)
+    type_ = datetime(max(moment.type.scale for moment in moments)) if has_time else DATE
+
     texts = []
     for value, moment in zip(values, moments, strict=True):
-        node = moment.node if value.kind in _DATED else sql("coalesce({}, {})", moment, MIN_DATETIME)
-        text = as_text(Typed(sql("{}::date", node) if whole_days else node, type_))
+        node = moment.node
+        if value.kind not in _DATED:
+            node = sql("coalesce({}, {})", node, MIN_DATETIME)
+        if not has_time:
+            node = sql("{}::date", node)
+
+        # A NULL must stay NULL, although `coalesce` has replaced it like an invalid date.
+        text = as_text(Typed(node, type_))
         texts.append(Typed(sql("(case when {} is not null then {} end)", value, text), TEXT))
     return texts
 
 
-declare("GREATEST", _type_of_choice, lower=partial(_extreme, word="greatest"))
-declare("LEAST", _type_of_choice, lower=partial(_extreme, word="least"))
+declare("GREATEST", _type_of_choice, lower=partial(_extreme, engine_function="greatest"))
+declare("LEAST", _type_of_choice, lower=partial(_extreme, engine_function="least"))

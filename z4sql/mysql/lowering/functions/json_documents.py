@@ -1,7 +1,8 @@
-"""Parses, prints, compares, merges, searches and edits JSON documents as MySQL does.
+"""Represents JSON documents, and converts between them and strings, sort keys and SQL values.
 
-Within DuckDB, a document is represented by the string that MySQL would print for it. MySQL manual: The JSON
-Data Type.
+Within DuckDB, a document is represented by the string that MySQL would print for it, which is its *canonical*
+form. `json_functions` translates the SQL functions on documents, and `json_implementations` computes those
+that DuckDB cannot. MySQL manual: The JSON Data Type.
 """
 
 from __future__ import annotations
@@ -10,12 +11,12 @@ import json
 import math
 import re
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from decimal import Decimal
-from itertools import accumulate, chain
+from itertools import accumulate
 from json.encoder import encode_basestring
-from typing import Final, NamedTuple, Never, TypeVar
+from typing import Final, Never
 
 from sqlglot import exp
 
@@ -24,81 +25,94 @@ from z4sql.mysql.errors import SqlError, UdfError, mysql_error, udf_error
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.expressions import Lowering
 from z4sql.mysql.lowering.functions.python_code import in_python
-from z4sql.mysql.lowering.tree import Column, Constant, Node, join_operands, sql
+from z4sql.mysql.lowering.tree import Column, Constant, Node, sql
 from z4sql.mysql.lowering.typed import Typed, as_text, number
-from z4sql.mysql.memory import cache_patterns, reserve
-from z4sql.mysql.values.json_paths import (
-    JsonPath,
-    Leg,
-    is_identifier,
-    path_legs,
-    read_paths,
-    require_single_match,
-)
-from z4sql.mysql.values.like_patterns import LikePattern
+from z4sql.mysql.memory import reserve
 from z4sql.mysql.values.types import Kind, double_text
 from z4sql.mysql.values.warnings import warn_once
 
 JsonValue = dict[str, "JsonValue"] | list["JsonValue"] | str | int | float | Decimal | bool | None
 
-# Sort keys for comparing documents.
+# --- sort keys
 
-_NULL, _NUMBER, _STRING, _OBJECT, _ARRAY, _BOOLEAN = (bytes((rank,)) for rank in range(1, 7))
+# The first byte of a key ranks the types in MySQL's order. `_TEMPORAL_RANKS` continues the sequence.
+_NULL: Final = b"\x01"
+_NUMBER: Final = b"\x02"
+_STRING: Final = b"\x03"
+_OBJECT: Final = b"\x04"
+_ARRAY: Final = b"\x05"
+_BOOLEAN: Final = b"\x06"
 _END: Final = b"\0"
-_SIGN: Final = 1 << 63
-_REST_BIAS: Final = 1 << 127
+
+_SIGN_BIT: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+_DIFFERENCE_BIAS: Final = 1 << 127
 
 
 @in_python("my_json_key")
 def json_key(document: str) -> bytes:
-    """Return a sort key whose byte order matches MySQL's ordering and equality of JSON documents."""
-    return _key(json.loads(document))
+    """Return the `sort_key` of a serialized document."""
+    return sort_key(json.loads(document))
 
 
-def _key(value: JsonValue) -> bytes:
+def sort_key(value: JsonValue) -> bytes:
+    """Return a key whose byte order matches MySQL's ordering and equality of JSON values.
+
+    Python's own equality would be wrong, because it considers ``true`` equal to 1.
+    """
     match value:
         case None:
             return _NULL
         case bool():
             return _BOOLEAN + bytes((value,))
         case int() | float() | Decimal():
-            return _NUMBER + _number(value)
+            return _NUMBER + _number_key(value)
         case str():
             return _STRING + _text_key(value)
         case list():
-            return _ARRAY + b"".join(map(_key, value)) + _END
+            # The terminator is lower than every rank, so an array sorts before the arrays that it begins.
+            return _ARRAY + b"".join(map(sort_key, value)) + _END
         case dict():
             # MySQL guarantees a consistent order for unequal objects, but does not specify it.
-            members = b"".join(_text_key(name) + _key(value[name]) for name in sort_member_names(value))
+            members = b"".join(_text_key(name) + sort_key(value[name]) for name in sort_member_names(value))
             return _OBJECT + len(value).to_bytes(4, "big") + members
 
 
 def _text_key(value: str) -> bytes:
     """Encode a string for a sort key, with a terminator that sorts before every character."""
-    return value.encode(errors="surrogatepass").replace(_END, _END + b"\xff") + _END + _END
+    # The terminator is 00 00, so a NUL character is escaped as 00 FF.
+    escaped = value.encode(errors="surrogatepass").replace(_END, _END + b"\xff")
+    return escaped + _END + _END
 
 
-def _number(value: float | Decimal) -> bytes:
+def _number_key(value: float | Decimal) -> bytes:
     """Encode a JSON number as bytes that sort in numeric order.
 
     The key starts with the nearest double. The difference from that double follows, to distinguish large
     integers that round to the same double.
     """
-    nearest = float(value) + 0.0
+    nearest = float(value) + 0.0  # The addition turns -0.0 into 0.0.
     (bits,) = struct.unpack(">Q", struct.pack(">d", nearest))
-    ordered = bits ^ (_SIGN if bits < _SIGN else (1 << 64) - 1)
-    rest = value - int(nearest) if isinstance(value, int) else 0
-    return struct.pack(">Q", ordered) + (rest + _REST_BIAS).to_bytes(16, "big")
+
+    # The bits of a double sort by its magnitude. Setting the sign bit moves the positive numbers above the
+    # negative ones, and inverting all bits reverses the order of the negative ones.
+    if bits < _SIGN_BIT:
+        ordered_bits = bits | _SIGN_BIT
+    else:
+        ordered_bits = bits ^ _ALL_BITS
+
+    difference = value - int(nearest) if isinstance(value, int) else 0
+    return struct.pack(">Q", ordered_bits) + (difference + _DIFFERENCE_BIAS).to_bytes(16, "big")
 
 
-# Parsing of JSON supplied by clients.
+# --- parsing of JSON that clients supply
 
 MAX_DEPTH: Final = 100
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"?', re.DOTALL)
 """Matches a JSON string. An unterminated one matches too, because retrying at each quote is quadratic."""
 _MIN_INT: Final = -(2**63)
 _MAX_UINT: Final = 2**64 - 1
-_INT_DIGITS: Final = 20
+_MAX_INT_CHARACTERS: Final = 20
 
 
 def read_json(text: str, *, may_round: bool = True) -> JsonValue:
@@ -112,12 +126,18 @@ def read_json(text: str, *, may_round: bool = True) -> JsonValue:
         json.JSONDecodeError: If the string is not valid JSON.
         UdfError: If it is nested more than `MAX_DEPTH` levels deep (3157).
     """
+    # Check the depth before the recursive parser runs. Only a text with many brackets can be too deep.
     if text.count("[") + text.count("{") > MAX_DEPTH:
-        marks = re.sub(r"[^][{}]", "", _TEXT.sub("", text))
-        if max(accumulate((1 if mark in "[{" else -1 for mark in marks), initial=0)) > MAX_DEPTH:
+        without_strings = _TEXT.sub("", text)
+        brackets = re.sub(r"[^][{}]", "", without_strings)
+        steps = (1 if bracket in "[{" else -1 for bracket in brackets)
+        if max(accumulate(steps, initial=0)) > MAX_DEPTH:
             raise udf_error(ErrorCode.JSON_DOCUMENT_TOO_DEEP)
+
     decoder = _ROUNDING_DECODER if may_round else _EXACT_DECODER
     value: JsonValue = decoder.decode(text)
+
+    # Python's parser accepts an escape for half of a surrogate pair, which cannot be encoded as UTF-8.
     if "\\u" in text:
         try:
             json.dumps(value, ensure_ascii=False).encode()
@@ -126,32 +146,39 @@ def read_json(text: str, *, may_round: bool = True) -> JsonValue:
     return value
 
 
-def _whole(digits: str) -> int | float:
-    number = int(digits) if len(digits) <= _INT_DIGITS else _finite(digits)
+def _parse_integer(digits: str) -> int | float:
+    """Parse a JSON integer, which becomes a double unless it fits a signed or unsigned 64-bit integer."""
+    if len(digits) > _MAX_INT_CHARACTERS:
+        return _parse_double(digits)
+    number = int(digits)
     return number if _MIN_INT <= number <= _MAX_UINT else float(number)
 
 
 def _parse_exact_integer(digits: str) -> int:
-    number = _whole(digits)
-    return number if isinstance(number, int) else _reject_constant(digits)
+    number = _parse_integer(digits)
+    if not isinstance(number, int):
+        _reject_number(digits)
+    return number
 
 
-def _finite(digits: str) -> float:
+def _parse_double(digits: str) -> float:
     number = float(digits)
-    return number if math.isfinite(number) else _reject_constant(digits)
+    if not math.isfinite(number):
+        _reject_number(digits)
+    return number
 
 
-def _reject_constant(text: str) -> Never:
-    """Reject a number that Python's parser accepts but JSON does not, such as NaN or Infinity."""
+def _reject_number(text: str) -> Never:
+    """Reject a number that Python's parser would accept: NaN, Infinity, or one that is out of range."""
     raise json.JSONDecodeError("Invalid number", text, 0)
 
 
 # Creating a decoder takes as long as parsing a short document.
 _ROUNDING_DECODER: Final = json.JSONDecoder(
-    parse_int=_whole, parse_float=_finite, parse_constant=_reject_constant
+    parse_int=_parse_integer, parse_float=_parse_double, parse_constant=_reject_number
 )
 _EXACT_DECODER: Final = json.JSONDecoder(
-    parse_int=_parse_exact_integer, parse_float=_finite, parse_constant=_reject_constant
+    parse_int=_parse_exact_integer, parse_float=_parse_double, parse_constant=_reject_number
 )
 
 
@@ -164,12 +191,11 @@ def parse_argument(text: str, number: int, function: str) -> JsonValue:
     try:
         return read_json(text)
     except json.JSONDecodeError as error:
-        raise UdfError(
-            ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _bad_argument(error, number, function)
-        ) from error
+        message = _describe_bad_argument(error, number, function)
+        raise UdfError(ErrorCode.INVALID_JSON_TEXT_IN_PARAM, message) from error
 
 
-def _bad_argument(error: json.JSONDecodeError, number: int, function: str) -> str:
+def _describe_bad_argument(error: json.JSONDecodeError, number: int, function: str) -> str:
     where = f"argument {number} to function {function}"
     return f'Invalid JSON text in {where}: "{error.msg}" at position {error.pos}.'
 
@@ -186,39 +212,12 @@ def json_or_null(text: str, function: str) -> str | None:
     try:
         return canonical(read_json(text))
     except json.JSONDecodeError as error:
-        warn_once(ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _bad_argument(error, 1, function))
+        warn_once(ErrorCode.INVALID_JSON_TEXT_IN_PARAM, _describe_bad_argument(error, 1, function))
         return None
 
 
-@in_python("my_json_valid")
-def json_valid(text: str) -> bool:
-    """Implement JSON_VALID: return whether ``text`` is valid JSON.
+# --- conversion between Python values and canonical strings
 
-    Raises:
-        UdfError: If the document is nested too deeply (3157).
-    """
-    try:
-        read_json(text)
-    except json.JSONDecodeError:
-        return False
-    return True
-
-
-@in_python("my_json_unquote")
-def json_unquote(text: str) -> str:
-    """Implement JSON_UNQUOTE for a string. A string without enclosing double quotes is unchanged.
-
-    Raises:
-        UdfError: If the string is quoted but is not a valid JSON string (3141).
-    """
-    if len(text) < 2 or text[0] != '"' or text[-1] != '"':
-        return text
-    return str(parse_argument(text, 1, "json_unquote"))
-
-
-# Conversion between Python values and the canonical strings that represent them in DuckDB.
-
-_MAX_READ_INT: Final = 2**32 - 1
 _SHORT_CHARACTERS: Final = 128
 """The length up to which a member's string is serialized before any memory is reserved for it."""
 _LITERALS: Final = {None: "null", True: "true", False: "false"}
@@ -233,10 +232,10 @@ def load_canonical(document: str) -> JsonValue:
 def json_number(digits: str) -> float | Decimal:
     """Parse a non-integer JSON number as a float if it prints back identically, or else as a Decimal."""
     number = float(digits)
-    return number if _double(number) == digits else Decimal(digits)
+    return number if _format_double(number) == digits else Decimal(digits)
 
 
-def _double(number: float) -> str:
+def _format_double(number: float) -> str:
     text = double_text(number).decode()
     return text if "e" in text or "." in text else text + ".0"
 
@@ -255,29 +254,37 @@ def canonical(value: JsonValue) -> str:
     return _serialize(value, ", ", "", "")
 
 
-def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
-    """Serialize a JSON value, with ``between`` as the separator of members and elements.
+def format_indented(value: JsonValue) -> str:
+    """Serialize a JSON value with one member or element on each line, indented by two spaces per level."""
+    return _serialize(value, ",", "  ", "\n")
 
-    ``line`` is the line break with the current indentation, and ``indent`` is added for each level. Both are
-    empty for single-line output.
+
+def _serialize(value: JsonValue, separator: str, indent: str, newline: str) -> str:
+    """Serialize a JSON value, with ``separator`` between its members or elements.
+
+    ``newline`` is the line break with the current indentation, and ``indent`` is added for each level. Both
+    are empty for single-line output.
     """
     match value:
         case dict() if value:
-            inner = line + indent
-            cells = []
+            inner_newline = newline + indent
+            items = []
             for name in sort_member_names(value):
                 member = value[name]
                 # Most members are short strings, for which the recursive call would take most of the time.
                 if type(member) is str and len(member) <= _SHORT_CHARACTERS:
                     text = encode_basestring(member)
                 else:
-                    text = _serialize(member, between, indent, inner)
-                cells.append(f"{encode_basestring(name)}: {text}")
-            return f"{{{inner}{_join(between + inner, cells)}{line}}}"
+                    text = _serialize(member, separator, indent, inner_newline)
+                items.append(f"{encode_basestring(name)}: {text}")
+
+            body = _join(separator + inner_newline, items)
+            return f"{{{inner_newline}{body}{newline}}}"
         case list() if value:
-            inner = line + indent
-            cells = [_serialize(cell, between, indent, inner) for cell in value]
-            return f"[{inner}{_join(between + inner, cells)}{line}]"
+            inner_newline = newline + indent
+            items = [_serialize(element, separator, indent, inner_newline) for element in value]
+            body = _join(separator + inner_newline, items)
+            return f"[{inner_newline}{body}{newline}]"
         case str():
             reserve(len(value))
             return encode_basestring(value)
@@ -286,10 +293,11 @@ def _serialize(value: JsonValue, between: str, indent: str, line: str) -> str:
         case int():
             return str(value)
         case float():
-            return _double(value)
+            return _format_double(value)
         case Decimal():
             return f"{value:f}"
         case _:
+            # An empty object or array stays on one line.
             return json.dumps(value)
 
 
@@ -302,203 +310,14 @@ def _join(separator: str, parts: Sequence[str]) -> str:
     return separator.join(parts)
 
 
-@in_python("my_json_pretty")
-def json_pretty(document: str) -> str:
-    """Implement JSON_PRETTY: format a document over several lines, indented by two spaces."""
-    return _serialize(load_canonical(document), ",", "  ", "\n")
+# --- SQL that converts between SQL values and documents
 
+# Type codes from MySQL's `enum_field_types`, which appear in the JSON form of binary strings.
+_VARCHAR: Final = 15
+_LONG_BLOB: Final = 251
+_LONG_BLOB_BYTES: Final = 2**32 - 1
 
-@in_python("my_json_depth")
-def json_depth(document: str) -> int:
-    """Implement JSON_DEPTH: return the nesting depth, which is 1 for a scalar or an empty container."""
-    return _depth(load_canonical(document))
-
-
-def _depth(value: JsonValue) -> int:
-    return 1 + max(map(_depth, _members(value)), default=0)
-
-
-def _members(value: JsonValue) -> Collection[JsonValue]:
-    match value:
-        case dict():
-            return value.values()
-        case list():
-            return value
-        case _:
-            return ()
-
-
-_SMALL, _LARGE = 2, 4
-"""The size in bytes of counts and offsets in MySQL's binary JSON: 2 below 64 KiB, and 4 otherwise."""
-
-
-@in_python("my_json_size")
-def json_size(document: str) -> int:
-    """Implement JSON_STORAGE_SIZE: return the bytes of a document in MySQL's binary format.
-
-    The size includes the leading type byte. See MySQL's json_binary.h.
-    """
-    value = load_canonical(document)
-    size = _stored_size(value, _SMALL)
-    return 1 + (size if size < 1 << 16 else _stored_size(value, _LARGE))
-
-
-def _stored_size(value: JsonValue, offset: int) -> int:
-    match value:
-        case None | bool():
-            return 1
-        case int():
-            return next(size for size in (2, 4, 8) if size == 8 or _fits(value, size))
-        case float():
-            return 8
-        case Decimal():
-            # Every nine digits take four bytes, counted separately on each side of the decimal point.
-            _, digits, exponent = value.as_tuple()
-            sides = (max(len(digits) + int(exponent), 0), -int(exponent))
-            return 4 + sum(side // 9 * 4 + (side % 9 + 1) // 2 for side in sides)
-        case str():
-            size = len(value.encode())
-            return max(1, -(-size.bit_length() // 7)) + size
-    names = sum(offset + 2 + len(name.encode()) for name in value) if isinstance(value, dict) else 0
-    # Small values are stored inline in their entry.
-    member_sizes = (0 if _fits(each, offset) else _stored_size(each, offset) for each in _members(value))
-    return 2 * offset + names + (1 + offset) * len(value) + sum(member_sizes)
-
-
-def _fits(value: JsonValue, size: int) -> bool:
-    return value is None or (isinstance(value, int) and -1 << 8 * size - 1 <= value < 1 << 8 * size - 1)
-
-
-_TYPE_NAMES: Final = {
-    type(None): "NULL",
-    bool: "BOOLEAN",
-    int: "INTEGER",
-    Decimal: "DECIMAL",
-    float: "DOUBLE",
-    str: "STRING",
-    list: "ARRAY",
-    dict: "OBJECT",
-}
-
-
-@in_python("my_json_type")
-def json_type(document: str) -> str:
-    """Implement JSON_TYPE: return the name of a document's type, such as OBJECT or INTEGER."""
-    value = load_canonical(document)
-    # MySQL reports integers above 32 bits as unsigned when it has parsed them from a string.
-    is_large = isinstance(value, int) and value > _MAX_READ_INT
-    return "UNSIGNED INTEGER" if is_large else _TYPE_NAMES[type(value)]
-
-
-@in_python("my_json_object")
-def build_json_object(members: str) -> str:
-    """Build a JSON object from a JSON array of alternating names and values.
-
-    If a name is repeated, its last value is used.
-
-    Raises:
-        UdfError: If a name is null (3158).
-    """
-    cells = load_canonical(members)
-    assert isinstance(cells, list)
-    named: dict[str, JsonValue] = {}
-    for name, member in zip(cells[::2], cells[1::2], strict=True):
-        if name is None:
-            raise udf_error(ErrorCode.JSON_DOCUMENT_NULL_KEY)
-        named[str(name)] = member
-    return canonical(named)
-
-
-@in_python("my_json_contains")
-def json_contains(document: str, candidate: str) -> bool:
-    """Implement JSON_CONTAINS: return whether ``candidate`` is contained in ``document``."""
-    return _contains(load_canonical(document), load_canonical(candidate))
-
-
-def _contains(target: JsonValue, candidate: JsonValue) -> bool:
-    if isinstance(target, list):
-        if isinstance(candidate, list):
-            # An array within the candidate must be contained in an array within the target.
-            arrays = [cell for cell in target if isinstance(cell, list)]
-            return all(
-                any(_contains(cell, one) for cell in (arrays if isinstance(one, list) else target))
-                for one in candidate
-            )
-        return any(_contains(cell, candidate) for cell in target)
-    if isinstance(target, dict):
-        return isinstance(candidate, dict) and all(
-            name in target and _contains(target[name], member) for name, member in candidate.items()
-        )
-    return _key(target) == _key(candidate)
-
-
-@in_python("my_json_overlaps")
-def json_overlaps(document: str, other: str) -> bool:
-    """Implement JSON_OVERLAPS: return whether two documents share a member, an element or a scalar."""
-    one, two = load_canonical(document), load_canonical(other)
-    if isinstance(one, dict) and isinstance(two, dict):
-        return any(name in two and _key(member) == _key(two[name]) for name, member in one.items())
-    if isinstance(one, list) or isinstance(two, list):
-        return any(_key(left) == _key(right) for left in as_array(one) for right in as_array(two))
-    return _key(one) == _key(two)
-
-
-@in_python("my_json_member_of")
-def is_json_member(candidate: str, document: str) -> bool:
-    """Implement MEMBER OF: return whether ``candidate`` is an element of the array ``document``.
-
-    A document that is not an array is treated as an array with one element.
-    """
-    value = load_canonical(candidate)
-    return any(_key(value) == _key(cell) for cell in as_array(load_canonical(document)))
-
-
-def as_array(value: JsonValue) -> list[JsonValue]:
-    """Return ``value`` if it is a JSON array, or else a list that contains only ``value``."""
-    return value if isinstance(value, list) else [value]
-
-
-@in_python("my_json_merge_patch")
-def json_merge_patch(document: str | None, patch: str | None) -> str | None:
-    """Implement JSON_MERGE_PATCH for two documents, as specified in RFC 7396.
-
-    An SQL NULL gives NULL, except that a patch that is not an object replaces a NULL document.
-    """
-
-    def merge(target: JsonValue, change: JsonValue) -> JsonValue:
-        if not isinstance(change, dict):
-            return change
-        merged = dict(target) if isinstance(target, dict) else {}
-        for name, member in change.items():
-            if member is None:
-                merged.pop(name, None)
-            else:
-                merged[name] = merge(merged.get(name), member)
-        return merged
-
-    if patch is None or (document is None and patch.startswith("{")):
-        return None
-    return canonical(merge(None if document is None else load_canonical(document), load_canonical(patch)))
-
-
-@in_python("my_json_merge_preserve")
-def json_merge_preserve(document: str, other: str) -> str:
-    """Implement JSON_MERGE_PRESERVE for two documents, keeping both values of duplicate members."""
-
-    def merge(one: JsonValue, two: JsonValue) -> JsonValue:
-        if isinstance(one, dict) and isinstance(two, dict):
-            both = {name: merge(one[name], two[name]) for name in one.keys() & two.keys()}
-            return {**one, **two, **both}
-        return [*as_array(one), *as_array(two)]
-
-    return canonical(merge(load_canonical(document), load_canonical(other)))
-
-
-# --- conversion of SQL values to JSON
-
-_VARCHAR, _LONG_BLOB = 15, 251
-"""Type codes from MySQL's ``enum_field_types``, which appear in the JSON form of binary strings."""
-_RANKS = {Kind.DATE: "07", Kind.TIME: "08", Kind.DATETIME: "09", Kind.TIMESTAMP: "09"}
+_TEMPORAL_RANKS: Final = {Kind.DATE: "07", Kind.TIME: "08", Kind.DATETIME: "09", Kind.TIMESTAMP: "09"}
 JSON_ALTERNATIVES: Final[dict[str, str]] = {}
 """For the application's binary columns, the JSON columns that an error message recommends instead."""
 
@@ -523,13 +342,18 @@ def document(value: Typed, argument: int, function: str) -> Typed:
         case Kind.NULL:
             return Typed(sql("null::json"), JSON)
         case Kind.BINARY:
-            error = mysql_error(ErrorCode.INVALID_JSON_CHARSET)
-            for node in value.node.walk():
-                if isinstance(node, Column) and node.name in JSON_ALTERNATIVES:
-                    advice = f"Use the column {JSON_ALTERNATIVES[node.name]} instead of {node.name}."
-                    raise SqlError(f"{error.message} {advice}", code=error.code)
-            raise error
+            raise _binary_document_error(value)
     raise mysql_error(ErrorCode.INVALID_TYPE_FOR_JSON, argument, function)
+
+
+def _binary_document_error(value: Typed) -> SqlError:
+    """Return error 3144 for a binary string, with advice if a JSON column can be used instead."""
+    error = mysql_error(ErrorCode.INVALID_JSON_CHARSET)
+    for node in value.node.walk():
+        if isinstance(node, Column) and node.name in JSON_ALTERNATIVES:
+            advice = f"Use the column {JSON_ALTERNATIVES[node.name]} instead of {node.name}."
+            return SqlError(f"{error.message} {advice}", code=error.code)
+    return error
 
 
 def unquote(value: Typed) -> Node:
@@ -545,10 +369,12 @@ def json_text(value: Typed) -> Node:
 
 
 def _scalar_text(value: Typed) -> Node:
+    """Serialize an SQL value as canonical JSON. SQL NULL stays NULL, and a string is quoted, not parsed."""
     match value.kind:
         case Kind.JSON | Kind.BOOL:
             return sql("{}::varchar", value)
         case Kind.DOUBLE:
+            # DuckDB prints doubles differently from MySQL, so parse its text and print it again.
             return sql("my_json({}::varchar,1,'json')", value)
         case kind if kind in NUMBERS:
             return as_text(value.unrounded or number(value)).node
@@ -572,7 +398,8 @@ def member(lowering: Lowering, node: exp.Expression) -> Typed:
     """Translate an expression that will be converted to JSON, keeping TRUE and FALSE as booleans."""
     value = get_boolean_literal(node) or lowering.expression(node)
     if value.kind is Kind.BINARY and is_content(node):
-        return value.typed(replace(value.type, length=2**32 - 1))
+        # The length makes `_scalar_text` mark the value as a BLOB.
+        return value.typed(replace(value.type, length=_LONG_BLOB_BYTES))
     return value
 
 
@@ -583,9 +410,11 @@ def is_content(node: exp.Expression) -> bool:
     limit the length of their result.
     """
     bare = node.unnest()
-    name = bare.name.upper() if isinstance(bare, exp.Anonymous) else ""
-    is_cut = isinstance(bare, exp.Cast) or name in ("LEFT", "RIGHT")
-    return not is_cut and node.find(exp.Column) is not None
+    if isinstance(bare, exp.Cast):
+        return False
+    if isinstance(bare, exp.Anonymous) and bare.name.upper() in ("LEFT", "RIGHT"):
+        return False
+    return node.find(exp.Column) is not None
 
 
 def get_boolean_literal(node: exp.Expression) -> Typed | None:
@@ -605,9 +434,9 @@ def as_json(value: Typed) -> Typed:
 
 def order_key(value: Typed) -> Node:
     """Return the key for comparing or sorting ``value`` under MySQL's rules for JSON values."""
-    if value.kind in _RANKS:
+    if value.kind in _TEMPORAL_RANKS:
         # Temporal types rank above every type that z4's JSON documents can contain.
-        return sql("(case when {} is not null then unhex('{}') end)", value, _RANKS[value.kind])
+        return sql("(case when {} is not null then unhex('{}') end)", value, _TEMPORAL_RANKS[value.kind])
     return sql("my_json_key({})", _scalar_text(value))
 
 
@@ -620,273 +449,3 @@ def json_string(value: Typed) -> Node | None:
     if value.kind is Kind.STRING:
         return value.node
     return unquote(value) if value.type.string else None
-
-
-_MATCH_OVERHEAD_BYTES: Final = 200
-"""The bytes of memory needed for each value that a JSON path matches.
-
-This excludes the string that records where the value is in the document.
-"""
-
-
-def find_matches(value: JsonValue, legs: JsonPath) -> dict[str, JsonValue]:
-    """Return the values in a document that match the path ``legs``, keyed by their exact paths."""
-    return dict(_locate(value, legs, "$"))
-
-
-def _locate(value: JsonValue, legs: JsonPath, where: str) -> Iterator[tuple[str, JsonValue]]:
-    if not legs:
-        reserve(len(where) + _MATCH_OVERHEAD_BYTES)
-        yield where, value
-        return
-    leg, rest = legs[0], legs[1:]
-    children = _children(value, leg)
-    if leg == ("any",):
-        yield from _locate(value, rest, where)
-        rest, children = legs, chain(_children(value, ("members",)), _children(value, ("cells",)))
-    for name, member in children:
-        yield from _locate(member, rest, where + name)
-
-
-def _children(value: JsonValue, leg: Leg) -> Iterator[tuple[str, JsonValue]]:
-    match leg:
-        case str():
-            if isinstance(value, dict) and leg in value:
-                yield _member_leg(leg), value[leg]
-        case int():
-            yield from _children(value, ("to", leg, leg))
-        case ("members",):
-            if isinstance(value, dict):
-                for name in sort_member_names(value):
-                    yield _member_leg(name), value[name]
-        case ("cells",):
-            if isinstance(value, list):
-                yield from _children(value, ("to", 0, -1))
-        case ("to", int() as first, int() as last):
-            cells = as_array(value)
-            start, end = (edge if edge >= 0 else len(cells) + edge for edge in (first, last))
-            for index in range(max(start, 0), min(end, len(cells) - 1) + 1):
-                # A value that is not an array is treated as an array with one element.
-                yield f"[{index}]" if isinstance(value, list) else "", cells[index]
-
-
-def _member_leg(name: str) -> str:
-    return f".{name}" if is_identifier(name) else f".{encode_basestring(name)}"
-
-
-# Functions that access documents by path. Paths are passed as JSON arrays of strings.
-
-
-@in_python("my_json_find")
-def json_find(document: str, paths: str) -> str | None:
-    """Implement JSON_EXTRACT, given the paths as a JSON array of strings.
-
-    Returns:
-        The matching value if there is one path without wildcards or ranges, and otherwise an array of all
-        matches. None if nothing matches.
-    """
-    value, every = load_canonical(document), read_paths(paths)
-    found = [one for legs in every for one in find_matches(value, legs).values()]
-    if not found:
-        return None
-    several = len(every) > 1 or any(isinstance(leg, tuple) for leg in every[0])
-    return canonical(found if several else found[0])
-
-
-@in_python("my_json_exists")
-def json_exists(document: str, mode: str, paths: str) -> bool:
-    """Implement JSON_CONTAINS_PATH: return whether "one" or "all" (``mode``) of the paths exist."""
-    value = load_canonical(document)
-    found = (bool(find_matches(value, legs)) for legs in read_paths(paths))
-    return all(found) if _is_all(mode, "json_contains_path") else any(found)
-
-
-def _is_all(mode: str, function: str) -> bool:
-    """Return True if ``mode`` is "all" and False if it is "one", ignoring case.
-
-    Raises:
-        UdfError: If it is neither (3154).
-    """
-    if mode.lower() not in ("one", "all"):
-        raise udf_error(ErrorCode.JSON_BAD_ONE_OR_ALL_ARG, function)
-    return mode.lower() == "all"
-
-
-_compile_like = cache_patterns(LikePattern)
-
-
-@in_python("my_json_search")
-def json_search(document: str, mode: str, pattern: str, escape: str, paths: str) -> str | None:
-    """Implement JSON_SEARCH: return the paths of the strings that match the LIKE ``pattern``.
-
-    ``mode`` is "one" for the first match or "all" for every match. The result is None if nothing matches.
-    """
-    like, value, every = (
-        _compile_like(pattern, escape or "\\"),
-        load_canonical(document),
-        _is_all(mode, "json_search"),
-    )
-    starts = [start for legs in read_paths(paths) or ((),) for start in find_matches(value, legs).items()]
-    texts = dict(text for where, start in starts for text in _texts(start, where))
-    found: list[JsonValue] = [where for where, text in texts.items() if like.matches(text)]
-    if not found:
-        return None
-    return canonical(found if every and len(found) > 1 else found[0])
-
-
-def _texts(value: JsonValue, where: str) -> Iterator[tuple[str, str]]:
-    if isinstance(value, str):
-        reserve(len(where) + _MATCH_OVERHEAD_BYTES)
-        yield where, value
-    for name, member in chain(_children(value, ("members",)), _children(value, ("cells",))):
-        yield from _texts(member, where + name)
-
-
-@in_python("my_json_edit")
-def json_edit(mode: str, document: str, edits: str) -> str | None:
-    """Implement JSON_SET and the other functions that modify a document, and return the new document.
-
-    Args:
-        mode: "set", "insert", "replace", "remove", "append" or "put" (JSON_ARRAY_INSERT).
-        document: The document to modify.
-        edits: A JSON array of ``[[path], value]`` pairs, which are applied in order.
-
-    Raises:
-        UdfError: If a path has a wildcard or range (3149), if "remove" targets the root (3153), or if a "put"
-            path does not end in an array index (3165).
-    """
-    value = load_canonical(document)
-    changes: list[tuple[list[str], JsonValue]] = json.loads(edits, parse_float=json_number)
-    for path, new in changes:
-        legs = require_single_match(read_paths(json.dumps(path))[0])
-        if mode == "remove" and not legs:
-            raise udf_error(ErrorCode.JSON_VACUOUS_PATH)
-        if mode == "put" and not isinstance(legs[-1] if legs else "", int):
-            raise udf_error(ErrorCode.INVALID_JSON_PATH_ARRAY_CELL)
-        if mode == "remove":
-            legs = _without_wrapping(value, legs)
-        value = _apply_edit(value, legs, mode, new)
-    return canonical(value)
-
-
-def _without_wrapping(value: JsonValue, legs: JsonPath) -> JsonPath:
-    """Return the JSON path ``legs``, omitting each array index that is applied to a non-array value.
-
-    MySQL treats a non-array value as an array with one element, so such an index does not descend into the
-    value.
-    """
-    real: list[Leg] = []
-    for leg in legs:
-        if isinstance(leg, str) or isinstance(value, list):
-            real.append(leg)
-        value = next((member for _, member in _children(value, leg)), None)
-    return tuple(real)
-
-
-def _apply_edit(value: JsonValue, legs: JsonPath, mode: str, new: JsonValue) -> JsonValue:
-    if not legs:
-        return [*as_array(value), new] if mode == "append" else new if mode in ("set", "replace") else value
-    leg, rest = legs[0], legs[1:]
-    if isinstance(leg, str):
-        if not isinstance(value, dict):
-            return value
-        return _edit_members(value, leg, rest, mode, new)
-    assert isinstance(leg, int)
-    cells = as_array(value)
-    at = leg if leg >= 0 else len(cells) + leg
-    if mode == "put" and not rest:
-        return [*cells[: max(at, 0)], new, *cells[max(at, 0) :]] if isinstance(value, list) else value
-    changed = list(_edit_members(dict(enumerate(cells)), at, rest, mode, new).values())
-    if at < 0 and len(changed) > len(cells):
-        changed = [new, *cells]
-    return changed if isinstance(value, list) or len(changed) != 1 else changed[0]
-
-
-_K = TypeVar("_K", str, int)
-
-
-def _edit_members(
-    cells: dict[_K, JsonValue], at: _K, rest: JsonPath, mode: str, new: JsonValue
-) -> dict[_K, JsonValue]:
-    """Return the members of an object or array, with the edit applied at the key or index ``at``."""
-    if rest or mode == "append":
-        return {**cells, at: _apply_edit(cells[at], rest, mode, new)} if at in cells else cells
-    if mode == "remove":
-        return {key: cell for key, cell in cells.items() if key != at}
-    is_wanted = mode == "set" or (mode == "replace") == (at in cells)
-    return {**cells, at: new} if is_wanted else cells
-
-
-# JSON paths in a query. MySQL manual: JSON Path Syntax.
-#
-# For flat documents, a path that consists only of member names is passed to DuckDB as a JSON pointer,
-# which allows dots, spaces and quotes in names. All other paths are passed unchanged to the Python functions.
-
-
-class Paths(NamedTuple):
-    """The path arguments of a JSON function call.
-
-    Attributes:
-        listed: An expression for the paths as a JSON array of strings, which the Python functions take.
-        legs: The parsed steps of each path, or None unless all the paths are constants.
-    """
-
-    listed: Node
-    legs: tuple[tuple[Leg, ...], ...] | None
-
-    @property
-    def names(self) -> tuple[Leg, ...] | None:
-        """The object keys that make up the path, if there is exactly one constant path and it has only keys.
-
-        Otherwise the value is None.
-        """
-        return get_member_names(self.legs)
-
-
-def get_member_names(legs: Sequence[tuple[Leg, ...]] | None) -> tuple[Leg, ...] | None:
-    """Return the member names of the only path in ``legs``.
-
-    The result is None if there is not exactly one path, or if it has a step that is not a member name.
-    """
-    if legs is None or len(legs) != 1 or not all(isinstance(leg, str) for leg in legs[0]):
-        return None
-    return legs[0]
-
-
-def constant_path_legs(nodes: Sequence[exp.Expression]) -> tuple[tuple[Leg, ...], ...] | None:
-    """Parse JSON path arguments if all of them are literals, or return None otherwise.
-
-    Raises:
-        SqlError: If a path is invalid (3143).
-    """
-    constants = [text for text in map(path_text, nodes) if text is not None]
-    return tuple(map(path_legs, constants)) if len(constants) == len(nodes) else None
-
-
-def paths(lowering: Lowering, nodes: Sequence[exp.Expression], *, single_match: bool = False) -> Paths:
-    """Translate the path arguments of a JSON function, validating them now if they are all literals.
-
-    Raises:
-        SqlError: If a path is invalid (3143), or if ``single_match`` is true and a path has a wildcard or
-            range (3149).
-    """
-    texts, legs = list(map(path_text, nodes)), constant_path_legs(nodes)
-    if legs is not None:
-        if single_match:
-            list(map(require_single_match, legs))
-        return Paths(Constant(json.dumps(texts, ensure_ascii=False)), legs)
-    written = [
-        sql("to_json({})::varchar", as_text(lowering.expression(node)) if text is None else Constant(text))
-        for node, text in zip(nodes, texts, strict=True)
-    ]
-    return Paths(sql("'[' || {} || ']'", join_operands(" || ',' || ", written)), None)
-
-
-def pointer(names: Sequence[Leg]) -> Node:
-    """Return the JSON pointer for a sequence of member names, as an SQL string literal."""
-    return Constant("".join("/" + str(name).replace("~", "~0").replace("/", "~1") for name in names))
-
-
-def path_text(node: exp.Expression) -> str | None:
-    """Return the string of a JSON path argument if it is a literal, or None otherwise."""
-    return str(node.this) if isinstance(node, exp.Literal) else None

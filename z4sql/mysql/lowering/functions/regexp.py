@@ -1,22 +1,18 @@
-"""Implements the REGEXP functions. MySQL manual: Regular Expressions; Server Errors (ER_REGEXP_*).
+"""Implements the REGEXP functions. MySQL manual: Regular Expressions.
 
-MySQL uses ICU's syntax. The `regex` package supports nearly all of it, including lookaround and
-backreferences, and is run with a timeout. Most patterns are simple enough for DuckDB's RE2, which gives the
-same result faster.
+They run in Python with a timeout, except that DuckDB evaluates REGEXP_LIKE with a simple constant pattern.
+`regexp_patterns` translates the patterns for both.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
 from itertools import islice
-from math import prod
 from sys import getsizeof
-from typing import Final
+from typing import Final, NamedTuple
 
 import regex
-from sqlglot import exp
 
 from z4sql.mysql.binder.expression_types import BOOL, INT, common_type
 from z4sql.mysql.errors import UdfError, mysql_error, udf_error
@@ -24,6 +20,7 @@ from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.expressions import Lowering
 from z4sql.mysql.lowering.functions.json_documents import is_content
 from z4sql.mysql.lowering.functions.python_code import in_python
+from z4sql.mysql.lowering.functions.regexp_patterns import compile_pattern, translate_to_re2
 from z4sql.mysql.lowering.functions.registry import Arguments, TypeRule, function
 from z4sql.mysql.lowering.functions.strings import same_type
 from z4sql.mysql.lowering.tree import Node, Operand, call, constant, sql
@@ -33,112 +30,118 @@ from z4sql.mysql.values.types import Kind
 
 _MATCH_TIMEOUT_S: Final = 0.2
 """Maximum CPU seconds for matching one string, comparable to MySQL's ``regexp_time_limit``."""
-_MAX_PATTERN: Final = 4_000
-"""Maximum characters in a pattern. Compiling takes about 20 microseconds per character."""
-_MAX_REPEATED: Final = 50_000
-"""Maximum product of the repetition counts in a pattern that has repeated groups."""
-_MAX_REQUIRED: Final = 100_000
-"""Maximum sum of the minimum repetition counts in a pattern."""
-_MAX_COUNT: Final = 0xFFFFFF
-"""The largest repetition count that ICU can represent."""
-_PLAIN: Final = re.compile(
-    r"""(?:[\w ,;:@/=<>"'%&~!.|)^-]|\((?!\?)|[*+?](?![*+?])|\\[^\w]|\[\^?[\w .:@/-]+\])*""", re.ASCII
-)
-_FOLDED: Final = re.compile("ss|f[fil]|st", re.IGNORECASE)
-"""Letter sequences that case-insensitively match a single character, such as "ss" for "ß"."""
-_NO_GROUP: Final = re.compile(r"\(\?(?![:>#=!]|<[=!A-Za-z]|[ismwx-]*[:)])|\(\*")
-_NO_INTERVAL: Final = re.compile(r"\{(?!\d+(?:,\d*)?\})")
-_ESCAPED: Final = re.compile(r"\\[pPNx]\{[^}]*\}|\\.|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\]", re.DOTALL)
-"""Pattern for escapes and character classes, which are masked before operators are checked."""
-_ESCAPED_OR_DOT: Final = re.compile(rf"{_ESCAPED.pattern}|\.", re.DOTALL)
-_DOT_ALL: Final = re.compile(r"\(\?[imwx]*s")
-_NOT_LINE_END: Final = "[^\\n-\\r\x85\u2028\u2029]"
-
-_ERROR_CODES: Final = {
-    ErrorCode.REGEXP_MISMATCHED_PAREN: r"missing \)|unbalanced parenthesis",
-    ErrorCode.REGEXP_MISSING_CLOSE_BRACKET: r"unterminated character set",
-    ErrorCode.REGEXP_BAD_ESCAPE_SEQUENCE: r"bad escape|incomplete escape",
-    ErrorCode.REGEXP_MAX_LT_MIN: r"min repeat",
-    ErrorCode.REGEXP_INVALID_RANGE: r"bad character range",
-    ErrorCode.REGEXP_INVALID_BACK_REF: r"invalid group reference",
-    ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME: r"unknown group",
-    ErrorCode.REGEXP_ILLEGAL_ARGUMENT: r"unknown property|undefined character",
-    ErrorCode.REGEX_NUMBER_TOO_BIG: r"repeat count too big",
-}
-"""For each MySQL error number, a pattern for the corresponding error messages of `regex`."""
 
 
-@lru_cache(maxsize=256)
-def _compile(pattern: str, mode: str, name: str) -> regex.Pattern[str]:
-    """Compile a MySQL regular expression for the SQL function ``name``.
+# --- translations to SQL
 
-    ``mode`` holds the letters of the ``match_type`` argument. If it has both ``c`` and ``i``, the last one
-    applies.
+
+class _Operands(NamedTuple):
+    """The first two arguments of a REGEXP function.
+
+    ``default_mode`` is ``c`` if matching is case-sensitive by default, and ``i`` if it is not.
+    """
+
+    text: Operand
+    pattern: Operand
+    default_mode: str
+
+
+def _lower_operands(lowering: Lowering, arguments: Arguments, name: str) -> _Operands:
+    """Translate the string and pattern arguments of the REGEXP function ``name``.
+
+    A BLOB is matched bytewise, with each byte treated as one character.
 
     Raises:
-        UdfError: If the mode or the pattern is invalid, or if the pattern is too large.
+        SqlError: If a binary string other than a BLOB is combined with a nonbinary string (3995).
     """
-    if set(mode) - set("cimnu"):
-        raise udf_error(ErrorCode.WRONG_ARGUMENTS, name)
-    if not pattern or "[[:<:]]" in pattern or "[[:>:]]" in pattern:
-        raise udf_error(ErrorCode.REGEXP_ILLEGAL_ARGUMENT)
-    if len(pattern) > _MAX_PATTERN:
-        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
-    operators = _ESCAPED.sub(lambda found: "x" * len(found[0]), pattern)
-    problem = _NO_GROUP.search(operators)
-    if problem is not None:
-        raise _syntax(pattern, problem.start() + 1)
-    if _NO_INTERVAL.search(operators, 1):
-        raise udf_error(ErrorCode.REGEXP_BAD_INTERVAL)
-    _check_repetitions(operators)
-    cases = [letter for letter in mode if letter in "ci"]
-    flags = regex.V1 | (regex.IGNORECASE if cases and cases[-1] == "i" else 0)
-    flags |= (regex.MULTILINE if "m" in mode else 0) | (regex.DOTALL if "n" in mode else 0)
-    written = re.sub(r"\\k<(\w+)>|\\x\{([0-9A-Fa-f]{1,6})\}", _translate_escape, pattern)
-    try:
-        regex.compile(written, flags)  # An error must report its position in the original pattern.
-        dots_differ = not set(mode) & set("nu") and not _DOT_ALL.search(operators)
-        return regex.compile(_translate_dots(written) if dots_differ else written, flags)
-    except regex.error as error:
-        for code, words in _ERROR_CODES.items():
-            if re.search(words, str(error)):
-                raise udf_error(code) from error
-        raise _syntax(pattern, getattr(error, "pos", None) or 0) from error
-    except RecursionError as error:
-        raise udf_error(ErrorCode.REGEXP_STACK_OVERFLOW) from error
+    text_argument, pattern_argument = arguments[:2]
+    text = lowering.expression(text_argument)
+    pattern = lowering.expression(pattern_argument)
+
+    accepts_any_pattern = name != "regexp_replace" and is_content(text_argument)
+    if text.kind is Kind.BINARY and (pattern.kind is Kind.BINARY or accepts_any_pattern):
+        return _Operands(_bytes_as_characters(text), _bytes_as_characters(pattern), "c")
+
+    if Kind.NULL not in (text.kind, pattern.kind):
+        if text.kind is Kind.BINARY:
+            raise mysql_error(ErrorCode.CHARACTER_SET_MISMATCH, "binary", "utf8mb4_0900_ai_ci", name)
+        if pattern.kind is Kind.BINARY:
+            raise mysql_error(ErrorCode.CHARACTER_SET_MISMATCH, "utf8mb4_0900_ai_ci", "binary", name)
+
+    text = as_text(text)
+    pattern = as_text(pattern)
+    collation = common_type([text.type, pattern.type]).collation
+    default_mode = "i" if collation.ignores_case else "c"
+    return _Operands(text, pattern, default_mode)
 
 
-def _check_repetitions(operators: str) -> None:
-    """Raise `UdfError` if the counts are too large. `regex` compiles a copy for each required repetition."""
-    required = [int(count) for count in re.findall(r"\{(\d+)", operators)]
-    if max(required, default=0) > _MAX_COUNT:
-        raise udf_error(ErrorCode.REGEX_NUMBER_TOO_BIG)
-    repeated = prod(int(count) for count in re.findall(r"\)\{(?:\d+,)?(\d{1,9})", operators))
-    most = max((int(count) for count in re.findall(r"[{,](\d{1,9}),?\}", operators)), default=1)
-    if sum(required) > _MAX_REQUIRED or (repeated > 1 and repeated * most > _MAX_REPEATED):
-        raise udf_error(ErrorCode.REGEXP_PATTERN_TOO_BIG)
+def _bytes_as_characters(value: Typed) -> Node:
+    text = constant_text(value)
+    if text is None:
+        return call("my_latin1", as_bytes(value))
+    return constant(text.encode().decode("latin-1"))
 
 
-def _translate_dots(pattern: str) -> str:
-    """Rewrite each ``.`` wildcard in a regular expression so that it does not match a line terminator.
+def _lower_mode(lowering: Lowering, default_mode: str, arguments: Arguments, index: int) -> Node:
+    """Translate the optional ``match_type`` argument at ``index``, whose letters override the default."""
+    if len(arguments) <= index:
+        return constant(default_mode)
+    match_type = as_text(lowering.expression(arguments[index]))
+    return sql("{} || {}", constant(default_mode), match_type)
 
-    The line terminators are line feed, vertical tab, form feed, carriage return, U+0085, U+2028 and U+2029.
+
+@function("REGEXP_LIKE", BOOL)
+def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
+    """Translate ``REGEXP_LIKE(text, pattern [, match_type])``, or ``text REGEXP pattern``."""
+    text, pattern, default_mode = _lower_operands(lowering, arguments, "regexp_like")
+
+    constant_pattern = constant_text(pattern) if isinstance(pattern, Typed) else None
+    if constant_pattern is not None and len(arguments) == 2:
+        # Compile the pattern only to raise MySQL's error if it is invalid.
+        compile_pattern(constant_pattern, default_mode, "regexp_like")
+        re2_pattern = translate_to_re2(constant_pattern, ignores_case=default_mode == "i")
+        if re2_pattern is not None:
+            return call("regexp_matches", text, constant(re2_pattern), constant(default_mode))
+
+    mode = _lower_mode(lowering, default_mode, arguments, 2)
+    return call("my_regexp_like", text, pattern, mode)
+
+
+def _register_search(name: str, result_type: TypeRule, *, text_count: int, defaults: Sequence[int]) -> None:
+    """Register a REGEXP function that is implemented in Python.
+
+    It takes ``text_count`` string arguments, then optional integers with the given ``defaults``, and then an
+    optional ``match_type``.
     """
-    return _ESCAPED_OR_DOT.sub(lambda found: _NOT_LINE_END if found[0] == "." else found[0], pattern)
+    mode_index = text_count + len(defaults)
+
+    @function(name, result_type)
+    def handler(lowering: Lowering, arguments: Arguments) -> Node:
+        text, pattern, default_mode = _lower_operands(lowering, arguments, name.lower())
+        other_texts = [as_text(lowering.expression(node)) for node in arguments[2:text_count]]
+        numbers = [integer(lowering.expression(node)) for node in arguments[text_count:mode_index]]
+        omitted_numbers = defaults[len(numbers) :]
+        mode = _lower_mode(lowering, default_mode, arguments, mode_index)
+
+        result = call(f"my_{name.lower()}", text, pattern, *other_texts, *numbers, *omitted_numbers, mode)
+        if lowering.result_type.kind is Kind.BINARY:
+            return call("my_octets", result)
+        return result
 
 
-def _translate_escape(found: re.Match[str]) -> str:
-    """Rewrite an ICU named backreference or hexadecimal escape in the syntax of `regex`."""
-    return f"(?P={found[1]})" if found[1] else f"\\U{found[2]:>08}"
+# REGEXP_INSTR(text, pattern, position, occurrence, return_option, match_type)
+_register_search("REGEXP_INSTR", INT, text_count=2, defaults=(1, 1, 0))
+# REGEXP_SUBSTR(text, pattern, position, occurrence, match_type)
+_register_search("REGEXP_SUBSTR", same_type, text_count=2, defaults=(1, 1))
+# REGEXP_REPLACE(text, pattern, replacement, position, occurrence, match_type)
+_register_search("REGEXP_REPLACE", same_type, text_count=3, defaults=(1, 0))
 
 
-def _syntax(pattern: str, at: int) -> UdfError:
-    line, character = pattern.count("\n", 0, at) + 1, at - pattern.rfind("\n", 0, at)
-    return udf_error(ErrorCode.REGEXP_RULE_SYNTAX, line, character)
+# --- implementations in Python
 
 
-def _matches(  # noqa: PLR0917 - as above
-    text: str, pattern: str, position: int, mode: str, name: str, max_overrun: int = 1
+def _matches(
+    text: str, pattern: str, position: int, mode: str, name: str, *, max_overrun: int = 1
 ) -> Iterator[regex.Match[str]]:
     """Yield the matches in ``text``, starting at the 1-based ``position``.
 
@@ -148,17 +151,23 @@ def _matches(  # noqa: PLR0917 - as above
         UdfError: If the pattern is invalid, the position is out of range (3686), or matching times out
             (3699).
     """
-    found = _compile(pattern, mode, name)
-    if position < 1 or position > max(len(text) + max_overrun, 1):
+    compiled = compile_pattern(pattern, mode, name)
+
+    # Position 1 is valid even in an empty string.
+    max_position = max(len(text) + max_overrun, 1)
+    if not 1 <= position <= max_position:
         raise udf_error(ErrorCode.REGEXP_INDEX_OUTOFBOUNDS_ERROR)
+
     try:
-        yield from found.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
+        yield from compiled.finditer(text, position - 1, timeout=_MATCH_TIMEOUT_S, concurrent=True)
     except TimeoutError as error:
         raise udf_error(ErrorCode.REGEXP_TIME_OUT) from error
 
 
 def _find_occurrence(matches: Iterator[regex.Match[str]], occurrence: int) -> regex.Match[str] | None:
-    return next(islice(matches, max(occurrence, 1) - 1, None), None)
+    """Return the match with the 1-based number ``occurrence``, or None. A number below 1 counts as 1."""
+    skipped = max(occurrence, 1) - 1
+    return next(islice(matches, skipped, None), None)
 
 
 @in_python("my_regexp_like", memory_factor=8)
@@ -179,37 +188,52 @@ def regexp_instr(  # noqa: PLR0917 - MySQL's parameters
         raise UdfError(
             ErrorCode.WRONG_ARGUMENTS, "Incorrect arguments to regexp_instr: return_option must be 1 or 0."
         )
-    found = _find_occurrence(_matches(text, pattern, position, mode, "regexp_instr", 0), occurrence)
-    return 0 if found is None else found.span()[return_option] + 1
+
+    matches = _matches(text, pattern, position, mode, "regexp_instr", max_overrun=0)
+    match = _find_occurrence(matches, occurrence)
+    if match is None:
+        return 0
+    offset = match.end() if return_option == 1 else match.start()
+    return offset + 1
 
 
 @in_python("my_regexp_substr", memory_factor=8)
 def regexp_substr(text: str, pattern: str, position: int, occurrence: int, mode: str) -> str | None:
     """Implement REGEXP_SUBSTR: return the given occurrence of a match, or None if there is none."""
     _require_position(position, "regexp_substr")
-    found = _find_occurrence(_matches(text, pattern, position, mode, "regexp_substr"), occurrence)
-    return None if found is None else found[0]
+    matches = _matches(text, pattern, position, mode, "regexp_substr")
+    match = _find_occurrence(matches, occurrence)
+    return None if match is None else match[0]
 
 
 @in_python("my_regexp_replace", memory_factor=8)
 def regexp_replace(  # noqa: PLR0917 - MySQL's parameters
-    text: str, pattern: str, new: str, position: int, occurrence: int, mode: str
+    text: str, pattern: str, replacement: str, position: int, occurrence: int, mode: str
 ) -> str:
-    """Implement REGEXP_REPLACE: replace one match with ``new``, or all matches if ``occurrence`` is 0."""
+    """Implement REGEXP_REPLACE: replace one match, or all matches if ``occurrence`` is 0."""
     _require_position(position, "regexp_replace")
-    first, last = (max(occurrence, 1) - 1, max(occurrence, 1)) if occurrence else (0, None)
+    matches = _matches(text, pattern, position, mode, "regexp_replace")
+    if occurrence != 0:
+        skipped = max(occurrence, 1) - 1
+        matches = islice(matches, skipped, skipped + 1)
+
     # The result is joined afterward, because work inside the loop counts toward the timeout for matching.
     pieces: list[str] = []
-    length = end = 0
-    for match in islice(_matches(text, pattern, position, mode, "regexp_replace"), first, last):
-        piece = text[end : match.start()] + _replacement(match, new)
+    length = 0
+    previous_end = 0
+    for match in matches:
+        piece = text[previous_end : match.start()] + _expand_replacement(match, replacement)
         reserve(getsizeof(piece))
         pieces.append(piece)
-        length, end = length + len(piece), match.end()
+        previous_end = match.end()
+
+        length += len(piece)
         if length > PACKET_BYTES:
             raise udf_error(ErrorCode.REGEXP_BUFFER_OVERFLOW)
+
     reserve(3 * length)
-    return "".join([*pieces, text[end:]])
+    pieces.append(text[previous_end:])
+    return "".join(pieces)
 
 
 def _require_position(position: int, name: str) -> None:
@@ -217,7 +241,42 @@ def _require_position(position: int, name: str) -> None:
         raise udf_error(ErrorCode.WRONG_PARAMETERS_TO_NATIVE_FCT, name)
 
 
-_REFERENCE: Final = re.compile(r"\\u([0-9A-Fa-f]{4})|\\(.|$)|\$(\d+)|\$\{(\w+)\}|(\$)", re.DOTALL)
+_REFERENCE: Final = re.compile(
+    r"\\u([0-9A-Fa-f]{4})"  # A code point, such as \u20AC
+    r"|\\(.|$)"  # An escaped character, or a backslash at the end
+    r"|\$(\d+)"  # A numbered group, such as $1
+    r"|\$\{(\w+)\}"  # A named group, such as ${year}
+    r"|(\$)",  # Any other dollar sign, which is an error
+    re.DOTALL,
+)
+
+
+def _expand_replacement(match: regex.Match[str], replacement: str) -> str:
+    """Expand the group references and escapes in the string ``replacement``.
+
+    A reference such as ``$1`` consumes as many digits as form a valid group number. A backslash escapes the
+    next character.
+    """
+    if "$" not in replacement and "\\" not in replacement:
+        return replacement
+
+    def expand(reference: re.Match[str]) -> str:
+        code_point, escaped, digits, name, _ = reference.groups()
+        if code_point is not None:
+            return chr(int(code_point, 16))
+        if escaped is not None:
+            return escaped
+        if digits is not None:
+            return _expand_numbered_reference(match, digits)
+        if name not in match.re.groupindex:
+            raise udf_error(ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME)
+        return match[name] or ""
+
+    # Each reference may expand to the longest group. A group in a lookaround can be longer than the match.
+    groups = [match[0], *match.groups("")]
+    longest_group = max(map(len, groups))
+    reserve(2 * replacement.count("$") * longest_group)
+    return _REFERENCE.sub(expand, replacement)
 
 
 def _expand_numbered_reference(match: regex.Match[str], digits: str) -> str:
@@ -234,105 +293,3 @@ def _expand_numbered_reference(match: regex.Match[str], digits: str) -> str:
         group = longer_group
         used += 1
     return (match[group] or "") + digits[used:]
-
-
-def _replacement(match: regex.Match[str], new: str) -> str:
-    """Expand the group references and escapes in the replacement string ``new``.
-
-    A reference such as ``$1`` consumes as many digits as form a valid group number. A backslash escapes the
-    next character.
-    """
-
-    def expanded(part: re.Match[str]) -> str:
-        code, letter, number, name, _ = part.groups()
-        if code is not None or letter is not None:
-            return chr(int(code, 16)) if code else letter
-        if number is not None:
-            return _expand_numbered_reference(match, number)
-        if name not in match.re.groupindex:
-            raise udf_error(ErrorCode.REGEXP_INVALID_CAPTURE_GROUP_NAME)
-        return match[name] or ""
-
-    if "$" not in new and "\\" not in new:
-        return new
-    reserve(2 * new.count("$") * max(map(len, (match[0], *match.groups("")))))
-    return _REFERENCE.sub(expanded, new)
-
-
-def _operands(lowering: Lowering, nodes: Arguments, name: str) -> tuple[Operand, Operand, str]:
-    """Translate the string and pattern arguments of the REGEXP function ``name``.
-
-    A BLOB is matched bytewise, with each byte treated as one character.
-
-    Returns:
-        The string, the pattern, and ``c`` if matching is case-sensitive by default or ``i`` if it is not.
-
-    Raises:
-        SqlError: If a binary string other than a BLOB is combined with a nonbinary string (3995).
-    """
-    value, pattern = (lowering.expression(node) for node in nodes[:2])
-    is_content_alone = name != "regexp_replace" and is_content(nodes[0])
-    if value.kind is Kind.BINARY and (pattern.kind is Kind.BINARY or is_content_alone):
-        text = call("my_latin1", as_bytes(value))
-        known = constant_text(pattern)
-        sought = (
-            call("my_latin1", as_bytes(pattern))
-            if known is None
-            else constant(known.encode().decode("latin-1"))
-        )
-        return text, sought, "c"
-    if (value.kind is Kind.BINARY) != (pattern.kind is Kind.BINARY) and Kind.NULL not in (
-        value.kind,
-        pattern.kind,
-    ):
-        charsets = ("binary", "utf8mb4_0900_ai_ci")
-        one, other = charsets if value.kind is Kind.BINARY else charsets[::-1]
-        raise mysql_error(ErrorCode.CHARACTER_SET_MISMATCH, one, other, name)
-    value, pattern = as_text(value), as_text(pattern)
-    collation = common_type([value.type, pattern.type]).collation
-    return value, pattern, "i" if collation.ignores_case else "c"
-
-
-def _mode(lowering: Lowering, letter: str, nodes: Sequence[exp.Expression], at: int) -> Operand:
-    argument = as_text(lowering.expression(nodes[at])) if len(nodes) > at else None
-    return constant(letter) if argument is None else sql("{} || {}", constant(letter), argument)
-
-
-@function("REGEXP_LIKE", BOOL)
-def _regexp_like(lowering: Lowering, arguments: Arguments) -> Node:
-    text, pattern, letter = _operands(lowering, arguments, "regexp_like")
-    known = constant_text(pattern) if isinstance(pattern, Typed) else None
-    if known is not None and len(arguments) == 2:
-        _compile(known, letter, "regexp_like")
-        plain, is_end = known.removesuffix("$"), known.endswith("$") and not known.endswith("\\$")
-        if (
-            _PLAIN.fullmatch(plain)
-            and (letter == "c" or not _FOLDED.search(plain))
-            and (is_end or plain == known)
-        ):
-            ending = r"(?:\r\n|[\n-\r])?$" if is_end else ""
-            return call("regexp_matches", text, constant(_translate_dots(plain) + ending), constant(letter))
-    return call("my_regexp_like", text, pattern, _mode(lowering, letter, arguments, 2))
-
-
-def _search(name: str, result_type: TypeRule, texts: int, defaults: Sequence[int]) -> None:
-    """Register a REGEXP function that is implemented in Python.
-
-    It takes ``texts`` string arguments, then optional integers with the given ``defaults``, and then an
-    optional ``match_type``.
-    """
-    numbers_end = texts + len(defaults)
-
-    @function(name, result_type)
-    def handler(lowering: Lowering, arguments: Arguments) -> Node:
-        text, pattern, letter = _operands(lowering, arguments, name.lower())
-        new = [as_text(lowering.expression(node)) for node in arguments[2:texts]]
-        numbers = [integer(lowering.expression(node)) for node in arguments[texts:numbers_end]]
-        mode = _mode(lowering, letter, arguments, numbers_end)
-        found = call(f"my_{name.lower()}", text, pattern, *new, *numbers, *defaults[len(numbers) :], mode)
-        return call("my_octets", found) if lowering.result_type.kind is Kind.BINARY else found
-
-
-_search("REGEXP_INSTR", INT, 2, (1, 1, 0))
-_search("REGEXP_SUBSTR", same_type, 2, (1, 1))
-_search("REGEXP_REPLACE", same_type, 3, (1, 0))

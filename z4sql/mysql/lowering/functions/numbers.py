@@ -5,15 +5,14 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from decimal import ROUND_HALF_UP, Context, Decimal
-from functools import partial, reduce
-from itertools import takewhile
+from functools import partial
 from math import isfinite
 from typing import Final
 
 from sqlglot import exp
 
 from z4sql.mysql.binder.expression_types import DOUBLE, INT, NUMBERS, TEXT, Types, decimal, numeric
-from z4sql.mysql.binder.fold import ConstantFolder, Null, Number, to_number
+from z4sql.mysql.binder.fold import ConstantFolder, Null, to_number
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors.codes import ErrorCode
 from z4sql.mysql.lowering.expressions import Lowering
@@ -28,46 +27,54 @@ from z4sql.mysql.values.warnings import query_sequence, truncate_for_message, wa
 _INT_DIGITS = 18
 MAX_DIGITS = 37
 """Maximum number of integer digits that rounding can remove within DuckDB's 38-digit numbers."""
-
-
 _DOUBLE_DIGITS = 400
 """An upper bound on the number of digits that a double has on either side of the decimal point."""
+
+
+# --- translations to SQL
 
 
 def _rounding_type(types: Types, arguments: Arguments) -> SqlType:
     """Return the numeric type of the value to round. Temporal and other non-numeric values are DOUBLE."""
     type_ = types.of(arguments[0])
-    return numeric(type_) if type_.kind in NUMBERS or type_.kind is Kind.NULL else DOUBLE
+    if type_.kind in NUMBERS or type_.kind is Kind.NULL:
+        return numeric(type_)
+    return DOUBLE
 
 
 def _rounding_operand(value: Typed) -> Typed:
+    """Convert the value to round to the type that `_rounding_type` gives it."""
     converted = number(value)
-    return converted if value.kind in NUMBERS or value.kind is Kind.NULL else Typed(converted.double, DOUBLE)
+    if value.kind in NUMBERS or value.kind is Kind.NULL:
+        return converted
+    return Typed(converted.double, DOUBLE)
 
 
-def _places(context: StatementContext, arguments: Arguments) -> int | Null | None:
+def _constant_places(context: StatementContext, arguments: Arguments) -> int | Null | None:
     """Return the number of decimal places for ROUND or TRUNCATE, or None if it is not a constant."""
-    known = (
-        ConstantFolder(context).fold_without_engine(arguments[1])
-        if len(arguments) > 1
-        else Number(Decimal(0))
-    )
-    if isinstance(known, Null):
-        return known
-    found = to_number(known)
-    if found is None:
+    if len(arguments) == 1:
+        return 0
+
+    folded = ConstantFolder(context).fold_without_engine(arguments[1])
+    if isinstance(folded, Null):
+        return folded
+    places = to_number(folded)
+    if places is None:
         return None
+
     # Converting a number such as 1e9999999 to an integer would hold the GIL for hours.
     limit = Decimal(_DOUBLE_DIGITS)
-    return int(max(min(found, limit), -limit).to_integral_value(ROUND_HALF_UP))
+    clamped = max(min(places, limit), -limit)
+    return int(clamped.to_integral_value(ROUND_HALF_UP))
 
 
-def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
+def _round_or_truncate_type(types: Types, arguments: Arguments) -> SqlType:
     """Return the type of ROUND or TRUNCATE, whose scale never exceeds that of the argument.
 
     MySQL manual: Mathematical Functions.
     """
-    type_, places = _rounding_type(types, arguments), _places(types.context, arguments)
+    type_ = _rounding_type(types, arguments)
+    places = _constant_places(types.context, arguments)
     if type_.kind is Kind.DECIMAL and isinstance(places, int):
         return decimal(min(places, type_.scale))
     return type_
@@ -76,49 +83,71 @@ def _type_to_places(types: Types, arguments: Arguments) -> SqlType:
 def _round_or_truncate(
     lowering: Lowering, arguments: Arguments, cut: Callable[[Typed, int], Node], macro: str
 ) -> Node:
-    """Translate ROUND or TRUNCATE.
+    """Translate ``ROUND(value [, places])`` or ``TRUNCATE(value, places)``.
 
     ``cut`` reduces an exact number to a given number of decimal places, and ``macro`` names the SQL macro
     that does the same for doubles.
     """
-    value, places = _rounding_operand(lowering.expression(arguments[0])), _places(lowering.context, arguments)
-    type_ = engine_type(lowering.result_type)
-    if isinstance(places, Null):
-        return sql("null::{}", type_)
-    if isinstance(places, int):
+    value = _rounding_operand(lowering.expression(arguments[0]))
+    constant_places = _constant_places(lowering.context, arguments)
+    result_type = engine_type(lowering.result_type)
+    scale = value.type.scale
+
+    if isinstance(constant_places, Null):
+        return sql("null::{}", result_type)
+    if isinstance(constant_places, int):
         if value.kind is Kind.DOUBLE:
-            return call(macro, value, places)
-        return sql("{}::{}", cut(unrounded(value), max(min(places, value.type.scale), -MAX_DIGITS)), type_)
-    wanted = integer(lowering.expression(arguments[1]))
+            return call(macro, value, constant_places)
+        clamped_places = max(min(constant_places, scale), -MAX_DIGITS)
+        return sql("{}::{}", cut(unrounded(value), clamped_places), result_type)
+
+    places = integer(lowering.expression(arguments[1]))
     if value.kind is Kind.DOUBLE:
-        bounded = sql("greatest(least({0}, {1}), -{1})", wanted, _DOUBLE_DIGITS)
-        return call("my_placed", wanted, call(macro, value, bounded))
-    # DuckDB rounds decimals only to a constant number of places, so generate a branch for each number.
-    scale = value.type.scale
-    cases = [clause("when {} then {}::{}", at, cut(value, at), type_) for at in range(-MAX_DIGITS, scale)]
-    bounded = sql("greatest(least({}, {}), -{})", wanted, scale, MAX_DIGITS)
-    rounded = clause("(case {} {} else {} end)", bounded, join_operands(" ", cases), value)
-    return call("my_placed", wanted, rounded)
+        clamped = sql("greatest(least({places}, {limit}), -{limit})", places=places, limit=_DOUBLE_DIGITS)
+        rounded = call(macro, value, clamped)
+    else:
+        # DuckDB rounds decimals only to a constant number of places, so generate a branch for each number.
+        cases = [
+            clause("when {} then {}::{}", count, cut(value, count), result_type)
+            for count in range(-MAX_DIGITS, scale)
+        ]
+        clamped = sql("greatest(least({}, {}), -{})", places, scale, MAX_DIGITS)
+        rounded = clause("(case {} {} else {} end)", clamped, join_operands(" ", cases), value)
+
+    # DuckDB's `least` skips a NULL, so `my_placed` must make the result NULL if `places` is.
+    return call("my_placed", places, rounded)
 
 
-def _build_round(value: Typed, digits: int) -> Node:
+def _build_round(value: Typed, places: int) -> Node:
     exact = value.node if value.kind is Kind.DECIMAL else sql("{}::decimal(20,0)", value)
-    return sql("round({}, {})", exact, digits)
+    return sql("round({}, {})", exact, places)
 
 
-def _build_truncate(value: Typed, digits: int) -> Node:
+def _build_truncate(value: Typed, places: int) -> Node:
     scale = value.type.scale
-    if digits >= scale:
+    if places >= scale:
         return sql("{}::decimal(38,{})", value, scale)
-    size = f"decimal({abs(digits) + 1},{max(digits, 0)})"
-    unit = sql("{}::{}", constant(Decimal(1).scaleb(-digits)), size)
+
+    # The unit is the value of the last digit that remains: 0.01 for 2 places, and 100 for -2.
+    unit_type = f"decimal({abs(places) + 1},{max(places, 0)})"
+    unit = sql("{}::{}", constant(Decimal(1).scaleb(-places)), unit_type)
+
     # The remainder has the sign of the dividend, so subtracting it truncates toward zero.
-    return sql("({0}::decimal(38,{1}) - {0}::decimal(38,{1}) % {2})", value, scale, unit)
+    return sql(
+        "({value}::decimal(38,{scale}) - {value}::decimal(38,{scale}) % {unit})",
+        value=value,
+        scale=scale,
+        unit=unit,
+    )
 
 
-declare("ROUND", _type_to_places, lower=partial(_round_or_truncate, cut=_build_round, macro="my_round"))
 declare(
-    "TRUNCATE", _type_to_places, lower=partial(_round_or_truncate, cut=_build_truncate, macro="my_truncated")
+    "ROUND", _round_or_truncate_type, lower=partial(_round_or_truncate, cut=_build_round, macro="my_round")
+)
+declare(
+    "TRUNCATE",
+    _round_or_truncate_type,
+    lower=partial(_round_or_truncate, cut=_build_truncate, macro="my_truncated"),
 )
 
 
@@ -127,25 +156,30 @@ def _ceil_or_floor_type(types: Types, arguments: Arguments) -> SqlType:
     type_ = _rounding_type(types, arguments)
     if type_.kind is not Kind.DECIMAL:
         return type_
-    return INT if 0 < type_.length - type_.scale < _INT_DIGITS else decimal(0)
+
+    integer_digits = type_.length - type_.scale
+    return INT if 0 < integer_digits < _INT_DIGITS else decimal(0)
 
 
-def _ceil_or_floor(names: str, name: str) -> None:
+def _register_ceil_or_floor(names: str, engine_function: str) -> None:
     @function(names, _ceil_or_floor_type)
     def handler(lowering: Lowering, arguments: Arguments) -> Node:
         value = unrounded(_rounding_operand(lowering.expression(arguments[0])))
-        if value.kind is not Kind.DECIMAL:
-            return call(name, value) if value.kind is Kind.DOUBLE else value.node
-        return sql("{}::{}", call(name, value), engine_type(lowering.result_type))
+        if value.kind is Kind.DOUBLE:
+            return call(engine_function, value)
+        if value.kind is Kind.DECIMAL:
+            return sql("{}::{}", call(engine_function, value), engine_type(lowering.result_type))
+        return value.node
 
 
-_ceil_or_floor("CEIL CEILING", "ceil")
-_ceil_or_floor("FLOOR", "floor")
+_register_ceil_or_floor("CEIL CEILING", "ceil")
+_register_ceil_or_floor("FLOOR", "floor")
 
 
 @over_values("ABS", lambda types, arguments: types.number(arguments[0]), number)
 def _abs(value: Typed) -> Typed:
-    return Typed(call("abs", value), value.type, None if value.exact is None else call("abs", value.exact))
+    exact = None if value.exact is None else call("abs", value.exact)
+    return Typed(call("abs", value), value.type, exact)
 
 
 def _double(value: Typed) -> Node:
@@ -170,8 +204,8 @@ formula("FORMAT_PICO_TIME", TEXT, "my_format_pico_time({})", _double)
 
 @function("MOD", lambda types, arguments: remainder_type(*map(types.number, arguments)))
 def _mod(lowering: Lowering, arguments: Arguments) -> Node:
-    value, by = (number(lowering.expression(each)) for each in arguments)
-    return remainder(lowering, value, by)
+    dividend, divisor = (number(lowering.expression(argument)) for argument in arguments)
+    return remainder(lowering, dividend, divisor)
 
 
 formula("POW POWER", DOUBLE, "my_finite(pow({}, {}))", _double, _double)
@@ -181,23 +215,30 @@ formula("DEGREES", DOUBLE, "my_finite(degrees({}))", _double)
 
 
 @over_values("ATAN ATAN2", DOUBLE, _double, _double)
-def _arc_tangent(*sides: Node) -> Node:
-    return call("atan" if len(sides) == 1 else "atan2", *sides)
+def _arc_tangent(*operands: Node) -> Node:
+    """Translate ``ATAN(x)`` or ``ATAN(y, x)``. ATAN2 is a synonym for both forms."""
+    engine_function = "atan" if len(operands) == 1 else "atan2"
+    return call(engine_function, *operands)
 
 
 @over_values("LOG", DOUBLE, _double, _double)
-def _log(*values: Node) -> Node:
-    return call("my_ln" if len(values) == 1 else "my_log", *values)
+def _log(*operands: Node) -> Node:
+    """Translate ``LOG(x)``, which is the natural logarithm, or ``LOG(base, x)``."""
+    macro = "my_ln" if len(operands) == 1 else "my_log"
+    return call(macro, *operands)
 
 
 @over_values("PI", DOUBLE)
 def _pi() -> Typed:
+    # MySQL displays 3.141593, but uses the full precision in arithmetic.
     return Typed(sql("round(pi(), 6)"), DOUBLE, exact=sql("pi()"))
 
 
 def _digits(value: Typed) -> Typed:
     """Convert an argument of CONV, BIN or OCT to a string. A hexadecimal literal counts as its number."""
-    return as_text(number(value) if value.kind is Kind.BINARY and value.exact else value)
+    if value.kind is Kind.BINARY and value.exact:
+        value = number(value)
+    return as_text(value)
 
 
 formula("BIN", TEXT, "my_conv({}, 10, 2)", _digits)
@@ -214,25 +255,48 @@ def _random(lowering: Lowering, arguments: Arguments) -> Node:
     """
     if not arguments:
         return sql("random()")
+
+    (seed_argument,) = arguments
     lowering.random_series += 1
-    series_id = 0 if arguments[0].find(exp.Column) else lowering.random_series
-    seed = sql("coalesce({}, 0)", integer(lowering.expression(arguments[0])))
+    series_id = 0 if seed_argument.find(exp.Column) else lowering.random_series
+    seed = sql("coalesce({}, 0)", integer(lowering.expression(seed_argument)))
+
     # The last argument prevents DuckDB from treating the call as a constant and evaluating it only once.
     return call("my_next_random", constant(series_id), seed, sql("random()"))
 
+
+@function("FORMAT", TEXT)
+def _format(lowering: Lowering, arguments: Arguments) -> Node:
+    """Translate ``FORMAT(value, places [, locale])``: ``FORMAT(1234.5, 2, 'de_DE')`` is 1.234,50."""
+    operands = [lowering.expression(argument) for argument in arguments]
+    value = number(operands[0])
+    places = integer(operands[1])
+    if len(operands) > 2:
+        # A NULL locale is reported as unknown, and does not make the result NULL.
+        locale = sql("coalesce({}, 'NULL')", as_text(operands[2]))
+    else:
+        locale = constant("en_US")
+
+    if value.kind is Kind.DOUBLE:
+        return call("my_format_double", value.double, places, locale)
+    # An exact number is passed as a string, which keeps all of its digits.
+    return call("my_format", as_text(unrounded(value)), places, locale)
+
+
+# --- RAND() in Python
 
 _MAX_RANDOM: Final = 0x3FFFFFFF
 
 
 def _random_series(seed: int) -> Iterator[float]:
     """Yield the same sequence as MySQL's random number generator (``randominit`` and ``my_rnd``)."""
-    bits = seed % 2**32
-    one = (bits * 0x10001 + 55_555_555) % 2**32 % _MAX_RANDOM
-    other = bits * 0x10000001 % 2**32 % _MAX_RANDOM
+    low_bits = seed % 2**32
+    seed1 = (low_bits * 0x10001 + 55_555_555) % 2**32 % _MAX_RANDOM
+    seed2 = (low_bits * 0x10000001) % 2**32 % _MAX_RANDOM
     while True:
-        one = (one * 3 + other) % _MAX_RANDOM
-        other = (one + other + 33) % _MAX_RANDOM
-        yield one / _MAX_RANDOM
+        seed1 = (seed1 * 3 + seed2) % _MAX_RANDOM
+        seed2 = (seed1 + seed2 + 33) % _MAX_RANDOM
+        yield seed1 / _MAX_RANDOM
 
 
 @in_python("my_next_random", warns=True)
@@ -248,15 +312,18 @@ def next_random(call_number: int, seed: int, _row: float) -> float:
         seed: The seed of the generator.
         _row: An unused value that varies by row, so that DuckDB does not treat the call as a constant.
     """
-    return next(
-        query_sequence(call_number, lambda: _random_series(seed)) if call_number else _random_series(seed)
-    )
+    if call_number:
+        series = query_sequence(call_number, lambda: _random_series(seed))
+    else:
+        series = _random_series(seed)
+    return next(series)
 
 
-# FORMAT(), which formats numbers for a locale.
+# --- formatting in Python
 
 _MAX_DECIMALS: Final = 30
 _WIDE: Final = Context(prec=400)
+"""A context with enough digits for the greatest double and all its decimal places."""
 _MARKS: Final = {
     ",.": """
         ar_AE ar_BH ar_DZ ar_EG ar_IN ar_IQ ar_JO ar_KW ar_LB ar_LY ar_MA ar_OM ar_QA ar_SD ar_SY ar_TN ar_YE
@@ -286,62 +353,71 @@ _INDIAN: Final = frozenset({"en_in", "ta_in", "te_in"})
 """Locales that group digits in pairs before the last three, as in 12,34,567."""
 
 
-def _written(value: Decimal, locale: str) -> str:
+def _format_in_locale(value: Decimal, locale: str) -> str:
+    """Print ``value`` with the separators of ``locale``. An unknown locale warns, and counts as en_US."""
     name = locale.lower()
     if name not in _MARKS_OF:
         warn_once(ErrorCode.UNKNOWN_LOCALE, f"Unknown locale: '{locale}'")
+        name = "en_us"
+
     if name in _INDIAN:
+        # Insert a comma wherever 3, 5, 7 or any greater odd number of digits follows.
         whole, point, fraction = f"{value:f}".partition(".")
-        return re.sub(r"(?<=\d)(?=(\d\d)*\d{3}$)", ",", whole) + point + fraction
-    marks = _MARKS_OF.get(name, ",.")
-    return f"{value:,f}".translate({ord(","): marks[:-1], ord("."): marks[-1]})
+        grouped = re.sub(r"(?<=\d)(?=(\d\d)*\d{3}$)", ",", whole)
+        return grouped + point + fraction
 
-
-@function("FORMAT", TEXT)
-def _format(lowering: Lowering, arguments: Arguments) -> Node:
-    value, decimals, *locales = (lowering.expression(each) for each in arguments)
-    value, places = number(value), integer(decimals)
-    locale = sql("coalesce({}, 'NULL')", as_text(locales[0])) if locales else constant("en_US")
-    if value.kind is Kind.DOUBLE:
-        return call("my_format_double", value.double, places, locale)
-    return call("my_format", as_text(unrounded(value)), places, locale)
+    marks = _MARKS_OF[name]
+    thousands_separator, decimal_mark = marks[:-1], marks[-1]
+    return f"{value:,f}".translate({ord(","): thousands_separator, ord("."): decimal_mark})
 
 
 @in_python("my_format", warns=True)
 def format_exact(value: str, decimals: int, locale: str) -> str:
     """Implement FORMAT for an exact number that is given as a string, rounding half away from zero."""
     places = max(0, min(decimals, _MAX_DECIMALS))
-    rounded = Decimal(value).quantize(Decimal(1).scaleb(-places), ROUND_HALF_UP, _WIDE)
-    return _written(rounded or abs(rounded), locale)
+    unit = Decimal(1).scaleb(-places)
+    rounded = Decimal(value).quantize(unit, ROUND_HALF_UP, _WIDE)
+    if rounded.is_zero():
+        rounded = abs(rounded)  # A negative number that rounds to zero loses its sign.
+    return _format_in_locale(rounded, locale)
 
 
 @in_python("my_format_double", warns=True)
 def format_double(value: float, decimals: int, locale: str) -> str:
     """Implement FORMAT for a double, rounding half to even."""
     places = max(0, min(decimals, _MAX_DECIMALS))
+
+    # A value that overflows when it is scaled is too large to have a fraction.
     scaled = value * 10.0**places
     rounded = round(scaled, 0) / 10.0**places if isfinite(scaled) else value
-    return _written(Decimal(repr(rounded)).quantize(Decimal(1).scaleb(-places), context=_WIDE), locale)
+
+    # `repr` gives the shortest digits that identify the double, instead of its exact binary value.
+    unit = Decimal(1).scaleb(-places)
+    padded = Decimal(repr(rounded)).quantize(unit, context=_WIDE)
+    return _format_in_locale(padded, locale)
+
+
+_BYTE_UNITS: Final = {2**60: "EiB", 2**50: "PiB", 2**40: "TiB", 2**30: "GiB", 2**20: "MiB", 2**10: "KiB"}
+_TIME_UNITS: Final = {86_400e12: "d", 3_600e12: "h", 60e12: "min", 1e12: "s", 1e9: "ms", 1e6: "us", 1e3: "ns"}
 
 
 @in_python("my_format_bytes")
 def format_bytes(count: float) -> str:
     """Implement FORMAT_BYTES, which gives "1.50 KiB" for 1536. MySQL manual: Performance Schema Functions."""
-    power = next((each for each in range(6, 0, -1) if abs(count) >= 1024**each), 0)
-    return f"{count / 1024**power:.2f} {'KMGTPE'[power - 1]}iB" if power else f"{int(count):4d} bytes"
-
-
-_TIME_UNITS: Final = {86_400e12: "d", 3_600e12: "h", 60e12: "min", 1e12: "s", 1e9: "ms", 1e6: "us", 1e3: "ns"}
+    for unit_bytes, unit in _BYTE_UNITS.items():
+        if abs(count) >= unit_bytes:
+            return f"{count / unit_bytes:.2f} {unit}"
+    return f"{int(count):4d} bytes"
 
 
 @in_python("my_format_pico_time")
 def format_pico_time(picoseconds: float) -> str:
     """Implement FORMAT_PICO_TIME: format a duration with a readable unit, such as "1.50 ms"."""
-    size = next((each for each in _TIME_UNITS if abs(picoseconds) >= each), None)
-    if size is None:
-        return f"{int(picoseconds):3d} ps"
-    count = picoseconds / size
-    return f"{count:{'.2f' if abs(count) < 100_000 else '.2e'}} {_TIME_UNITS[size]}"
+    for unit_ps, unit in _TIME_UNITS.items():
+        if abs(picoseconds) >= unit_ps:
+            count = picoseconds / unit_ps
+            return f"{count:.2f} {unit}" if abs(count) < 100_000 else f"{count:.2e} {unit}"
+    return f"{int(picoseconds):3d} ps"
 
 
 @in_python("my_conv", warns=True)
@@ -350,27 +426,51 @@ def conv(text: str, source: int, target: int) -> str | None:
 
     A negative ``target`` makes the result signed. An invalid base gives None. MySQL manual: CONV().
     """
-    signed, source, target = target < 0, abs(source), abs(target)
-    if not 2 <= source <= 36 or not 2 <= target <= 36 or not text:
+    source_base, target_base = abs(source), abs(target)
+    if not 2 <= source_base <= 36 or not 2 <= target_base <= 36 or not text:
         return None
+
+    bits = _parse_in_base(text, source_base)
+    is_negative = target < 0 and bits >= 2**63
+    if is_negative:
+        return "-" + _format_in_base(2**64 - bits, target_base)
+    return _format_in_base(bits, target_base)
+
+
+def _parse_in_base(text: str, base: int) -> int:
+    """Parse the number at the start of ``text`` as an unsigned 64-bit integer. A negative one wraps around.
+
+    Warn if there is no valid digit, or if the number needs more than 64 bits.
+    """
     match = re.match(r"\s*([+-]?)([0-9A-Za-z]*)", text, re.ASCII)
-    sign, written = match.groups() if match else ("", "")
-    read = list(takewhile(lambda digit: digit < source, (int(character, 36) for character in written)))
-    # Cap the value at 2**64, because parsing a million digits exactly would take minutes.
-    number = reduce(lambda value, digit: min(value * source + digit, 2**64), read, 0)
-    if not read or number >= 2**64:
+    sign, characters = match.groups() if match else ("", "")
+
+    magnitude = 0
+    has_digits = False
+    for character in characters:
+        digit = int(character, 36)
+        if digit >= base:
+            break
+        # Cap the value at 2**64, because parsing a million digits exactly would take minutes.
+        magnitude = min(magnitude * base + digit, 2**64)
+        has_digits = True
+
+    if not has_digits or magnitude >= 2**64:
         warn(
             ErrorCode.TRUNCATED_WRONG_VALUE,
             f"Truncated incorrect DECIMAL value: '{truncate_for_message(text)}'",
         )
-    number = -number % 2**64 if sign == "-" else min(number, 2**64 - 1)
-    digits, sign = "", ""
-    if signed and number >= 2**63:
-        number, sign = 2**64 - number, "-"
-    while number:
-        number, digit = divmod(number, target)
+    if sign == "-":
+        return -magnitude % 2**64
+    return min(magnitude, 2**64 - 1)
+
+
+def _format_in_base(value: int, base: int) -> str:
+    digits = ""
+    while value:
+        value, digit = divmod(value, base)
         digits = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZ"[digit] + digits
-    return sign + digits or "0"
+    return digits or "0"
 
 
 @in_python("my_wide_double")

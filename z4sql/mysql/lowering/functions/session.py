@@ -10,7 +10,7 @@ from typing import Final
 
 from sqlglot import exp
 
-from z4sql.mysql.binder.expression_types import INT, TEXT, UINT, Types, type_of_value
+from z4sql.mysql.binder.expression_types import IMPLICIT, INT, TEXT, UINT, Types, type_of_value
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.dictionary.system_variables import VARIABLES, system_variable
 from z4sql.mysql.errors import UdfError, unsupported
@@ -25,21 +25,28 @@ from z4sql.mysql.values.types import Collation, Kind, SqlType
 
 _SLEEP_S: Final = 0.02
 """The interval, in seconds, at which SLEEP() checks whether its query has been stopped."""
+_SYSTEM_CONSTANT_COERCIBILITY: Final = 3
+_NUMERIC_COERCIBILITY: Final = 5
+_NULL_COERCIBILITY: Final = 6
 
 
 def constant(value: object) -> Node:
     """Return the value of a variable as an SQL literal. A boolean becomes 0 or 1."""
     if isinstance(value, bool):
         return Constant(int(value))
-    return Constant(value if value is None or isinstance(value, int | float | Decimal) else str(value))
+    if value is None or isinstance(value, int | float | Decimal):
+        return Constant(value)
+    return Constant(str(value))
 
 
 def _variable(context: StatementContext, node: exp.Expression) -> object:
     """Return the current value of the system variable ``@@name`` that ``node`` refers to."""
     if context.variable is None:
         raise unsupported("@@variables")
+
     scope = str(node.args.get("kind") or "").lower()
-    return context.variable(f"{scope}.{node.name.lower()}".removeprefix("."))
+    qualified_name = f"{scope}.{node.name.lower()}".removeprefix(".")
+    return context.variable(qualified_name)
 
 
 def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
@@ -50,6 +57,7 @@ def _type_of_variable(types: Types, node: exp.Expression) -> SqlType:
 
 @lowers(exp.SessionParameter, reads="this kind", result_type=_type_of_variable)
 def _session_variable(lowering: Lowering, node: exp.Expression) -> Node:
+    """Translate ``@@time_zone`` or ``@@global.time_zone`` to the variable's current value."""
     return constant(_variable(lowering.context, node))
 
 
@@ -57,7 +65,8 @@ def register_session_function(names: str, value: Callable[[StatementContext], ob
     """Register functions that take no arguments and return ``value(context)`` as a constant."""
 
     def result_type(types: Types, _: Arguments) -> SqlType:
-        return replace(type_of_value(value(types.context)), coercibility=3)
+        type_ = type_of_value(value(types.context))
+        return replace(type_, coercibility=_SYSTEM_CONSTANT_COERCIBILITY)
 
     @function(names, result_type)
     def handler(lowering: Lowering, _arguments: Arguments) -> Node:
@@ -65,7 +74,9 @@ def register_session_function(names: str, value: Callable[[StatementContext], ob
 
 
 def _version(context: StatementContext) -> object:
-    return VARIABLES["version"].default if context.variable is None else context.variable("version")
+    if context.variable is None:
+        return VARIABLES["version"].default
+    return context.variable("version")
 
 
 register_session_function("DATABASE SCHEMA", lambda context: context.database)
@@ -86,7 +97,8 @@ formula("BENCHMARK", INT, "(case when {} >= 0 then 0 end)::bigint", integer)
 
 @function("SLEEP", INT, is_deterministic=False)
 def _sleep(lowering: Lowering, arguments: Arguments) -> Node:
-    return call("my_sleep", number(lowering.expression(arguments[0])).double)
+    seconds = number(lowering.expression(arguments[0]))
+    return call("my_sleep", seconds.double)
 
 
 @in_python("my_sleep", warns=True)
@@ -99,6 +111,7 @@ def sleep(seconds: float | None) -> int:
     """
     if seconds is None or seconds < 0:
         raise UdfError(ErrorCode.WRONG_ARGUMENTS, "Incorrect arguments to sleep.")
+
     end_s = time.monotonic() + seconds
     while (left_s := end_s - time.monotonic()) > 0:
         require_running()
@@ -106,31 +119,47 @@ def sleep(seconds: float | None) -> int:
     return 0
 
 
-def _collation(value: Typed) -> str:
-    known = {Kind.STRING: value.type.collation, Kind.JSON: Collation.BIN}
-    return known.get(value.kind, Collation.BINARY).value
+def _collation_name(value: Typed) -> str:
+    match value.kind:
+        case Kind.STRING:
+            return value.type.collation.value
+        case Kind.JSON:
+            return Collation.BIN.value
+        case _:
+            return Collation.BINARY.value
 
 
 @function("CHARSET", TEXT)
 def _charset(lowering: Lowering, arguments: Arguments) -> Node:
-    return constant(_collation(lowering.expression(arguments[0])).partition("_")[0])
+    # The name of a collation starts with its character set, as in utf8mb4_0900_ai_ci.
+    collation = _collation_name(lowering.expression(arguments[0]))
+    charset, _, _ = collation.partition("_")
+    return constant(charset)
 
 
 @function("COLLATION", TEXT)
-def _collation_of(lowering: Lowering, arguments: Arguments) -> Node:
-    return constant(_collation(lowering.expression(arguments[0])))
+def _collation(lowering: Lowering, arguments: Arguments) -> Node:
+    return constant(_collation_name(lowering.expression(arguments[0])))
 
 
 @function("COERCIBILITY", INT)
 def _coercibility(lowering: Lowering, arguments: Arguments) -> Node:
     """Translate COERCIBILITY to a constant. MySQL manual: Collation Coercibility in Expressions."""
     type_ = lowering.expression(arguments[0]).type
-    kinds = {Kind.NULL: 6, Kind.STRING: type_.coercibility, Kind.BINARY: type_.coercibility, Kind.JSON: 2}
-    return constant(kinds.get(type_.kind, 5))
+    match type_.kind:
+        case Kind.STRING | Kind.BINARY:
+            return constant(type_.coercibility)
+        case Kind.JSON:
+            return constant(IMPLICIT)
+        case Kind.NULL:
+            return constant(_NULL_COERCIBILITY)
+        case _:
+            return constant(_NUMERIC_COERCIBILITY)
 
 
 @function("NAME_CONST", lambda types, arguments: types.of(arguments[1]))
 def _name_const(lowering: Lowering, arguments: Arguments) -> Typed:
+    """Translate ``NAME_CONST(name, value)`` to its value."""
     return lowering.expression(arguments[1])
 
 

@@ -1598,9 +1598,10 @@ class MySQL(mysql.MySQL):
                     parameters = [exp.DataTypeParam(this=size) for size in sizes]
                 data_type.set("expressions", parameters)
 
-            if is_column and self._accept_word("UNSIGNED"):
-                # sqlglot names the unsigned types UINT, UBIGINT and so on.
-                data_type.set("this", exp.DType[f"U{kind.name}"])
+            # sqlglot names the unsigned types UINT, UBIGINT and so on. Other types reject UNSIGNED.
+            unsigned_kind = exp.DType.__members__.get(f"U{kind.name}")
+            if is_column and unsigned_kind is not None and self._accept_word("UNSIGNED"):
+                data_type.set("this", unsigned_kind)
 
             # The character set and the collation of a JSON_TABLE column are ignored.
             if self._accept_word("CHARACTER", "SET") or self._accept_word("CHARSET"):

@@ -306,7 +306,10 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
     if len(digits) > 1 and len(digits) + len(".") > mantissa_width:
         # The first digit and the point take two characters.
         rounded = float(f"{number:.{mantissa_width - 2}e}")
-        digits = Decimal(repr(rounded)).normalize().as_tuple().digits
+        shortened = Decimal(repr(rounded)).normalize()
+        digits = shortened.as_tuple().digits
+        # Rounding can carry into the next power of ten.
+        exponent = f"e{shortened.adjusted()}"
 
     mantissa = "".join(map(str, digits))
     if len(mantissa) > 1:

@@ -166,7 +166,8 @@ def _extreme(lowering: Lowering, arguments: Arguments, engine_function: str) -> 
     value = _lower_argument(lowering, node)
 
     if value.kind is Kind.NULL:
-        return sql("null::varchar")
+        # The call must remain, because it makes the query return one row for each group.
+        return clause("{}(null::varchar){}", engine_function, over)
     if value.kind is Kind.BOOL:
         return clause("{}({}::bigint){}", engine_function, value, over)
 

@@ -1,4 +1,4 @@
-"""Compares z4 with MySQL on strings that Python's own conversions would read differently."""
+"""Compares z4 with MySQL on unusual inputs, such as strings that Python would convert differently."""
 
 from __future__ import annotations
 
@@ -113,3 +113,26 @@ def test_search_that_exceeds_its_limit_is_an_error_with_a_remedy(ours: Z4Runner,
     assert_same_rows(
         ours, theirs, "SELECT LOCATE('s', CONCAT(REPEAT('ß', 500), 's') COLLATE utf8mb4_0900_bin)"
     )
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT MAX(NULL) FROM tasks",
+        "SELECT MIN(NULL) FROM tasks WHERE 0",
+        "SELECT MAX(NULL) OVER () FROM tasks",
+    ],
+)
+def test_extreme_of_null_returns_as_many_rows_as_mysql(ours: Z4Runner, theirs: MySqlRunner, sql: str) -> None:
+    assert_same_rows(ours, theirs, sql)
+
+
+def test_double_that_rounds_up_to_a_power_of_ten_keeps_its_size(ours: Z4Runner, theirs: MySqlRunner) -> None:
+    assert_same_rows(ours, theirs, "SELECT CONCAT(-9.999999999999999e-101)")
+
+
+def test_unsigned_date_is_a_syntax_error(ours: Z4Runner, theirs: MySqlRunner) -> None:
+    sql = "SELECT * FROM JSON_TABLE('1', '$' COLUMNS(a DATE UNSIGNED PATH '$')) j"
+    assert str(theirs.run_query(sql)).startswith("error (1064")
+    assert ours.run_query(sql) == "error"
+    assert ours.error is not None and ours.error.code == 1064

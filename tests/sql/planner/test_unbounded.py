@@ -192,3 +192,12 @@ def test_error_points_to_on_clause_and_counts_remaining_references() -> None:
     many = unbounded_error(" UNION ALL ".join(["SELECT 1 FROM tasks"] * 200))
     assert "; and for 199 more" in many and "Suggested" not in many
     assert len(many) <= 511
+
+
+@pytest.mark.parametrize("clause", ["tasks t WHERE", "namespaces n LEFT JOIN tasks t ON"])
+def test_error_for_long_query_asks_for_parentheses_only_around_or(clause: str) -> None:
+    start = f"SELECT '{'x' * 500}' FROM {clause}"
+    advice = "after you put the condition in parentheses"
+
+    assert advice in unbounded_error(f"{start} t.id = 'a' OR t.id = 'b'")
+    assert advice not in unbounded_error(f"{start} t.id = 'a' AND t.id = 'b'")

@@ -66,15 +66,19 @@ class UnboundedReference:
 
     @property
     def hint(self) -> str:
-        """The suggested addition for the error message, including the leading WHERE or AND."""
+        """The suggested addition for the error message, including the leading WHERE or AND, and its place."""
         owner = _find_owner(self.table)
         if owner is None:
             return f'"AND {self.addition()}" to an ON that replaces USING or NATURAL'
-        if isinstance(owner, exp.Join):
-            return f'"AND {self.addition()}" to the ON of its outer join'
 
-        keyword = "WHERE" if owner.args.get("where") is None else "AND"
-        return f'"{keyword} {self.addition()}"'
+        condition = _get_condition(owner)
+        if condition is None:
+            return f'"WHERE {self.addition()}"'
+
+        place = " to the ON of its outer join" if isinstance(owner, exp.Join) else ""
+        if _needs_parentheses(condition):
+            place += ", after you put the condition in parentheses"
+        return f'"AND {self.addition()}"{place}'
 
 
 class _Edit(NamedTuple):
@@ -181,19 +185,32 @@ def _find_owner(table: TableReference) -> exp.Expression | None:
 def _extend_condition(owner: exp.Expression, addition: str) -> list[_Edit]:
     """Return the edits that add a condition to the ON clause of a join or the WHERE clause of a SELECT."""
     start, end = owner.meta[SOURCE_SPAN]
-    clause = owner.args.get("on") or owner.args.get("where")
-    if clause is None:
+    condition = _get_condition(owner)
+    if condition is None:
         where = _Edit(end, end, f" WHERE {addition}")
         if start == end:
             return [where]
         # A TABLE statement cannot have a WHERE clause, so rewrite it as a SELECT.
         return [_Edit(start, start + len("TABLE"), "SELECT * FROM"), where]
 
-    # OR, XOR and the assignment := have a lower precedence than AND.
-    condition = clause.this if isinstance(clause, exp.Where) else clause
-    if isinstance(condition, (exp.Or, exp.Xor)) or condition.find(exp.PropertyEQ):
+    if _needs_parentheses(condition):
         return [_Edit(start, start, "("), _Edit(end, end, f") AND {addition}")]
     return [_Edit(end, end, f" AND {addition}")]
+
+
+def _get_condition(owner: exp.Expression) -> exp.Expression | None:
+    """Return the condition in the ON clause of a join or the WHERE clause of a SELECT, if there is one."""
+    clause: exp.Expression | None = owner.args.get("on") or owner.args.get("where")
+    if isinstance(clause, exp.Where):
+        clause = clause.this
+    return clause
+
+
+def _needs_parentheses(condition: exp.Expression) -> bool:
+    """Return whether an appended AND would apply to only a part of ``condition``."""
+    # OR, XOR and the assignment := have a lower precedence than AND.
+    has_assignment = condition.find(exp.PropertyEQ) is not None
+    return isinstance(condition, (exp.Or, exp.Xor)) or has_assignment
 
 
 def _wrap_in_subquery(reference: UnboundedReference) -> list[_Edit]:

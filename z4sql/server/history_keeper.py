@@ -77,10 +77,20 @@ class HistoryKeeper:
                         await self._lead()
                     finally:
                         led_at_us, is_restart = context.builder.monotonic_us(), False
-                elif context.host.leader() and not context.leadership.is_elected:
+                elif self._is_following():
                     gap_us = context.host.contact_gap_us() or 0
                     led_at_us, is_restart = context.builder.monotonic_us() - gap_us, False
             await asyncio.sleep(_POLL_S)
+
+    def _is_following(self) -> bool:
+        """Return True if another peer is the leader, and this peer has adopted its cluster time."""
+        host = self._context.host
+        leader = host.leader()
+        if leader is None or leader.name == host.config.name:
+            return False
+
+        # Until it is synchronized, cluster time counts from 0, and an outage would seem to start in 1970.
+        return host.time.is_synchronized
 
     async def _lead(self) -> None:
         """Keep the history up to date until this peer is no longer the leader."""

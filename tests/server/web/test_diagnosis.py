@@ -20,6 +20,7 @@ import pytest
 
 from tests.server.diagnostics.brevity import check_brevity
 from tests.server.web.sql_queries import query
+from tests.system.support.releases import run_source, write_patch
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.app import App
@@ -283,9 +284,24 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         wait_for(lambda: "had no leader for" in explain(port, "a.mail", ids[2], "ada", "pw"), "the outage")
 
 
-def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path) -> None:
+_LATE_ROLE_CHANGE = """
+if "z4sql.sql" not in sys.orig_argv:
+    import asyncio
+
+    from z4sql.server.rpc.forwarding import Leadership
+
+    notify = Leadership._on_role_change
+    Leadership._on_role_change = lambda *args: asyncio.get_running_loop().call_later(1, notify, *args)
+"""
+"""A patch that prolongs the moment in which Raft has elected a peer, but the peer has not been notified."""
+
+
+@pytest.mark.parametrize("is_notified_late", [False, True])
+def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path, is_notified_late: bool) -> None:
     with LocalCluster(tmp_path, free_ports(1)) as peers:
         (peer,) = peers.peers
+        if is_notified_late:
+            run_source(peer, write_patch(tmp_path / "patch", _LATE_ROLE_CHANGE))
         peers.start_joining()
         with Client(peer.service_address, rpc_timeout=HANG_TIMEOUT_S) as client:
             before = datetime.now(UTC)

@@ -19,6 +19,7 @@ from z4sql.server.delivery.maintenance.due_counter import DueCounter
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.leasing import lease_outcome
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
@@ -71,13 +72,14 @@ def test_leader_discards_the_scan_positions_of_a_deleted_namespace(tmp_path: Pat
         # Different retention periods make the leader scan dead tasks separately.
         await world.configure("temporary", SettingsChange(retention_seconds=1, dead_retention_seconds=20))
         await asyncio.sleep(60)
-        reader = world.dispatcher._leadership.context.due
+        context = world.dispatcher._leadership.context
+        reader = context.finished
         assert b"temporary" in reader._finished_from
         assert (b"temporary", False) in reader._examined_to
 
         await world.execute_command(world.builder.delete_namespace("temporary"))
         await asyncio.sleep(60)
-        positions = repr(vars(reader))
+        positions = repr([vars(reader), vars(context.due)])
         assert "temporary" not in positions
         assert "kept" in positions
         world.machine.close()
@@ -126,7 +128,7 @@ def test_idle_leader_visits_many_namespaces_rarely_and_still_expires_tasks(tmp_p
         await world.create([expiring, *(NewTask(f"n{n}", tts_seconds=3_600) for n in range(100))])
         await asyncio.sleep(5)
         with patch.object(
-            DueReader, "finished_before", autospec=True, side_effect=DueReader.finished_before
+            FinishedReader, "finished_before", autospec=True, side_effect=FinishedReader.finished_before
         ) as read:
             await asyncio.sleep(20)
         assert 300 <= read.call_count <= 500

@@ -23,6 +23,7 @@ from z4sql.tasks.formats.events import MAX_EVENTS, EventKind, append_event, deco
 from z4sql.tasks.formats.model import NewTask, Task, id_key, task_key_range
 from z4sql.tasks.formats.record import ETAG_BYTES, State
 from z4sql.tasks.ordering.due import Due, DueReader, cursor_before
+from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.tables.requests import WINDOW_US
@@ -375,7 +376,7 @@ def test_cursor_precedes_tasks_due_at_its_time(bench: Bench) -> None:
 
 
 def test_tasks_finished_at_same_timestamp_are_found_despite_earlier_reads(bench: Bench) -> None:
-    reader = DueReader(bench.machine.store)
+    reader = FinishedReader(bench.machine.store)
     earlier, later = bench.create(deliver_at_us=START_US + 1), bench.create(deliver_at_us=START_US + 2)
     task_keys = [bench.get(task_id).task_key for task_id in (earlier, later)]
     bench.change(later, ChangeKind.CANCEL)

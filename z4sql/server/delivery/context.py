@@ -12,6 +12,7 @@ from z4sql.tasks.commands.builder import CommandBuilder
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats.clock_steps import ClockSteps
 from z4sql.tasks.ordering.due import DueReader
+from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.grants import GrantTable
@@ -138,6 +139,7 @@ class DeliveryContext:
         self.failed = on_failure
         self.commands = LifecycleCommands(builder)
         self.due = DueReader(store)
+        self.finished = FinishedReader(store)
         self.reader = TaskReader(store)
         self.gate = BatchGate()
         self.jobs = Jobs(on_failure)

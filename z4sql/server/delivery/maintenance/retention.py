@@ -244,7 +244,8 @@ class Retention:
                 self._holding.discard(name)
                 for by_name in (self._positions, self.overdue_us, self._key_limits, self._lane_cursors):
                     by_name.pop(name, None)
-                self._context.due.discard_namespace(name.encode())
+                self._context.due.discard_floors(namespace_prefix(name.encode()))
+                self._context.finished.discard_namespace(name.encode())
                 for by_prefix in (self._examined, self._expiring):
                     by_prefix.pop(namespace_prefix(name.encode()), None)
             self._context.observer.on_survey_complete()
@@ -343,7 +344,7 @@ class Retention:
             return False
         if retentions_s:
             finished_us = now_us + int((duration_s - min(retentions_s)) * 1e6)
-            if context.due.finished_before(namespace, finished_us, 1):
+            if context.finished.finished_before(namespace, finished_us, 1):
                 return False
         self.sweep_list.suspend(name, duration_s)
         return True
@@ -464,7 +465,7 @@ class Retention:
         if archive.after and late_s < settings.retention_seconds + _ARCHIVE_LATE_S:
             return
         until_us = context.builder.stamp_us() - (settings.retention_seconds + _ARCHIVE_LATE_S) * 1_000_000
-        if context.due.finished_before(name.encode(), until_us, 1):
+        if context.finished.finished_before(name.encode(), until_us, 1):
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
     def _check_holds(self, name: str) -> None:
@@ -553,15 +554,17 @@ class Retention:
         if not context.reader.counts(name)[State.DEAD]:
             dead_us = others_us
         if name in self._holding:
-            scan = partial(context.due.scan_finished, namespace, limit=BULK_STEP_ITEMS // 2, skips_held=True)
+            scan = partial(
+                context.finished.scan_finished, namespace, limit=BULK_STEP_ITEMS // 2, skips_held=True
+            )
             dead, has_more_dead = scan(dead_us, dead=True)
             others, has_more_others = scan(others_us, dead=False)
             return dead + others, has_more_dead or has_more_others
         # Past both retention periods, the state of a task does not matter.
-        task_keys = context.due.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
+        task_keys = context.finished.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
         if task_keys or dead_us == others_us:
             return task_keys, len(task_keys) == BULK_STEP_ITEMS
-        return context.due.scan_finished(
+        return context.finished.scan_finished(
             namespace, max(others_us, dead_us), BULK_STEP_ITEMS, dead=dead_us > others_us
         )
 

@@ -49,7 +49,7 @@ def run_input(data: bytes) -> None:
     except (SqlError, RecursionError):
         return
     with suppress(SqlError, RecursionError, EngineNeeded):
-        Planner(bound, text, context).plan()
+        Planner(bound, text, context).plan(context)
     with suppress(SqlError, RecursionError):
         _check(lower(bound, TaskLowering(context)).sql)
 

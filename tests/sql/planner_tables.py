@@ -81,7 +81,7 @@ def planned(
     query = parse(sql)
     context = StatementContext(NOW_US, zone, user_variables=variables or {})
     evaluation = Evaluation(_engine(), QueryLimits(), _NAMESPACE_ROWS)
-    return Planner(bind(query, Tables(), "z4"), sql, context, evaluation).plan(), query
+    return Planner(bind(query, Tables(), "z4"), sql, context).plan(context, evaluation), query
 
 
 @cache

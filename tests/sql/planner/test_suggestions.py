@@ -30,6 +30,7 @@ from z4sql.sql.catalog.catalog import Z4Catalog
 from z4sql.sql.catalog.views import View
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService, QuerySettings
+from z4sql.sql.planner.evaluator import NO_ENGINE, Evaluator
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.planner import Planner
 from z4sql.sql.planner.requests import ANY_TIME, AccessPath, ScanRequest, TimeRange
@@ -62,8 +63,8 @@ JOINS = ("JOIN", "LEFT JOIN", "LEFT JOIN", "RIGHT JOIN", "RIGHT JOIN")
 class UncheckedPlanner(Planner):
     """A planner that requires no bounds, and reads all tasks that the user may read."""
 
-    def _build_plan(self) -> Plan:
-        names = filter(self._context.grant.allows, (*NAMESPACES, DELETED_NAMESPACE))
+    def plan(self, context: StatementContext, engine: Evaluator = NO_ENGINE) -> Plan:
+        names = filter(context.grant.allows, (*NAMESPACES, DELETED_NAMESPACE))
         ranges = tuple(TimeRange(name, *ANY_TIME) for name in names)
         scans = {
             table.relation: TablePlan(table.relation, table.definition, table.alias.lower(), ranges)

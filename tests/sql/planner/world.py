@@ -12,6 +12,7 @@ from tests.tasks.stores import add_tasks, open_machine
 from z4sql.mysql.context import StatementContext
 from z4sql.sql.executor import compiled_query
 from z4sql.sql.executor.executor import QueryService
+from z4sql.sql.planner.evaluator import NO_ENGINE, Evaluator
 from z4sql.sql.planner.plan import Plan, TablePlan
 from z4sql.sql.planner.planner import Planner
 from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
@@ -26,12 +27,13 @@ EVERYTHING = tuple(TimeRange(name, MIN_TIMESTAMP_US, MAX_TIMESTAMP_US) for name 
 class Unplanned(Planner):
     """A planner that disables every optimization and scans all rows."""
 
-    def plan(self) -> Plan:
+    def plan(self, context: StatementContext, engine: Evaluator = NO_ENGINE) -> Plan:
+        plan = super().plan(context, engine)
         wide = {
             name: TablePlan(table.source, table.table, table.alias, EVERYTHING)
-            for name, table in super().plan().references.items()
+            for name, table in plan.references.items()
         }
-        return Plan(wide)
+        return Plan(wide, has_listed_namespaces=plan.has_listed_namespaces)
 
 
 class World:

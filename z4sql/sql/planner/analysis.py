@@ -1,0 +1,144 @@
+"""Derives the bounds, substring filters and search clauses of the conditions on a table."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import reduce
+from operator import and_
+from typing import NamedTuple
+
+from sqlglot import exp
+
+from z4sql.mysql.binder.bind import BoundQuery, TableReference
+from z4sql.mysql.context import StatementContext
+from z4sql.sql.planner.evaluator import EngineFolder, Evaluator
+from z4sql.sql.planner.filters import Filter
+from z4sql.sql.planner.optimizer import needle
+from z4sql.sql.planner.possible_values import Values
+from z4sql.sql.planner.predicates import (
+    TRUE,
+    Bounds,
+    Predicates,
+)
+from z4sql.sql.planner.requests import (
+    SearchClause,
+    TimeRange,
+)
+from z4sql.sql.planner.search_terms import find_search_clauses
+
+
+class FilterBounds(NamedTuple):
+    """The bounds of a filter's conditions, separately and together."""
+
+    by_condition: list[Bounds]
+    combined: Bounds
+    predicates: Predicates
+    """The analyzer that derived the bounds, which can also analyze a part of a condition."""
+
+
+class ConditionAnalysis(NamedTuple):
+    """The restrictions that one condition places on a scan."""
+
+    bounds: Bounds
+    needle: bytes | None
+    search: tuple[SearchClause, ...]
+
+    @property
+    def is_implied(self) -> bool:
+        """Whether every row within the bounds satisfies the condition."""
+        return self.bounds.exact and self.bounds.ids != frozenset()
+
+
+class Analyzer:
+    """Analyzes filters for one plan. Its results may depend on the session, so it must not be shared."""
+
+    def __init__(self, bound: BoundQuery, context: StatementContext, engine: Evaluator) -> None:
+        self._bound = bound
+        self.context = context
+        self.folder = EngineFolder(context, engine)
+        self._planned_ranges: dict[TableReference, tuple[TimeRange, ...]] = {}
+
+    def record_ranges(self, table: TableReference, ranges: tuple[TimeRange, ...]) -> None:
+        """Let the ranges that ``table`` reads bound the tables that are compared with it from now on."""
+        self._planned_ranges[table] = ranges
+
+    def analyze(
+        self,
+        filter_: Filter,
+        reusable: Mapping[int, ConditionAnalysis] | None = None,
+        *,
+        may_list: bool = True,
+    ) -> FilterBounds:
+        """Determine which namespaces, times and task IDs each condition on a table can match.
+
+        Args:
+            reusable: The conditions that need no new analysis, keyed by their index.
+            may_list: Whether the namespaces that currently exist may be looked up.
+        """
+        reusable = reusable or {}
+        bounds = self._derive_bounds(filter_, reusable, can_list_namespaces=False)
+        if bounds.combined.has_namespace or not may_list:
+            return bounds
+
+        # The lookup is slow, and must be repeated whenever the query runs. It is therefore the last resort,
+        # for a condition such as `namespace LIKE 'mail%'`.
+        return self._derive_bounds(filter_, reusable, can_list_namespaces=True)
+
+    def analyze_conditions(
+        self, filter_: Filter, reusable: Mapping[int, ConditionAnalysis]
+    ) -> tuple[list[ConditionAnalysis], Bounds]:
+        """Return the analysis of each condition, and the bounds of all of them together.
+
+        Args:
+            reusable: The conditions that need no new analysis, keyed by their index.
+        """
+        by_condition, combined, _ = self.analyze(filter_, reusable)
+
+        analyses = []
+        for index, condition in enumerate(filter_.conditions):
+            analysis = reusable.get(index)
+            if analysis is None:
+                analysis = ConditionAnalysis(
+                    bounds=by_condition[index],
+                    needle=needle(condition, filter_.table),
+                    search=self._find_search_clauses(condition, filter_.table),
+                )
+            analyses.append(analysis)
+        return analyses, combined
+
+    def _derive_bounds(
+        self, filter_: Filter, reusable: Mapping[int, ConditionAnalysis], *, can_list_namespaces: bool
+    ) -> FilterBounds:
+        values = Values(self.folder, self._planned_ranges, can_list_namespaces)
+        predicates = Predicates(self.folder, filter_.find_role, values)
+
+        by_condition = []
+        for index, condition in enumerate(filter_.conditions):
+            if index in reusable:
+                by_condition.append(reusable[index].bounds)
+            else:
+                by_condition.append(predicates.bounds(condition))
+
+        combined = reduce(and_, by_condition) if by_condition else TRUE
+        return FilterBounds(by_condition, combined, predicates)
+
+    def _find_search_clauses(self, node: exp.Expression, table: TableReference) -> tuple[SearchClause, ...]:
+        """Return the search clauses of a condition, treating user variables as their current values.
+
+        If the statement assigns any variable, the values can differ between rows, so they are not used.
+        """
+        if node.find(exp.Parameter) and not self._bound.query.find(exp.PropertyEQ):
+            node = node.transform(self._inline_variable)
+        return tuple(find_search_clauses(node, table))
+
+    def _inline_variable(self, node: exp.Expression) -> exp.Expression:
+        """Return a literal if ``node`` is a user variable that holds a string or an integer."""
+        if not isinstance(node, exp.Parameter):
+            return node
+
+        value = self.context.user_variables.get(node.name.lower())
+        if isinstance(value, str):
+            return exp.Literal.string(value)
+        if type(value) is int:  # `isinstance` would also accept a bool.
+            return exp.Literal(this=str(value), is_string=False)
+        return node

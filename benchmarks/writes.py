@@ -138,11 +138,6 @@ async def _run_load(
         return await run_closed_loop(call, callers=load.callers, seconds=seconds)
 
 
-async def create_batches(address: str, seconds: float) -> Measurement:
-    """Run the batch load against the z4 peer at `address`."""
-    return await _run_load(BATCHES, address, BATCHES.rpc, _build_creates(BATCHES), seconds)
-
-
 async def create_during_flood(address: str, seconds: float) -> tuple[Measurement, Measurement]:
     """Return the measurements of one caller, and of 32 streams that keep 256 creates each in flight."""
     return await asyncio.gather(

@@ -25,7 +25,7 @@ from z4sql.sql.planner.requests import (
     member_column,
 )
 from z4sql.sql.scan.cache.column_cache import SegmentCache
-from z4sql.sql.scan.columns.record_columns import member_key
+from z4sql.sql.scan.columns.record_columns import metadata_key_of
 from z4sql.sql.scan.sources.cached_scan import CachedSource
 from z4sql.sql.scan.sources.store_scan import TaskSource
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
@@ -125,7 +125,7 @@ def begin(
             document = json.loads(str(row["metadata"]))
             expected.append(
                 {
-                    name: document.get(member_key(name)) if is_member(name) else row[name]
+                    name: document.get(metadata_key_of(name)) if is_member(name) else row[name]
                     for name in request.columns
                 }
             )

@@ -7,7 +7,7 @@ segment, so if a query's time range shifts, only the two segments at its ends mu
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -55,35 +55,47 @@ class Grouping:
             The number of rows in each group. The result is None if the rows are unsuitable for counting, for
             example because there are too many groups or a column has an unsupported type.
         """
-        parts: list[_Part] = []
+        encoded_columns: list[_EncodedColumn] = []
         if self.unit:
             if not len(deliver_at_us):
                 return None
-            unit_us = UNITS_US[self.unit]
-            first, last = int(deliver_at_us[0]) // unit_us, int(deliver_at_us[-1]) // unit_us
-            parts.append(
-                (deliver_at_us // unit_us - first, range(first * unit_us, (last + 1) * unit_us, unit_us))
-            )
+            encoded_columns.append(_encode_intervals(deliver_at_us, UNITS_US[self.unit]))
+
         for name in self.columns:
-            part = _dictionary_encode(columns[name])
-            if part is None:
+            encoded = _dictionary_encode(columns[name])
+            if encoded is None:
                 return None
-            parts.append(part)
-        return _counted(parts, len(deliver_at_us))
+            encoded_columns.append(encoded)
+
+        return _count_groups(encoded_columns, len(deliver_at_us))
 
 
-_Part = tuple[NDArray[np.int64], Sequence[object]]
+_EncodedColumn = tuple[NDArray[np.int64], Sequence[object]]
 """A dictionary-encoded column: an integer code for each row, and the value of each code."""
 
 
-def _dictionary_encode(column: pa.Array) -> _Part | None:
+def _encode_intervals(times_us: NDArray[np.int64], unit_us: int) -> _EncodedColumn:
+    """Encode ascending times by the start of the interval of length `unit_us` that contains them."""
+    first_interval = int(times_us[0]) // unit_us
+    last_interval = int(times_us[-1]) // unit_us
+
+    codes = times_us // unit_us - first_interval
+    starts_us = range(first_interval * unit_us, (last_interval + 1) * unit_us, unit_us)
+    return codes, starts_us
+
+
+def _dictionary_encode(column: pa.Array) -> _EncodedColumn | None:
     """Return `column` in dictionary-encoded form, or None if it may have too many distinct values."""
     if isinstance(column, pa.DictionaryArray):
+        # NULL is a group too, so it gets the last code.
         values = [*column.dictionary.to_pylist(), None]
         codes = column.indices.fill_null(len(values) - 1) if column.null_count else column.indices
         return codes.to_numpy(), values
+
     if not pa.types.is_integer(column.type) or column.null_count or not len(column):
         return None
+
+    # The code of an integer is its distance from the minimum.
     numbers = column.to_numpy()
     least, greatest = int(numbers.min()), int(numbers.max())
     if greatest - least >= MAX_GROUPS:
@@ -91,24 +103,42 @@ def _dictionary_encode(column: pa.Array) -> _Part | None:
     return numbers.astype(np.int64) - least, range(least, greatest + 1)
 
 
-def _counted(parts: Sequence[_Part], rows: int) -> GroupCounts | None:
-    combined, code_count = np.zeros(rows, np.int64), 1
-    for codes, values in parts:
-        code_count *= len(values)
-        if code_count > _MAX_CODES:
+def _count_groups(columns: Sequence[_EncodedColumn], rows: int) -> GroupCounts | None:
+    """Count the rows by their values in all `columns`, or return None if there are too many groups."""
+    # A row's group is a mixed-radix number, whose digits are the row's codes in the columns.
+    row_groups = np.zeros(rows, np.int64)
+    possible_groups = 1
+    for codes, values in columns:
+        possible_groups *= len(values)
+        if possible_groups > _MAX_CODES:
             return None
-        combined = combined * len(values) + codes
-    counts = np.bincount(combined, minlength=1)
-    found = np.flatnonzero(counts)
-    if len(found) > MAX_GROUPS:
+        row_groups = row_groups * len(values) + codes
+
+    counts = np.bincount(row_groups, minlength=1)
+    groups = np.flatnonzero(counts)
+    if len(groups) > MAX_GROUPS:
         return None
+
     # Order the groups by first occurrence, because GROUP BY shows the first of the values that compare equal.
-    first = np.empty(len(counts), np.int64)
-    first[combined[::-1]] = np.arange(rows - 1, -1, -1)
-    found = found[np.argsort(first[found])]
-    rest, cells = found, []
-    for _, values in reversed(parts):
-        rest, codes = np.divmod(rest, len(values))
-        cells.append([values[code] for code in codes.tolist()])
-    kinds = zip(*reversed(cells), strict=True) if cells else [()] * len(found)
-    return dict(zip(kinds, counts[found].tolist(), strict=True))
+    # The rows are assigned backward, so the first row of a group overwrites the others.
+    first_rows = np.empty(len(counts), np.int64)
+    first_rows[row_groups[::-1]] = np.arange(rows - 1, -1, -1)
+    groups = groups[np.argsort(first_rows[groups])]
+
+    keys = _decode_groups(groups, columns)
+    return dict(zip(keys, counts[groups].tolist(), strict=True))
+
+
+def _decode_groups(
+    groups: NDArray[np.int64], columns: Sequence[_EncodedColumn]
+) -> Iterable[tuple[object, ...]]:
+    """Return the column values of each group number, whose lowest digit is its code in the last column."""
+    if not columns:
+        return [()] * len(groups)
+
+    decoded_columns = []
+    higher_digits = groups
+    for _, values in reversed(columns):
+        higher_digits, codes = np.divmod(higher_digits, len(values))
+        decoded_columns.append([values[code] for code in codes.tolist()])
+    return zip(*reversed(decoded_columns), strict=True)

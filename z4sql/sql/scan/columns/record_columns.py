@@ -70,11 +70,17 @@ from z4sql.tasks.formats.steps import Step, read_steps
 
 _HEADER: Final = np.dtype(Header)
 _FIELDS: Final = {name: (field[0], field[1]) for name, field in (_HEADER.fields or {}).items()}
+_UINT16: Final = np.dtype("<u2")
+_UINT32: Final = np.dtype("<u4")
 _MIN_VECTORIZED_KEYS: Final = 64
 _TIMESTAMP: Final = pa.timestamp("us")
 STATES: Final = pa.array(STATE_NAMES, pa.string())
+_VIEW_BYTES: Final = 16
 _VIEW_INLINE_BYTES: Final = 12
 _PADDING: Final = bytes(16)
+"""The bytes after the last record, which allow whole words to be read from the start of any value."""
+_ORIGIN_BYTES: Final = 8
+"""The size of the original `deliver_at`, which follows the request ID in the record of a rescheduled task."""
 
 KEY_COLUMNS: Final = frozenset({"namespace", "deliver_at"})
 """The columns that can be derived from a task's key, without reading its record."""
@@ -107,9 +113,9 @@ _RECORD_COLUMNS: Final = {item.column: item for item in LISTS.values()}
 _LIST_COLUMNS: Final = (*_RECORD_COLUMNS, "error_fingerprint", *LISTS)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-_EXTRAS: Final = {row.column: row for row in TASK_FIELDS}
+_OPTIONAL_FIELDS: Final = {row.column: row for row in TASK_FIELDS}
 _DERIVED: Final = frozenset(row.column for row in TASK_FIELDS if row.extra is Extra.DERIVED)
-_EXTRA_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
+_OPTIONAL_TYPES: Final = {FieldType.INTEGER: pa.uint64(), FieldType.BYTES: pa.binary_view()}
 TYPES: Final[dict[str, pa.DataType]] = {
     "namespace": pa.string(),
     "id": pa.string(),
@@ -131,7 +137,7 @@ TYPES: Final[dict[str, pa.DataType]] = {
     "events": pa.binary_view(),
     **dict.fromkeys(_RECORD_COLUMNS, pa.binary_view()),
     "lateness_ms": pa.int64(),
-    **{row.column: _EXTRA_TYPES.get(row.type, pa.string_view()) for row in TASK_FIELDS},
+    **{row.column: _OPTIONAL_TYPES.get(row.type, pa.string_view()) for row in TASK_FIELDS},
 }
 """The Arrow type of each task column.
 
@@ -139,9 +145,9 @@ Timestamps are in UTC. The ``events`` column holds the binary encoding of `z4sql
 """
 
 
-def _convert_extras(name: str, stored: Sequence[bytes | None]) -> Sequence[object]:
+def _convert_optional_values(name: str, stored: Sequence[bytes | None]) -> Sequence[object]:
     """Convert the stored values of the optional column `name`. A missing value is NULL, or 0 for a number."""
-    match _EXTRAS[name].type:
+    match _OPTIONAL_FIELDS[name].type:
         case FieldType.INTEGER:
             return [int.from_bytes(value, "little") if value else 0 for value in stored]
         case FieldType.BATCH_RESULT:
@@ -157,9 +163,12 @@ def _read_list_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes 
         return data if _RECORD_COLUMNS[name].has_items(record) else None
     if name == "error_fingerprint":
         return read_fingerprint(record) or None
+
+    # In JSON, an attribute such as ``last_at_us`` becomes the timestamp ``last_at``.
     items = [item._asdict() for item in LISTS[name].read(record, clock)]
     for item in items:
-        for key in [key for key in item if key.endswith("_us")]:
+        time_keys = [key for key in item if key.endswith("_us")]
+        for key in time_keys:
             at_us = item.pop(key)
             item[key.removesuffix("_us")] = None if at_us is None else _EPOCH + timedelta(microseconds=at_us)
     return format_json_list(items)
@@ -167,17 +176,23 @@ def _read_list_column(name: str, data: bytes, clock: ClockSteps) -> str | bytes 
 
 def build_item_column(items: Sequence[Failure | Step], field: pa.Field) -> pa.Array:
     """Return one attribute of failures or steps as a column, in which an empty string is NULL."""
-    values = map(attrgetter(f"{field.name}_us" if field.type == _TIMESTAMP else field.name), items)
+    attribute = f"{field.name}_us" if field.type == _TIMESTAMP else field.name
+    values = map(attrgetter(attribute), items)
     return pa.array([None if value == "" else value for value in values], field.type)
 
 
 def join_key_suffixes(keys: Sequence[bytes]) -> bytes:
     """Return the last 16 bytes (`deliver_at` and sequence number) of each key, concatenated."""
-    joined = b"".join(keys) if len(keys) >= _MIN_VECTORIZED_KEYS else b""
+    if len(keys) < _MIN_VECTORIZED_KEYS:
+        return b"".join(map(suffix_of, keys))
+
+    joined = b"".join(keys)
     if not joined or len(joined) != len(keys) * len(keys[0]):
         return b"".join(map(suffix_of, keys))
+
     # This is `suffix_of` for all keys at once.
-    return np.frombuffer(joined, np.uint8).reshape(len(keys), -1)[:, -SUFFIX_BYTES:].tobytes()
+    key_matrix = np.frombuffer(joined, np.uint8).reshape(len(keys), -1)
+    return key_matrix[:, -SUFFIX_BYTES:].tobytes()
 
 
 def decode_timestamps(suffixes: bytes) -> NDArray[np.int64]:
@@ -185,8 +200,18 @@ def decode_timestamps(suffixes: bytes) -> NDArray[np.int64]:
 
     `suffixes` holds the last 16 bytes of each key, concatenated.
     """
-    times = np.frombuffer(suffixes, ">u8")[::2]
-    return (times.astype(np.uint64) ^ np.uint64(BIAS)).view(np.int64)
+    # Each suffix is two big-endian words. Flipping the top bit of the first removes its bias.
+    biased = np.frombuffer(suffixes, ">u8")[::2].astype(np.uint64)
+    return (biased ^ np.uint64(BIAS)).view(np.int64)
+
+
+def _view_at_every_offset(data: bytes, kind: np.dtype[Any]) -> NDArray[Any]:
+    """Return an array whose item N is the number of type `kind` that starts at byte N of `data`.
+
+    The items overlap, and nothing is copied. Indexing the array with offsets produces an aligned copy.
+    """
+    offset_count = len(data) - kind.itemsize + 1
+    return np.ndarray((offset_count,), kind, buffer=data, strides=(1,))
 
 
 class JoinedRecords:
@@ -206,26 +231,26 @@ class JoinedRecords:
 class _Headers:
     """Lazy, field-by-field access to the fixed-size headers of concatenated records."""
 
-    __slots__ = ("_data", "_found", "_starts")
+    __slots__ = ("_columns", "_data", "_starts")
 
     def __init__(self, data: bytes, starts: NDArray[np.int64]) -> None:
         self._data = data
         self._starts = starts
-        self._found: dict[str, NDArray[np.generic]] = {}
+        self._columns: dict[str, NDArray[np.generic]] = {}
 
     def __getitem__(self, name: str) -> NDArray[Any]:
-        found = self._found.get(name)
-        if found is None:
+        column = self._columns.get(name)
+        if column is None:
             kind, offset = _FIELDS[name]
-            offset_count = len(self._data) - kind.itemsize + 1
-            # This view has a number at every byte offset. Indexing it produces an aligned copy.
-            unaligned = np.ndarray((offset_count,), kind, buffer=self._data, strides=(1,))
-            found = self._found[name] = unaligned[self._starts + offset]
-        return found
+            column = _view_at_every_offset(self._data, kind)[self._starts + offset]
+            self._columns[name] = column
+        return column
 
 
 class Rows:
     """A batch of stored tasks that can be converted to Arrow columns with vectorized operations.
+
+    `z4sql.tasks.formats.record` defines the layout of a record, from which the methods compute offsets.
 
     Args:
         namespace: The namespace that all of the tasks belong to, or a sequence with one namespace per task.
@@ -249,6 +274,7 @@ class Rows:
         self._sequence = np.frombuffer(suffixes, ">u8")[1::2].astype(np.uint64)
         if records is None:
             return
+
         self._data = records.data
         self._ends = np.cumsum(records.lengths)
         self._starts = self._ends - records.lengths
@@ -291,32 +317,34 @@ class Rows:
                 tokens = np.ascontiguousarray(self._header["lease_token"])
                 return pa.array(tokens, mask=self._header["state"] != State.LEASED)
             case "lateness_ms":
-                started = self._timestamps("last_attempt_at")
-                late = np.maximum(started - self._deliver_at, 0) // 1000
-                return pa.array(late, mask=started == NONE)
+                started_us = self._timestamps("last_attempt_at")
+                lateness_ms = np.maximum(started_us - self._deliver_at, 0) // 1000
+                return pa.array(lateness_ms, mask=started_us == NONE)
             case "events":
                 lengths = self._header["events_length"].astype(np.int64)
-                return self._views(pa.binary_view(), self._events_at(), lengths, self._data, None)
+                return self._views(pa.binary_view(), self._events_at(), lengths, self._data, present=None)
             case "payload":
                 return self._payload(payloads)
             case "metadata" | "lease_owner" | "last_error" | "request_id":
                 return self._text(name)
             case _ if name in _LIST_COLUMNS:
                 return self._list_column(name)
-            case _ if name in _EXTRAS:
-                return self._derive(name) if name in _DERIVED else self._extra(name)
+            case _ if name in _OPTIONAL_FIELDS:
+                return self._derived_column(name) if name in _DERIVED else self._optional_column(name)
             case _:
                 timestamps_us = self._timestamps(name)
                 return pa.array(timestamps_us, mask=timestamps_us == NONE).view(_TIMESTAMP)
 
     def _timestamps(self, name: str) -> NDArray[np.int64]:
         """Return the timestamp column `name` as wall-clock time, in microseconds."""
-        timestamps_us: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
+        stored_us: NDArray[np.int64] = np.ascontiguousarray(self._header[f"{name}_us"])
         if not self._clock or name == "expire_at":
-            return timestamps_us
-        wall_us = self._clock.to_wall_clock_array(timestamps_us)
+            return stored_us
+
+        wall_us = self._clock.to_wall_clock_array(stored_us)
         if name == "next_attempt_at":
-            return np.where(self._header["flags"] & FLAG_BY_CLOCK, timestamps_us, wall_us)
+            is_stored_as_wall_clock = self._header["flags"] & FLAG_BY_CLOCK
+            return np.where(is_stored_as_wall_clock, stored_us, wall_us)
         return wall_us
 
     @property
@@ -334,23 +362,23 @@ class Rows:
     @cached_property
     def _original_deliver_at(self) -> NDArray[np.int64]:
         """The original `deliver_at` of each task, in microseconds, as it is encoded in the task's ID."""
-        original_us = self._deliver_at
-        moved = np.flatnonzero(self._header["flags"] & FLAG_MOVED)
-        if len(moved):
-            # A rescheduled task keeps its original ID, so its record stores the original `deliver_at`.
-            original_us = original_us.copy()
-            at = self._offset_after("request_id")
-            for row in moved.tolist():
-                start = int(at[row])
-                original_us[row] = int.from_bytes(self._data[start : start + 8], "little", signed=True)
+        moved_rows = np.flatnonzero(self._header["flags"] & FLAG_MOVED)
+        if not len(moved_rows):
+            return self._deliver_at
+
+        # A rescheduled task keeps its original ID, so its record stores the original `deliver_at`.
+        original_us = self._deliver_at.copy()
+        origin_at = self._offset_after("request_id")
+        for row in moved_rows.tolist():
+            start = int(origin_at[row])
+            encoded = self._data[start : start + _ORIGIN_BYTES]
+            original_us[row] = int.from_bytes(encoded, "little", signed=True)
         return original_us
 
     def _ids(self) -> pa.Array:
-        text = format_ids(self._original_deliver_at, self._sequence)
+        characters = np.ascontiguousarray(format_ids(self._original_deliver_at, self._sequence))
         offsets = np.arange(0, (self.count + 1) * ID_CHARACTERS, ID_CHARACTERS, dtype=np.int32)
-        return pa.StringArray.from_buffers(
-            self.count, pa.py_buffer(offsets), pa.py_buffer(np.ascontiguousarray(text))
-        )
+        return pa.StringArray.from_buffers(self.count, pa.py_buffer(offsets), pa.py_buffer(characters))
 
     def _offset_after(self, name: str) -> NDArray[np.int64]:
         """Return the buffer offset just after the variable-length field `name`, for each record."""
@@ -361,48 +389,70 @@ class Rows:
                 break
         return at
 
-    def _extras_at(self) -> NDArray[np.int64]:
-        origin: NDArray[np.int64] = 8 * ((self._header["flags"] & FLAG_MOVED) != 0).astype(np.int64)
-        return self._offset_after("request_id") + origin
+    def _optional_fields_at(self) -> NDArray[np.int64]:
+        """Return the buffer offset at which each record has its optional fields, or would have them."""
+        is_moved = (self._header["flags"] & FLAG_MOVED) != 0
+        origin_bytes: NDArray[np.int64] = _ORIGIN_BYTES * is_moved.astype(np.int64)
+        return self._offset_after("request_id") + origin_bytes
 
-    def _locate_extra(self, extra: int) -> NDArray[np.int64]:
+    def _locate_optional_field(self, kind: int) -> NDArray[np.int64]:
         """Return three arrays: the rows that have an optional field, and its start and end in the buffer."""
-        found = [np.empty((3, 0), np.int64)]
+        no_matches = np.empty((3, 0), np.int64)
         rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
         if not len(rows):
-            return found[0]
-        kinds = np.frombuffer(self._data, np.uint8)
-        lengths = np.ndarray((len(kinds) - 1,), "<u2", buffer=self._data, strides=(1,))
-        at = self._extras_at()[rows] + EXTRAS_LENGTH_BYTES
-        ends = at + lengths[at - EXTRAS_LENGTH_BYTES]
-        # Each pass examines the next field of every record that has one.
-        while len(rows):
-            after = at + EXTRA.size + lengths[at + 1]
-            found.append(np.stack((rows, at + EXTRA.size, after))[:, kinds[at] == extra])
-            rows, at, ends = (values[after < ends] for values in (rows, after, ends))
-        return np.concatenate(found, axis=1)
+            return no_matches
 
-    def _extra(self, name: str) -> pa.Array:
+        # The fields follow their total length. Each has a one-byte kind, a two-byte length and a value.
+        kinds = np.frombuffer(self._data, np.uint8)
+        lengths = _view_at_every_offset(self._data, _UINT16)
+        total_length_at = self._optional_fields_at()[rows]
+        field_at = total_length_at + EXTRAS_LENGTH_BYTES
+        ends = field_at + lengths[total_length_at]
+
+        # Each pass examines the next field of every record that has one.
+        matches = [no_matches]
+        while len(rows):
+            value_starts = field_at + EXTRA.size
+            value_ends = value_starts + lengths[field_at + 1]
+            is_match = kinds[field_at] == kind
+            matches.append(np.stack((rows, value_starts, value_ends))[:, is_match])
+
+            has_more = value_ends < ends
+            rows = rows[has_more]
+            field_at = value_ends[has_more]
+            ends = ends[has_more]
+        return np.concatenate(matches, axis=1)
+
+    def _optional_column(self, name: str) -> pa.Array:
         """Return the optional column `name`, decoding only the records that have it."""
-        field, data = _EXTRAS[name], self._data
-        rows, starts, ends = self._locate_extra(field.extra).tolist()
+        field = _OPTIONAL_FIELDS[name]
+        rows, starts, ends = self._locate_optional_field(field.extra).tolist()
         if not rows and TYPES[name] == pa.string_view():
             return pa.nulls(self.count, TYPES[name])
+
+        data = self._data
         stored = [data[start:end] for start, end in zip(starts, ends, strict=True)]
-        values: list[object] = [0 if field.type is FieldType.INTEGER else None] * self.count
-        for row, value in zip(rows, _convert_extras(name, stored), strict=True):
+        default = 0 if field.type is FieldType.INTEGER else None
+        values: list[object] = [default] * self.count
+        for row, value in zip(rows, _convert_optional_values(name, stored), strict=True):
             values[row] = value
+
         if name == "result":
+            # A large result is not among the optional fields, so the whole record is decoded.
             for row in np.flatnonzero(self._header["flags"] & FLAG_LARGE_RESULT).tolist():
                 values[row] = Record(data[self._starts[row] : self._ends[row]]).result
         return pa.array(values, TYPES[name])
 
-    def _derive(self, name: str) -> pa.Array:
+    def _derived_column(self, name: str) -> pa.Array:
         """Return a column that describes the creator or the worker, decoding each distinct one once."""
-        details, split = (
-            (self._creators, split_creator) if name in CREATOR_FIELDS else (self._workers, split_worker)
-        )
-        values = [split(detail).get(name) or None for detail in details.dictionary.to_pylist()]
+        if name in CREATOR_FIELDS:
+            details = self._creators
+            distinct_fields = map(split_creator, details.dictionary.to_pylist())
+        else:
+            details = self._workers
+            distinct_fields = map(split_worker, details.dictionary.to_pylist())
+
+        values = [fields.get(name) or None for fields in distinct_fields]
         return pa.array(values, pa.string()).take(details.indices).cast(TYPES[name])
 
     @cached_property
@@ -415,26 +465,38 @@ class Rows:
 
     def _find_last_details(self, kinds: Sequence[int]) -> pa.DictionaryArray:
         """Return the detail of each task's last event of one of `kinds`, or an empty string."""
-        octets, at = np.frombuffer(self._data, np.uint8), self._events_at()
-        starts, lengths, ends = at.copy(), np.zeros(self.count, np.int64), at + self._header["events_length"]
-        # Each pass examines the next event of every task that has one.
-        while len(rows := np.flatnonzero(at < ends)):
-            found = rows[np.isin(octets[at[rows]], kinds)]
-            starts[found], lengths[found] = at[found] + EVENT.size, octets[at[found] + EVENT.size - 1]
-            at[rows] += octets[at[rows] + EVENT.size - 1].astype(np.int64) + EVENT.size
-        details = self._views(pa.string_view(), starts, lengths, self._data, None)
+        octets = np.frombuffer(self._data, np.uint8)
+        event_at = self._events_at()
+        ends = event_at + self._header["events_length"]
+        starts = event_at.copy()
+        lengths = np.zeros(self.count, np.int64)
+
+        # Each pass examines the next event of every task that has one, and replaces earlier matches. An
+        # event's header starts with its kind, and ends with the length of the detail that follows.
+        while len(rows := np.flatnonzero(event_at < ends)):
+            detail_starts = event_at[rows] + EVENT.size
+            detail_lengths = octets[detail_starts - 1].astype(np.int64)
+
+            is_match = np.isin(octets[event_at[rows]], kinds)
+            matching_rows = rows[is_match]
+            starts[matching_rows] = detail_starts[is_match]
+            lengths[matching_rows] = detail_lengths[is_match]
+            event_at[rows] = detail_starts + detail_lengths
+
+        details = self._views(pa.string_view(), starts, lengths, self._data, present=None)
         return details.cast(pa.string()).dictionary_encode()
 
     def _slice_listing_records(self) -> Iterator[tuple[int, bytes]]:
         """Yield the row and the record of each task that may have failures or steps."""
-        header = self._header
-        has_list = header["last_error_length"] > 0
-        for extra in (Extra.FAILURES, Extra.STEPS, Extra.ERROR_FINGERPRINT):
-            has_list[self._locate_extra(extra)[0]] = True
+        has_list = self._header["last_error_length"] > 0
+        for kind in (Extra.FAILURES, Extra.STEPS, Extra.ERROR_FINGERPRINT):
+            rows_with_field, _, _ = self._locate_optional_field(kind)
+            has_list[rows_with_field] = True
+
         rows = np.flatnonzero(has_list)
-        for row, start, end in zip(
-            rows.tolist(), self._starts[rows].tolist(), self._ends[rows].tolist(), strict=True
-        ):
+        starts = self._starts[rows].tolist()
+        ends = self._ends[rows].tolist()
+        for row, start, end in zip(rows.tolist(), starts, ends, strict=True):
             yield row, self._data[start:end]
 
     def _list_column(self, name: str) -> pa.Array:
@@ -444,12 +506,12 @@ class Rows:
         return pa.array(values, TYPES[name])
 
     def _events_at(self) -> NDArray[np.int64]:
-        at = self._extras_at()
-        extra_rows = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
-        if len(extra_rows):
-            data = self._data
-            lengths = np.ndarray((len(data) - 1,), "<u2", buffer=data, strides=(1,))[at[extra_rows]]
-            at[extra_rows] += EXTRAS_LENGTH_BYTES + lengths.astype(np.int64)
+        """Return the buffer offset of each record's events, which follow its optional fields."""
+        at = self._optional_fields_at()
+        rows_with_fields = np.flatnonzero(self._header["flags"] & FLAG_EXTRAS)
+        if len(rows_with_fields):
+            total_lengths = _view_at_every_offset(self._data, _UINT16)[at[rows_with_fields]]
+            at[rows_with_fields] += EXTRAS_LENGTH_BYTES + total_lengths.astype(np.int64)
         return at
 
     def _text(self, name: str) -> pa.Array:
@@ -462,19 +524,22 @@ class Rows:
     def _payload(self, payloads: Sequence[bytes]) -> pa.Array:
         lengths = self.payload_lengths
         starts = self._events_at() + self._header["events_length"]
-        data = self._data
-        if payloads:
-            external = self.external_payload_rows
-            sizes = np.fromiter(map(len, payloads), np.int64, len(payloads))
-            require(
-                bool((sizes == lengths[external]).all()),
-                "a payload must have the length that its record specifies",
-            )
-            starts[external] = len(data) - len(_PADDING) + np.cumsum(sizes) - sizes
-            data = b"".join((data[: -len(_PADDING)], *payloads, _PADDING))
-        else:
-            lengths[self.external_payload_rows] = 0
-        return self._views(pa.binary_view(), starts, lengths, data, None)
+        external_rows = self.external_payload_rows
+        if not payloads:
+            lengths[external_rows] = 0
+            return self._views(pa.binary_view(), starts, lengths, self._data, present=None)
+
+        sizes = np.fromiter(map(len, payloads), np.int64, len(payloads))
+        require(
+            bool((sizes == lengths[external_rows]).all()),
+            "a payload must have the length that its record specifies",
+        )
+
+        # All views share one buffer, in which the separately stored payloads follow the records.
+        records_end = len(self._data) - len(_PADDING)
+        starts[external_rows] = records_end + np.cumsum(sizes) - sizes
+        data = b"".join((self._data[:records_end], *payloads, _PADDING))
+        return self._views(pa.binary_view(), starts, lengths, data, present=None)
 
     def _views(
         self,
@@ -491,19 +556,24 @@ class Rows:
         """
         if present is not None and not present.any():
             return pa.nulls(self.count, kind)
-        # View the data as a 32-bit integer at every byte offset.
-        words = np.ndarray((len(data) - 3,), "<u4", buffer=data, strides=(1,))
+
+        words = _view_at_every_offset(data, _UINT32)
         views = np.zeros((self.count, 4), np.uint32)
         views[:, 0] = lengths
         views[:, 1] = words[starts]
         views[:, 3] = starts
-        small = np.flatnonzero(lengths <= _VIEW_INLINE_BYTES)
-        if len(small):
-            offsets, size = starts[small], lengths[small]
+
+        # An inline value replaces the last three words. Arrow requires zeros after the end of the value.
+        inline_rows = np.flatnonzero(lengths <= _VIEW_INLINE_BYTES)
+        if len(inline_rows):
+            inline_starts = starts[inline_rows]
+            inline_lengths = lengths[inline_rows]
             for word in range(3):
-                inline_bytes = np.clip(size - 4 * word, 0, 4).astype(np.uint64)
-                mask = ((np.uint64(1) << (np.uint64(8) * inline_bytes)) - np.uint64(1)).astype(np.uint32)
-                views[small, word + 1] = words[offsets + 4 * word] & mask
+                used_bytes = np.clip(inline_lengths - 4 * word, 0, 4).astype(np.uint64)
+                used_bits = np.uint64(8) * used_bytes
+                mask = ((np.uint64(1) << used_bits) - np.uint64(1)).astype(np.uint32)
+                views[inline_rows, word + 1] = words[inline_starts + 4 * word] & mask
+
         validity = None
         if present is not None and not present.all():
             validity = pa.py_buffer(np.packbits(present, bitorder="little"))
@@ -519,9 +589,12 @@ def take_rows(column: pa.Array, rows: pa.Array) -> pa.Array:
     if column.type not in (pa.string_view(), pa.binary_view()):
         return column.take(rows)
     require(not column.null_count, "a view column must not contain NULL")
-    _, views, *data = column.buffers()
-    taken = np.frombuffer(views, "V16", len(column), 16 * column.offset)[rows.to_numpy()]
-    return pa.Array.from_buffers(column.type, len(rows), [None, pa.py_buffer(taken.tobytes()), *data])
+
+    # Only the fixed-size views are copied. They still point into the same data buffers.
+    _, views_buffer, *data_buffers = column.buffers()
+    views = np.frombuffer(views_buffer, f"V{_VIEW_BYTES}", len(column), _VIEW_BYTES * column.offset)
+    taken = pa.py_buffer(views[rows.to_numpy()].tobytes())
+    return pa.Array.from_buffers(column.type, len(rows), [None, taken, *data_buffers])
 
 
 # Small batches are converted row by row, which is cheaper for them than NumPy's fixed cost per column.
@@ -543,12 +616,16 @@ class SmallRowBatch:
     ) -> None:
         self.namespace = namespace
         self.count = len(items)
-        self._items, self._clock = items, clock
+        self._items = items
+        self._clock = clock
+
         self._records = [Record(record) for _, record in items]
         if clock:
             for record in self._records:
                 clock.convert_header(record)
-        self._at, self._sequences = zip(*[decode_suffix(suffix_of(key)) for key, _ in items], strict=True)
+
+        suffixes = [decode_suffix(suffix_of(key)) for key, _ in items]
+        self._deliver_at, self._sequences = zip(*suffixes, strict=True)
 
     @property
     def has_external_payloads(self) -> bool:
@@ -558,16 +635,16 @@ class SmallRowBatch:
     @property
     def states(self) -> pa.DictionaryArray:
         """The task states as a dictionary-encoded array of state names."""
-        return pa.DictionaryArray.from_arrays(
-            pa.array([record.state for record in self._records], pa.int8()), STATES
-        )
+        codes = pa.array([record.state for record in self._records], pa.int8())
+        return pa.DictionaryArray.from_arrays(codes, STATES)
 
     def column(self, name: str) -> pa.Array:
         return pa.array(self.values(name), TYPES[name])
 
     def batch(self, columns: tuple[str, ...]) -> pa.RecordBatch:
         """Return `columns` as a record batch, at about half the cost of converting them separately."""
-        rows = list(zip(*map(self.values, columns), strict=True)) if columns else [()] * self.count
+        values_by_column = map(self.values, columns)
+        rows = list(zip(*values_by_column, strict=True)) if columns else [()] * self.count
         return pa.RecordBatch.from_struct_array(pa.array(rows, struct_type(columns)))
 
     def values(self, name: str) -> Sequence[object]:
@@ -582,7 +659,7 @@ class SmallRowBatch:
             case "id":
                 return list(map(format_id, self._original_deliver_at, self._sequences))
             case "deliver_at":
-                return self._at
+                return self._deliver_at
             case "state":
                 return [STATE_NAMES[record.state] for record in self._records]
             case "attempts":
@@ -592,11 +669,10 @@ class SmallRowBatch:
                     record.lease_token if record.state == State.LEASED else None for record in self._records
                 ]
             case "lateness_ms":
+                starts_us = [record.last_attempt_at_us for record in self._records]
                 return [
-                    None if started == NONE else max(started - at, 0) // 1000
-                    for started, at in zip(
-                        [record.last_attempt_at_us for record in self._records], self._at, strict=True
-                    )
+                    None if started_us == NONE else max(started_us - deliver_at_us, 0) // 1000
+                    for started_us, deliver_at_us in zip(starts_us, self._deliver_at, strict=True)
                 ]
             case "payload":
                 payloads = [record.payload for record in self._records]
@@ -612,9 +688,9 @@ class SmallRowBatch:
                 return [_read_list_column(name, data, self._clock) for _, data in self._items]
             case _ if name in _DERIVED:
                 return [fields.get(name) or None for fields in self._derived]
-            case _ if name in _EXTRAS:
-                extra = _EXTRAS[name].extra
-                return _convert_extras(name, [record.extras.get(extra) for record in self._records])
+            case _ if name in _OPTIONAL_FIELDS:
+                kind = _OPTIONAL_FIELDS[name].extra
+                return _convert_optional_values(name, [record.extras.get(kind) for record in self._records])
             case "metadata" | "events":
                 return [getattr(record, name) for record in self._records]
             case "lease_owner" | "last_error" | "request_id":
@@ -632,8 +708,8 @@ class SmallRowBatch:
     def _original_deliver_at(self) -> Sequence[int]:
         """The original `deliver_at` of each task, which its ID retains even after it is rescheduled."""
         return [
-            at if record.origin_us == NONE else record.origin_us
-            for record, at in zip(self._records, self._at, strict=True)
+            deliver_at_us if record.origin_us == NONE else record.origin_us
+            for record, deliver_at_us in zip(self._records, self._deliver_at, strict=True)
         ]
 
 
@@ -643,13 +719,13 @@ def struct_type(columns: tuple[str, ...]) -> pa.StructType:
     return pa.struct([(name, TYPES[name]) for name in columns])
 
 
-# Metadata members are cached as separate columns, so that a repeated query does not parse JSON.
+# The values of each metadata key are cached as a column, so that a repeated query does not parse JSON.
 #
 # Metadata is a flat object with string values, so the result of every JSON extraction function can be derived
 # from the result of `json_extract_string`. The engine extracts that value once.
 
 DELIVER_AT: Final = "deliver_at"
-MEMBER_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
+METADATA_VALUE_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 
 
 class ExtractorSource(Protocol):
@@ -664,16 +740,16 @@ class ExtractorSource(Protocol):
 def stored_column(column: str) -> str:
     """Return the name of the stored column from which `column` is derived, which may be `column` itself."""
     if column.startswith(TRIMMED_PREFIX):
-        return member_column(column[len(TRIMMED_PREFIX) :])
+        return member_column(column.removeprefix(TRIMMED_PREFIX))
     return DELIVER_AT if column in (ROWS, MINUTE, QUARTER_HOUR) else column
 
 
-def trimmed(member: pa.DictionaryArray) -> pa.DictionaryArray:
+def trimmed(column: pa.DictionaryArray) -> pa.DictionaryArray:
     """Return a metadata column with trailing spaces removed, trimming each distinct value only once."""
-    return pa.DictionaryArray.from_arrays(member.indices, pc.utf8_rtrim(member.dictionary, " "))
+    return pa.DictionaryArray.from_arrays(column.indices, pc.utf8_rtrim(column.dictionary, " "))
 
 
-def member_key(column: str) -> str:
+def metadata_key_of(column: str) -> str:
     """Return the metadata key whose values `column` holds, escaped as a JSON Pointer segment."""
     return column[len(MEMBER_PREFIX) :]
 
@@ -682,21 +758,23 @@ MAX_PYTHON_PARSED_DOCUMENTS: Final = 1_000
 """The number of JSON documents up to which parsing in Python is faster than calling the engine."""
 
 
-def extract_members(metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-    """Extract the values of the metadata keys `legs` by parsing each JSON document in Python.
+def parse_metadata_values(metadata: pa.Array, escaped_keys: Sequence[str]) -> list[pa.Array]:
+    """Extract the values of some metadata keys by parsing each JSON document in Python.
 
     Return one dictionary-encoded column per key. For small batches, this is faster than calling the engine.
     Each key must be escaped as a JSON Pointer segment.
     """
     documents = list(map(json.loads, metadata.to_pylist()))
-    keys = [leg.replace("~1", "/").replace("~0", "~") for leg in legs]
-    return [
-        pa.array([document.get(key) for document in documents], pa.string()).dictionary_encode()
-        for key in keys
-    ]
+
+    columns = []
+    for escaped_key in escaped_keys:
+        key = escaped_key.replace("~1", "/").replace("~0", "~")
+        values = [document.get(key) for document in documents]
+        columns.append(pa.array(values, pa.string()).dictionary_encode())
+    return columns
 
 
-class MemberFilter(NamedTuple):
+class MetadataFilter(NamedTuple):
     """A filter on the value of one metadata key.
 
     The value must equal `text`, or start with `text` if `is_prefix` is True.
@@ -707,20 +785,31 @@ class MemberFilter(NamedTuple):
     is_prefix: bool
 
     @classmethod
-    def of(cls, needle: bytes) -> MemberFilter:
-        """Parse a metadata filter of the form ``"key": "value"``.
+    def of(cls, substring: bytes) -> MetadataFilter:
+        """Parse a substring of stored metadata that has the form ``"key": "value"``.
 
         A missing closing quote means that the value is a prefix.
         """
-        pair = needle.decode()
+        pair = substring.decode()
         try:
-            members, is_prefix = json.loads("{" + pair + "}"), False
+            document = json.loads("{" + pair + "}")
+            is_prefix = False
         except ValueError:
-            members, is_prefix = json.loads("{" + pair + '"}'), True
-        ((key, text),) = members.items()
-        leg = key.replace("~", "~0").replace("/", "~1")
-        return cls(member_column(leg), text, is_prefix=is_prefix)
+            document = json.loads("{" + pair + '"}')
+            is_prefix = True
+
+        ((key, text),) = document.items()
+        escaped_key = key.replace("~", "~0").replace("/", "~1")
+        return cls(member_column(escaped_key), text, is_prefix=is_prefix)
 
     def holds(self, value: str) -> bool:
         """Return True if `value` passes the filter."""
         return value.startswith(self.text) if self.is_prefix else value == self.text
+
+    def find_codes(self, dictionary: pa.Array) -> list[int]:
+        """Return the positions of the values that pass the filter, in an array of distinct values."""
+        if self.is_prefix:
+            return [code for code, value in enumerate(dictionary.to_pylist()) if self.holds(value)]
+
+        code = dictionary.index(self.text).as_py()
+        return [code] if code >= 0 else []

@@ -56,41 +56,61 @@ class SubstringSearch(NamedTuple):
     @lru_cache(maxsize=16)
     def of(clause: SearchClause) -> SubstringSearch | None:
         """Return the test for `clause`, or None if substrings cannot rule out any task."""
-        columns, texts = set[str](), set[str]()
+        columns: set[str] = set()
+        texts: set[str] = set()
         may_be_double = False
         for term in clause:
             columns.update(_COLUMNS[term.source])
             if term.is_part and not term.text.isascii():
                 continue  # Only a non-ASCII value can match, and all of those pass.
+
             # Under every collation, an ASCII value that matches the term contains the term's longest run of
             # ASCII characters, ignoring case and trailing spaces.
-            text = max(_UNCERTAIN.split(term.text), key=len).rstrip(" ").lower()
+            longest_run = max(_UNCERTAIN.split(term.text), key=len)
+            text = longest_run.rstrip(" ").lower()
             if not text:
                 return None
+
             if term.is_in_payload and _may_be_formatted(term, text):
                 if term.source is TermSource.PAYLOAD or text == ",":
                     return None
                 may_be_double = True
             texts.add(text)
+
         is_exact = all(term.is_exact for term in clause)
         return SubstringSearch(tuple(sorted(columns)), tuple(sorted(texts)), is_exact, may_be_double)
 
     def match(self, columns: Mapping[str, pa.Array]) -> NDArray[np.bool_]:
         """Return a mask of the rows that pass the test."""
-        found = np.zeros(len(next(iter(columns.values()))), np.bool_)
+        any_column = next(iter(columns.values()))
+        passes = np.zeros(len(any_column), np.bool_)
         for name, stored in columns.items():
-            if stored.null_count < len(stored):
-                values = stored.cast(pa.binary()).view(pa.string())
-                texts = self.texts + ENCODING_MARKERS if name == "payload" else self.texts
-                found |= contains_any(pc.ascii_lower(values), texts)
-                if name == "payload" and contains_any(values, ["\\"]).any():
-                    escapes = r"\\(/|u00[2-7])" if self.is_exact else r"\\[/u]"
-                    found |= np.asarray(pc.match_substring_regex(values, escapes).fill_null(False))
-                if name == "payload" and self.may_be_double:
-                    found |= np.asarray(pc.match_substring_regex(values, _RESPELLED_DOUBLE).fill_null(False))
-                if not self.is_exact:
-                    found |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
-        return found
+            if stored.null_count == len(stored):
+                continue
+
+            # A payload need not be valid UTF-8, so the bytes are viewed as strings without validation.
+            values = stored.cast(pa.binary()).view(pa.string())
+            if name == "payload":
+                passes |= self._match_payloads(values)
+            else:
+                passes |= contains_any(pc.ascii_lower(values), self.texts)
+
+            if not self.is_exact:
+                passes |= ~np.asarray(pc.string_is_ascii(values).fill_null(True))
+        return passes
+
+    def _match_payloads(self, payloads: pa.Array) -> NDArray[np.bool_]:
+        """Return a mask of the payloads that contain a substring, or that may spell it in another way."""
+        passes = contains_any(pc.ascii_lower(payloads), self.texts + ENCODING_MARKERS)
+
+        # JSON can write any character as an escape. An exact search depends only on the ASCII characters.
+        if contains_any(payloads, ["\\"]).any():
+            escapes = r"\\(/|u00[2-7])" if self.is_exact else r"\\[/u]"
+            passes = passes | _match_regex(payloads, escapes)
+
+        if self.may_be_double:
+            passes = passes | _match_regex(payloads, _RESPELLED_DOUBLE)
+        return passes
 
 
 def _may_be_formatted(term: SearchTerm, text: str) -> bool:
@@ -99,13 +119,20 @@ def _may_be_formatted(term: SearchTerm, text: str) -> bool:
     return bool(_NOT_VERBATIM.fullmatch(text)) and not is_integer
 
 
+def _match_regex(values: pa.Array, pattern: str) -> NDArray[np.bool_]:
+    """Return a mask of the strings in ``values`` that contain a match of ``pattern``. NULL has none."""
+    return np.asarray(pc.match_substring_regex(values, pattern).fill_null(False))
+
+
 def contains_any(values: pa.Array, texts: Sequence[str]) -> NDArray[np.bool_]:
     """Return a mask of the strings in ``values`` that contain at least one of ``texts``."""
     # Most batches have no match, so search the whole batch as one buffer first. That is several times faster
     # than searching each row.
     if len(texts) <= _MAX_SEPARATE_SEARCHES:
-        data = bytes(values.buffers()[2] or b"")
+        _, _, data_buffer = values.buffers()
+        data = bytes(data_buffer or b"")
         texts = [text for text in texts if text.encode() in data]
+
     if not texts:
         return np.zeros(len(values), np.bool_)
-    return np.asarray(pc.match_substring_regex(values, "|".join(map(re.escape, texts))).fill_null(False))
+    return _match_regex(values, "|".join(map(re.escape, texts)))

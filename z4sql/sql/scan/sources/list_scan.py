@@ -61,12 +61,16 @@ class _ListSource:
             if record is not None
             for item in self._list.read(Record(record), clock)
         ]
-        rows, arrays, schema = pa.array([row for row, _ in found], pa.int64()), [], self.schema(columns)
+        task_rows = pa.array([row for row, _ in found], pa.int64())
+        items = [item for _, item in found]
+
+        schema = self.schema(columns)
+        arrays = []
         for field in schema:
             if field.name in _TASK_COLUMNS:
-                arrays.append(take_rows(batch.column(_TASK_COLUMNS[field.name]), rows))
+                arrays.append(take_rows(batch.column(_TASK_COLUMNS[field.name]), task_rows))
             else:
-                arrays.append(build_item_column([item for _, item in found], field))
+                arrays.append(build_item_column(items, field))
         return pa.RecordBatch.from_arrays(arrays, schema=schema)
 
 

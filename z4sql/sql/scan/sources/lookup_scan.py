@@ -48,16 +48,23 @@ class LookupSource(TaskSource):
 
     def _search(self, request: ScanRequest) -> Generator[pa.RecordBatch, None, None]:
         with self._block_writes():
-            search, clock = IndexSearch(self._store, request, self._limits), read_clock(self._store)
+            search = IndexSearch(self._store, request, self._limits)
+            clock = read_clock(self._store)
+
         if search.has_tiny_ranges(MAX_LOOKUP_TASKS):
             yield from super().scan(request)
             return
-        found = None if search.scanned_ranges else search.find_few_keys()
-        if found is None or sum(map(len, found.values())) > MAX_LOOKUP_TASKS:
+        if search.scanned_ranges:
             raise LookupAbandoned
+
+        keys_by_range = search.find_few_keys()
+        if keys_by_range is None or sum(map(len, keys_by_range.values())) > MAX_LOOKUP_TASKS:
+            raise LookupAbandoned
+
         self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
         ranges = request.ranges[::-1] if request.descending else request.ranges
-        for items in self.parts(request, search.fetch(key for one in ranges for key in found.get(one, ()))):
+        keys = (key for time_range in ranges for key in keys_by_range.get(time_range, ()))
+        for items in self.parts(request, search.fetch(keys)):
             yield from self._batches(request, None, items, clock, search.snapshot)
 
     def _batches(
@@ -71,8 +78,11 @@ class LookupSource(TaskSource):
         self._task_count += len(found)
         for _, data in found:
             self._size_bytes += len(data)
-            if "payload" in request.columns and (record := Record(data)).has_external_payload:
-                self._size_bytes += record.payload_length
+            if "payload" in request.columns:
+                record = Record(data)
+                if record.has_external_payload:
+                    self._size_bytes += record.payload_length
+
         if self._task_count > MAX_LOOKUP_TASKS or self._size_bytes > MAX_LOOKUP_BYTES:
             raise LookupAbandoned
         return super()._batches(request, namespace, found, clock, snapshot)

@@ -42,7 +42,8 @@ class ScheduleSource:
 
 
 def _to_row(schedule: Schedule) -> Row:
-    plan, latest = schedule.plan, next(iter(schedule.history.recent), None)
+    plan = schedule.plan
+    latest = next(iter(schedule.history.recent), None)
     return {
         "namespace": schedule.namespace,
         "name": schedule.name,

@@ -42,10 +42,12 @@ class SearchSource(VirtualColumnSource):
 
     def scan(self, request: ScanRequest) -> Iterator[pa.RecordBatch]:
         with self.translate_errors(), self._block_writes():
-            search, clock = IndexSearch(self._store, request, self._limits), read_clock(self._store)
+            search = IndexSearch(self._store, request, self._limits)
+            clock = read_clock(self._store)
             if len(search.scanned_ranges) > MAX_OPEN_RANGES:
                 return self._open_fallback(request)
-            opened = {one: self._open(one, request) for one in search.scanned_ranges}
+
+            opened = {time_range: self._open(time_range, request) for time_range in search.scanned_ranges}
             # Only the lookup shows whether a scan is needed, but the tables of a join must show one state.
             scan = None if request.is_only_table else self._open_fallback(request)
         return self.with_translated_errors(self._search(request, search, clock, opened, scan))
@@ -65,25 +67,30 @@ class SearchSource(VirtualColumnSource):
         if search.has_tiny_ranges():
             yield from scan or super().scan(request)
             return
-        keys = search.find_keys(0 if self._fallback is None else self._fallback.count_cached_rows(request))
-        if keys is None:
+
+        cached_rows = 0 if self._fallback is None else self._fallback.count_cached_rows(request)
+        keys_by_range = search.find_keys(cached_rows)
+        if keys_by_range is None:
             yield from scan or self._open_fallback(request)
             return
+
         self._limits.used_paths.add(AccessPath.SEARCH_INDEX)
         ranges = request.ranges[::-1] if request.descending else request.ranges
-        if not opened and sum(map(len, keys.values())) <= MAX_NAMES:
+        if not opened and sum(map(len, keys_by_range.values())) <= MAX_NAMES:
             # A batch has a fixed cost, so a few tasks share one even if their namespaces differ.
-            for items in self.parts(
-                request, search.fetch(key for one in ranges for key in keys.get(one, ()))
-            ):
+            keys = (key for time_range in ranges for key in keys_by_range.get(time_range, ()))
+            for items in self.parts(request, search.fetch(keys)):
                 yield from self._batches(request, None, items, clock, search.snapshot)
             return
-        for one in ranges:
-            if one in opened:
+
+        for time_range in ranges:
+            if time_range in opened:
                 self._limits.used_paths.add(AccessPath.STORE_SCAN)
-                yield from self._scan_ranges(request, (one,), iter([opened.pop(one)]), clock)
-            for items in self.parts(request, search.fetch(keys.get(one, ()))):
-                yield from self._batches(request, one.namespace, items, clock, search.snapshot)
+                yield from self._scan_ranges(request, (time_range,), iter([opened.pop(time_range)]), clock)
+
+            candidates = search.fetch(keys_by_range.get(time_range, ()))
+            for items in self.parts(request, candidates):
+                yield from self._batches(request, time_range.namespace, items, clock, search.snapshot)
 
     def _batches(
         self,
@@ -95,10 +102,17 @@ class SearchSource(VirtualColumnSource):
     ) -> _Batches:
         """Drop the tasks that cannot match a search in payloads, which the engine would have to parse."""
         for clause in request.search:
-            if namespace and found and (search := SubstringSearch.of(clause)) and "payload" in search.columns:
-                keys, records = zip(*found, strict=True)
-                rows = Rows(namespace, join_key_suffixes(keys), JoinedRecords.of(records))
-                matches = search.match({name: rows.column(name) for name in search.columns})
-                matches[rows.external_payload_rows] = True
-                found = [found[row] for row in np.flatnonzero(matches).tolist()]
+            if not namespace or not found:
+                break
+            search = SubstringSearch.of(clause)
+            if search is None or "payload" not in search.columns:
+                continue
+
+            keys, records = zip(*found, strict=True)
+            rows = Rows(namespace, join_key_suffixes(keys), JoinedRecords.of(records))
+            may_match = search.match({name: rows.column(name) for name in search.columns})
+            # A separately stored payload has not been read yet, so its task cannot be ruled out.
+            may_match[rows.external_payload_rows] = True
+            found = [found[row] for row in np.flatnonzero(may_match).tolist()]
+
         return super()._batches(request, namespace, found, clock, snapshot)

@@ -54,13 +54,22 @@ class TableRequest:
 def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return a table with one row per namespace, holding its settings and task counts by state."""
     reader = TaskReader(request.store)
-    counts, clock, found = reader.counts_of_namespaces(), reader.clock(), reader.namespaces()
-    settings, zero_counts = list(found.values()), dict.fromkeys(State, 0)
-    tasks = [counts.get(name, zero_counts) for name in found]
-    archives = {namespace_name(part).decode(): archive for part, archive in archives_in(request.store)}
+    counts = reader.counts_of_namespaces()
+    clock = reader.clock()
+    settings_by_name = reader.namespaces()
+    names = list(settings_by_name)
+    settings = list(settings_by_name.values())
+
+    zero_counts = dict.fromkeys(State, 0)
+    task_counts = [counts.get(name, zero_counts) for name in names]
+    archives_by_name = {
+        namespace_name(ns_prefix).decode(): archive for ns_prefix, archive in archives_in(request.store)
+    }
+    archives = [archives_by_name.get(name) for name in names]
+
     # Build the table column by column for speed, because there may be thousands of namespaces.
     values: dict[str, list[object]] = {
-        "name": list(found),
+        "name": list(names),
         **{field.name: list(map(attrgetter(field.name), settings)) for field in fields(NamespaceSettings)},
         "created_at": [clock.to_wall_clock(item.created_at_us) for item in settings],
         "dead_retention_seconds": [item.effective_dead_retention_seconds for item in settings],
@@ -70,15 +79,14 @@ def read_namespaces(request: TableRequest) -> tuple[pa.Table, bool]:
         ],
         "rate_limit_text": [format_rate(item.rate_limit) or None for item in settings],
         "rate_limit_per_key_text": [format_rate(item.rate_limit_per_key) or None for item in settings],
-        "archive": [archives[name].location if name in archives else None for name in found],
+        "archive": [None if archive is None else archive.location for archive in archives],
         "archived_until": [
-            clock.to_wall_clock(position_us(archives[name].after))
-            if name in archives and archives[name].after
-            else None
-            for name in found
+            clock.to_wall_clock(position_us(archive.after)) if archive is not None and archive.after else None
+            for archive in archives
         ],
-        **{f"tasks_{state.name.lower()}": list(map(itemgetter(state), tasks)) for state in State},
+        **{f"tasks_{state.name.lower()}": list(map(itemgetter(state), task_counts)) for state in State},
     }
+
     columns = [_column(column, values[column.name]) for column in NAMESPACES.columns]
     return pa.table(columns, names=[column.name for column in NAMESPACES.columns]), False
 
@@ -88,29 +96,38 @@ def _scan_lanes(store: Store, patterns: Sequence[str]) -> Iterator[Lane]:
     if WILDCARD in patterns:
         yield from all_lanes(store)
         return
-    matches, owner = compile_patterns(patterns), b""
-    while owner := find_next_lane_owner(store, owner):
-        if matches(namespace_name(owner).decode()):
-            yield from lanes_in(store, owner)
+
+    matches = compile_patterns(patterns)
+    ns_prefix = b""
+    while ns_prefix := find_next_lane_owner(store, ns_prefix):
+        if matches(namespace_name(ns_prefix).decode()):
+            yield from lanes_in(store, ns_prefix)
 
 
 def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return the groups and limit keys of the namespaces that match the patterns, and whether more exist."""
     reader = TaskReader(request.store)
-    clock, settings = reader.clock(), reader.namespaces()
-    rows: list[Row] = []
+    clock = reader.clock()
+    settings = reader.namespaces()
     lanes = (
         lane for lane in _scan_lanes(request.store, request.patterns) if lane.is_group or lane.is_limit_key
     )
+
+    rows: list[Row] = []
     for lane in islice(lanes, MAX_LANES):
         name = namespace_name(lane.ns_prefix).decode()
         namespace_settings = settings.get(name)
         if namespace_settings is None or lane.is_home:
             continue
+
         lane.read_latest(request.store)
         rate = None if lane.is_group else lane.rate_limit or namespace_settings.rate_limit_per_key
         limits = lane.limits(namespace_settings)
-        next_start_us = lane.next_start_us - (limits.burst - 1) * limits.interval_us + clock.offset_us
+
+        # A burst lets a task start earlier than the steady rate would.
+        burst_allowance_us = (limits.burst - 1) * limits.interval_us
+        next_start_us = lane.next_start_us - burst_allowance_us + clock.offset_us
+        is_throttled = bool(lane.next_start_us) and next_start_us > request.now_us
         rows.append(
             {
                 "namespace": name,
@@ -120,27 +137,28 @@ def read_lanes(request: TableRequest) -> tuple[pa.Table, bool]:
                 "waiting": lane.waiting,
                 "max_concurrency": None if limits.max_concurrency == UNLIMITED else limits.max_concurrency,
                 "rate_limit": rate,
-                "next_start_at": next_start_us
-                if lane.next_start_us and next_start_us > request.now_us
-                else None,
+                "next_start_at": next_start_us if is_throttled else None,
                 "burst": limits.burst if limits.burst > 1 else None,
                 "rate_limit_text": format_rate(rate) or None,
             }
         )
+
     return build_table(LANES, rows), next(lanes, None) is not None
 
 
 def read_batches(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return the batches of the namespaces that match the patterns, and whether more exist."""
     clock = TaskReader(request.store).clock()
-    rows: list[Row] = []
     batches = (
         (lane, lane.progress)
         for lane in _scan_lanes(request.store, request.patterns)
         if lane.progress is not None
     )
+
+    rows: list[Row] = []
     for lane, progress in islice(batches, MAX_LANES):
         lane.read_latest(request.store)
+        callback_lanes = read_gates(request.store, lane) or [lane]
         times = {"started_at": progress.started_at_us, "changed_at": progress.changed_at_us}
         rows.append(
             {
@@ -149,25 +167,30 @@ def read_batches(request: TableRequest) -> tuple[pa.Table, bool]:
                 "total": progress.unfinished + sum(progress.result),
                 "unfinished": progress.unfinished,
                 **progress.result._asdict(),
-                "waiting_callbacks": sum(one.waiting for one in read_gates(request.store, lane) or [lane]),
+                "waiting_callbacks": sum(one.waiting for one in callback_lanes),
                 **{name: clock.to_wall_clock(at_us) if at_us else None for name, at_us in times.items()},
             }
         )
+
     return build_table(BATCHES, rows), next(batches, None) is not None
 
 
 def read_changes(request: TableRequest) -> tuple[pa.Table, bool]:
     """Return the history of the namespaces that match the patterns, oldest first, and whether more exists."""
-    clock, history, matches = (
-        read_clock(request.store),
-        HistoryReader(request.store),
-        compile_patterns(request.patterns),
-    )
+    clock = read_clock(request.store)
+    history = HistoryReader(request.store)
+    matches = compile_patterns(request.patterns)
     names = (name for name in history.list_namespaces() if not name or matches(name))
-    # Under the column's collation, an unknown value may be another spelling of a kind.
-    kinds = sorted(request.kinds) if request.kinds and request.kinds.issubset(KINDS) else [""]
+
+    # Under the column's collation, an unknown value may be another spelling of a kind. The empty string then
+    # selects all kinds.
+    kinds = [""]
+    if request.kinds and request.kinds.issubset(KINDS):
+        kinds = sorted(request.kinds)
+
     changes = chain.from_iterable(history.read(name, kind) for name in names for kind in kinds)
-    rows = sorted((change.to_columns(clock) for change in islice(changes, MAX_CHANGES)), key=itemgetter("at"))
+    rows = [change.to_columns(clock) for change in islice(changes, MAX_CHANGES)]
+    rows.sort(key=itemgetter("at"))
     for row in rows:
         row["detail"] = json.dumps(_sort_keys(row["detail"]), ensure_ascii=False)
     return build_table(CHANGES, rows), next(changes, None) is not None
@@ -177,7 +200,9 @@ def _sort_keys(value: object) -> object:
     """Order the keys of a JSON object and of the objects in it as MySQL does. The keys must be ASCII."""
     if not isinstance(value, dict):
         return value
-    return {key: _sort_keys(value[key]) for key in sorted(sorted(value), key=len)}
+
+    shortest_first = sorted(value, key=lambda key: (len(key), key))
+    return {key: _sort_keys(value[key]) for key in shortest_first}
 
 
 def build_table(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:

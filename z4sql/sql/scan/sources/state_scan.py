@@ -4,7 +4,7 @@ A view starts with the tasks that are closest to now, across its namespaces:
 
 - ``due_next`` merges the due-time indexes with the lanes' queues, which hold the blocked tasks.
 - ``finished_last`` reads the finish-time index backward.
-- ``running`` reads the grants, newest first.
+- ``running`` reads the records of lease batches (`z4sql.tasks.tables.grants`), newest first.
 - ``dead`` and ``failing`` read the failure summaries, and start with the most recent failure.
 
 The number of tasks that an index contributes is limited. If the query consumes all of them, and the
@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from heapq import merge, nlargest, nsmallest
 from itertools import chain, islice
@@ -76,14 +76,20 @@ class _IndexSource(TaskSource):
     def _scan_index(self, kind: bytes, spans: list[tuple[bytes, bytes]]) -> Iterator[Item]:
         """Return the rows in the sorted key ranges ``spans``. If these are many, include the rows between."""
         if len(spans) > MAX_OPEN_RANGES:
-            spans = [(spans[0][0], spans[-1][1])]
-        rows = chain(*[self._store.scan(kind + lo, kind + hi) for lo, hi in spans])
+            first_lo, _ = spans[0]
+            _, last_hi = spans[-1]
+            spans = [(first_lo, last_hi)]
+
+        # All iterators are opened now, so that they show the same state. They are read on demand.
+        scans = [self._store.scan(kind + lo, kind + hi) for lo, hi in spans]
+        rows = chain(*scans)
 
         def read_chunk() -> list[Item]:
             self._limits.check(0)
             return list(islice(rows, _CHUNK_ROWS))
 
-        return chain.from_iterable(iter(read_chunk, []))
+        chunks = iter(read_chunk, [])
+        return chain.from_iterable(chunks)
 
 
 class StateSource(_IndexSource):
@@ -95,24 +101,39 @@ class StateSource(_IndexSource):
         self._now_us = now_us
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
-        bounds: dict[bytes, list[tuple[bytes, bytes]]] = {}
-        counts = Counter[bytes]()
         with self.translate_errors(), self._block_writes():
-            counters = TaskReader(self._store).counts_of_namespaces()
-            for one in request.ranges:
-                states = counters.get(one.namespace)
-                if states and (count := sum(states[state] for state in self._view.states)):
-                    lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
-                    counts[space := keys.namespace_prefix(one.namespace.encode())] = count
-                    bounds.setdefault(space, []).append((keys.strip_kind(lo), keys.strip_kind(hi)))
-            clock, snapshot = read_clock(self._store), self._store.snapshot()
+            bounds, counts = self._find_occupied_ranges(request)
+            clock = read_clock(self._store)
+            snapshot = self._store.snapshot()
             task_keys = self._open_index(bounds, clock) if bounds else iter(())
-            index, cursor = IndexState.read(self._store), self._store.cursor()
+            index = IndexState.read(self._store)
+            cursor = self._store.cursor()
+
         # No counter shows how many tasks have failed, but each of them has a summary in a complete index.
         # The exception is a task whose only failure had no message and predates release 0.4.0.
         is_complete = self._view.failed and index is not None and not index.missing
+
         items = self._read_tasks(task_keys, bounds, counts, snapshot, cursor, is_complete=is_complete)
         return self.with_translated_errors(self._to_parts(request, items, clock, snapshot)), clock
+
+    def _find_occupied_ranges(self, request: ScanRequest) -> tuple[_Bounds, Counter[bytes]]:
+        """Return the ranges of the namespaces that have tasks in the view's states, and the task counts."""
+        counters = TaskReader(self._store).counts_of_namespaces()
+        bounds: dict[bytes, list[tuple[bytes, bytes]]] = {}
+        counts = Counter[bytes]()
+        for time_range in request.ranges:
+            counts_by_state = counters.get(time_range.namespace)
+            if not counts_by_state:
+                continue
+            count = sum(counts_by_state[state] for state in self._view.states)
+            if not count:
+                continue
+
+            lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
+            ns_prefix = keys.namespace_prefix(time_range.namespace.encode())
+            counts[ns_prefix] = count
+            bounds.setdefault(ns_prefix, []).append((keys.strip_kind(lo), keys.strip_kind(hi)))
+        return bounds, counts
 
     def _to_parts(
         self, request: ScanRequest, items: Iterator[Item], clock: ClockSteps, snapshot: StoreSnapshot
@@ -136,69 +157,106 @@ class StateSource(_IndexSource):
             missing: The number of tasks in the view's states, by namespace. It is counted down.
             is_complete: Whether the index has all of the view's tasks, even if ``missing`` has more.
         """
-        known, states = dict.fromkeys(task_keys), self._view.states
-        for task_key in known:
-            space = keys.namespace_of_task(task_key)
+        states = self._view.states
+        indexed = dict.fromkeys(task_keys)
+        for task_key in indexed:
+            ns_prefix = keys.namespace_of_task(task_key)
+            if ns_prefix not in bounds:
+                continue
+
             # An index can list a task in another state, for example if its lease was revoked.
-            if space in bounds and (record := snapshot.get(TASK + task_key)) and record[STATE_AT] in states:
-                missing[space] -= 1
-                for lo, hi in bounds[space]:
-                    if lo <= task_key < hi:
-                        yield TASK + task_key, record
-        if is_complete and len(known) < _MAX_INDEXED_ROWS:
+            record = snapshot.get(TASK + task_key)
+            if not record or record[STATE_AT] not in states:
+                continue
+
+            # The counters cover whole namespaces, so a task outside the ranges counts too.
+            missing[ns_prefix] -= 1
+            for lo, hi in bounds[ns_prefix]:
+                if lo <= task_key < hi:
+                    yield TASK + task_key, record
+
+        if is_complete and len(indexed) < _MAX_INDEXED_ROWS:
             return
-        for space in +missing:
-            for lo, hi in bounds[space]:
-                item = cursor.seek(TASK + lo)
-                while missing[space] and item is not None and item[0] < TASK + hi:
-                    if item[1][STATE_AT] in states and keys.strip_kind(item[0]) not in known:
-                        missing[space] -= 1
-                        yield item
-                    else:
-                        self._limits.check(1)
-                    item = cursor.next()
+        incomplete = [ns_prefix for ns_prefix, count in missing.items() if count > 0]
+        for ns_prefix in incomplete:
+            yield from self._scan_unindexed(cursor, bounds[ns_prefix], indexed, missing[ns_prefix])
+
+    def _scan_unindexed(
+        self, cursor: StoreCursor, spans: list[tuple[bytes, bytes]], indexed: Container[bytes], count: int
+    ) -> Iterator[Item]:
+        """Yield the view's tasks in ``spans`` that are not in ``indexed``, and stop after ``count`` tasks."""
+        states = self._view.states
+        for lo, hi in spans:
+            end = TASK + hi
+            item = cursor.seek(TASK + lo)
+            while count and item is not None:
+                key, record = item
+                if key >= end:
+                    break
+
+                if record[STATE_AT] in states and keys.strip_kind(key) not in indexed:
+                    count -= 1
+                    yield item
+                else:
+                    # `to_batches` counts only the returned tasks toward the limit on scanned rows.
+                    self._limits.check(1)
+                item = cursor.next()
 
     def _open_index(self, bounds: _Bounds, clock: ClockSteps) -> Iterator[bytes]:
         """Return the keys of the view's first tasks as of now. The index is read when they are requested."""
-        spaces = sorted(bounds)
+        ns_prefixes = sorted(bounds)
         if State.DONE in self._view.states:
-            return _list_finished(self._store.cursor(), spaces)
+            return _list_finished(self._store.cursor(), ns_prefixes)
         if State.LEASED in self._view.states:
             return _list_leased(self._scan_index(keys.GRANT, [(b"", _END)]))
-        whole = [(space, space + _END) for space in spaces]
+
+        whole_namespaces = [(ns_prefix, ns_prefix + _END) for ns_prefix in ns_prefixes]
         if self._view.is_sparse:
             # Only the summaries of whole namespaces can be compared with the counters.
-            spans = sorted(chain(*bounds.values())) if self._view.failed else whole
+            spans = sorted(chain(*bounds.values())) if self._view.failed else whole_namespaces
             return self._list_failed(self._scan_index(keys.SUMMARY, spans), bounds)
+
         cursor = self._store.cursor(keys.DUE + _END)
-        queued = self._scan_index(keys.WAITING, whole)
-        return self._list_scheduled(cursor, queued, bounds, self._now_us - clock.offset_us)
+        queued = self._scan_index(keys.WAITING, whole_namespaces)
+        monotonic_us = self._now_us - clock.offset_us
+        return self._list_scheduled(cursor, queued, bounds, monotonic_us)
 
     def _list_failed(self, summaries: Iterator[Item], bounds: _Bounds) -> Iterator[bytes]:
+        """Yield the keys of the tasks that may be in the view's state, most recent failure first."""
         state = self._view.names[0].encode()
-        # The times have equally many digits, so they need no conversion.
+
+        # The times have equally many digits, so they need no conversion. An unclassified summary has none.
         ranked = (
-            (max(row.split(SEPARATOR)[_LAST_AT] or [b""]), keys.strip_kind(key))
-            for key, row in summaries
-            if _may_have_state(row, state) and keys.namespace_of_key(key) in bounds
+            (max(summary.split(SEPARATOR)[_LAST_AT] or [b""]), keys.strip_kind(key))
+            for key, summary in summaries
+            if _may_have_state(summary, state) and keys.namespace_of_key(key) in bounds
         )
-        yield from (task_key for _, task_key in nlargest(_MAX_INDEXED_ROWS, ranked))
+        for _, task_key in nlargest(_MAX_INDEXED_ROWS, ranked):
+            yield task_key
 
     def _list_scheduled(
         self, cursor: StoreCursor, queued: Iterator[Item], bounds: _Bounds, monotonic_us: int
     ) -> Iterator[bytes]:
+        """Yield the keys of the scheduled tasks that are due closest to now, in the past or the future."""
         # The queues are not all ordered by the next attempt, so they are read completely.
-        nearest = nsmallest(NEAREST_ROWS, _rank_queued(queued, bounds, (monotonic_us, self._now_us)))
-        walks: list[Iterable[tuple[int, bytes]]] = [nearest]
+        nearest_queued = nsmallest(NEAREST_ROWS, _rank_queued(queued, bounds, monotonic_us, self._now_us))
+        streams: list[Iterable[tuple[int, bytes]]] = [nearest_queued]
+
+        # Walking away from now, in either direction, gives a stream that is sorted by distance.
         for kind, now_us in ((keys.DUE, monotonic_us), (keys.AT_TIME, self._now_us)):
-            for first_key in _find_levels(cursor, kind, bounds):
+            for first_key in _find_sections(cursor, kind, bounds):
                 self._limits.check(0)
-                level = keys.prefix_of_entry(first_key)
-                now = level + keys.time_bytes(now_us)
-                walks.append(_rank_due(_walk(cursor, level, now, backwards=False), level, now_us))
-                if first_key < now:
-                    walks.append(_rank_due(_walk(cursor, level, now, backwards=True), level, now_us))
-        yield from (task_key for _, task_key in islice(merge(*walks), NEAREST_ROWS))
+                section = keys.prefix_of_entry(first_key)
+                now_key = section + keys.time_bytes(now_us)
+
+                upcoming = _walk(cursor, section, now_key, backwards=False)
+                streams.append(_rank_due(upcoming, section, now_us))
+                if first_key < now_key:
+                    overdue = _walk(cursor, section, now_key, backwards=True)
+                    streams.append(_rank_due(overdue, section, now_us))
+
+        for _, task_key in islice(merge(*streams), NEAREST_ROWS):
+            yield task_key
 
 
 class StateFilterSource(_IndexSource):
@@ -213,22 +271,31 @@ class StateFilterSource(_IndexSource):
         self._states = states
 
     def scan_and_clock(self, request: ScanRequest) -> tuple[Iterator[pa.RecordBatch], ClockSteps]:
+        # It is not yet known whether the indexes suffice, so the indexes and the scan are opened together.
         with self.translate_errors(), self._block_writes():
             counts, stored = self._count_tasks(request)
-            request = replace(request, ranges=tuple(one for one in request.ranges if one.namespace in counts))
-            spaces = {keys.namespace_prefix(name.encode()) for name in counts}
-            clock, snapshot = read_clock(self._store), self._store.snapshot()
+            occupied = tuple(one for one in request.ranges if one.namespace in counts)
+            request = replace(request, ranges=occupied)
+            ns_prefixes = {keys.namespace_prefix(name.encode()) for name in counts}
+
+            clock = read_clock(self._store)
+            snapshot = self._store.snapshot()
             grants = self._scan_index(keys.GRANT, [(b"", _END)])
-            summaries = self._scan_index(keys.SUMMARY, [(one, one + _END) for one in sorted(spaces)])
+            summaries = self._scan_index(keys.SUMMARY, [(one, one + _END) for one in sorted(ns_prefixes)])
             scan = self._open_ranges(request, clock)
 
         def read_batches() -> Generator[pa.RecordBatch, None, None]:
-            is_indexed = counts.total() <= self._get_max_indexed(stored)
-            listed = self._list_candidates(request, counts.total(), grants, summaries) if is_indexed else ()
-            candidates = {TASK + key for key in listed if keys.namespace_of_task(key) in spaces}
-            found = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
-            if len(found) == counts.total():
-                for items in self.parts(request, _fetch_in_ranges(request, found, snapshot)):
+            match_count = counts.total()
+            listed: Iterable[bytes] = ()
+            if match_count <= self._get_max_indexed(stored):
+                listed = self._list_candidates(request, match_count, grants, summaries)
+
+            candidates = {TASK + key for key in listed if keys.namespace_of_task(key) in ns_prefixes}
+            matches = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
+
+            # The indexes are complete if they gave as many tasks as the counters show.
+            if len(matches) == match_count:
+                for items in self.parts(request, _fetch_in_ranges(request, matches, snapshot)):
                     yield from self._batches(request, None, items, clock, snapshot)
             else:
                 self._limits.used_paths.add(AccessPath.STORE_SCAN)
@@ -251,11 +318,15 @@ class StateFilterSource(_IndexSource):
     def _count_tasks(self, request: ScanRequest) -> tuple[Counter[str], int]:
         """Return the number of matches in each namespace that has any, and those namespaces' total size."""
         namespaces = {one.namespace for one in request.ranges}
-        counts, stored = Counter[str](), 0
-        for name, counters in TaskReader(self._store).counts_of_namespaces().items():
-            if name in namespaces and (count := sum(counters[state] for state in self._states)):
+        counts = Counter[str]()
+        stored = 0
+        for name, counts_by_state in TaskReader(self._store).counts_of_namespaces().items():
+            if name not in namespaces:
+                continue
+            count = sum(counts_by_state[state] for state in self._states)
+            if count:
                 counts[name] = count
-                stored += sum(counters.values())
+                stored += sum(counts_by_state.values())
         return counts, stored
 
     def _list_candidates(
@@ -267,12 +338,16 @@ class StateFilterSource(_IndexSource):
             self._store.keys(*task_bounds(one.namespace, one.from_us, one.to_us), backwards=True)
             for one in request.ranges
         )
-        if next(islice(in_ranges, count * _ROWS_PER_FETCH, None), None) is None:
+        break_even_rows = count * _ROWS_PER_FETCH
+        is_scan_faster = next(islice(in_ranges, break_even_rows, None), None) is None
+        if is_scan_faster:
             return
+
         if State.LEASED in self._states:
             yield from _list_leased(grants)
         if State.DEAD in self._states:
             dead = STATE_NAMES[State.DEAD].encode()
+            # Each summary consumes a key of the ranges, so the loop ends if there are more summaries.
             for (key, summary), _ in zip(summaries, in_ranges, strict=False):
                 if _may_have_state(summary, dead):
                     yield keys.strip_kind(key)
@@ -290,16 +365,17 @@ class StateFilterSource(_IndexSource):
         clock: ClockSteps,
         snapshot: StoreSnapshot,
     ) -> Generator[pa.RecordBatch, None, None]:
-        matching = [item for item in found if item[1][STATE_AT] in self._states]
+        matching = [(key, record) for key, record in found if record[STATE_AT] in self._states]
         return super()._batches(request, namespace, matching, clock, snapshot)
 
 
 def _fetch_in_ranges(request: ScanRequest, found: list[bytes], snapshot: StoreSnapshot) -> Iterator[Item]:
     """Yield the tasks with the sorted store keys ``found`` that a scan would read, in its order."""
     step = -1 if request.descending else 1
-    for one in request.ranges[::step]:
-        lo, hi = task_bounds(one.namespace, one.from_us, one.to_us)
-        for key in found[bisect_left(found, lo) : bisect_left(found, hi)][::step]:
+    for time_range in request.ranges[::step]:
+        lo, hi = task_bounds(time_range.namespace, time_range.from_us, time_range.to_us)
+        in_range = found[bisect_left(found, lo) : bisect_left(found, hi)]
+        for key in in_range[::step]:
             record = snapshot.get(key)
             assert record is not None
             yield key, record
@@ -309,66 +385,103 @@ def _may_have_state(summary: bytes, state: bytes) -> bool:
     return summary.startswith(state, _SUMMARY_STATE_AT) or summary == UNCLASSIFIED
 
 
-def _list_finished(cursor: StoreCursor, spaces: list[bytes]) -> Iterator[bytes]:
-    walks = (_walk(cursor, keys.FINISH + one, keys.FINISH + one + _END, backwards=True) for one in spaces)
+def _list_finished(cursor: StoreCursor, ns_prefixes: list[bytes]) -> Iterator[bytes]:
+    """Yield the keys of the tasks that finished last in the namespaces, newest first."""
+    prefixes = [keys.FINISH + ns_prefix for ns_prefix in ns_prefixes]
+    walks = [_walk(cursor, prefix, prefix + _END, backwards=True) for prefix in prefixes]
     newest = merge(*walks, key=lambda item: keys.tail_of_entry(item[0]), reverse=True)
-    yield from (keys.namespace_of_key(key) + keys.suffix_of(key) for key, _ in islice(newest, NEAREST_ROWS))
+
+    for entry, _ in islice(newest, NEAREST_ROWS):
+        yield keys.namespace_of_key(entry) + keys.suffix_of(entry)
 
 
 def _list_leased(rows: Iterator[Item]) -> Iterator[bytes]:
+    """Yield the keys of the tasks that have an open lease in the lease batches ``rows``, newest first."""
     leases = (
-        (token, one.get_task_key(token)) for one in decode_grants(rows) for token in one.list_open_tokens()
+        (token, lease_batch.get_task_key(token))
+        for lease_batch in decode_grants(rows)
+        for token in lease_batch.list_open_tokens()
     )
-    yield from (task_key for _, task_key in nlargest(_MAX_INDEXED_ROWS, leases))
+    for _, task_key in nlargest(_MAX_INDEXED_ROWS, leases):
+        yield task_key
 
 
-def _rank_queued(queued: Iterator[Item], bounds: _Bounds, nows_us: tuple[int, int]) -> _Ranked:
-    """Rank the entries of queues by their distance from now, in monotonic and in wall-clock time."""
+def _rank_queued(queued: Iterator[Item], bounds: _Bounds, monotonic_us: int, wall_clock_us: int) -> _Ranked:
+    """Rank the entries of queues by their distance from now, which is given in both kinds of time."""
     for key, value in queued:
-        if (space := keys.namespace_of_key(key)) in bounds:
-            _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
-            yield abs(at_us - nows_us[by_clock]), space + keys.suffix_of(key)
+        ns_prefix = keys.namespace_of_key(key)
+        if ns_prefix in bounds:
+            _, is_wall_clock, due_us, _ = WAITING_VALUE.unpack(value)
+            now_us = wall_clock_us if is_wall_clock else monotonic_us
+            yield abs(due_us - now_us), ns_prefix + keys.suffix_of(key)
 
 
-def _rank_due(entries: Iterator[Item], level: bytes, now_us: int) -> _Ranked:
+def _rank_due(entries: Iterator[Item], section: bytes, now_us: int) -> _Ranked:
     """Rank the scheduled tasks among the entries of a due-time index by their distance from now."""
-    space = keys.namespace_of_level(keys.strip_kind(level))
+    ns_prefix = keys.namespace_of_level(keys.strip_kind(section))
     for key, value in entries:
         # The value of a leased task starts with its token.
-        if not any(value[:8]):
-            distance_us = abs(keys.decode_time(keys.encoded_time_of(key)) - now_us)
-            yield distance_us, space + keys.suffix_of(key)
+        is_leased = any(value[:8])
+        if not is_leased:
+            due_us = keys.decode_time(keys.encoded_time_of(key))
+            yield abs(due_us - now_us), ns_prefix + keys.suffix_of(key)
 
 
-def _find_levels(cursor: StoreCursor, kind: bytes, spaces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the first key of each level of a due-time index that has tasks outside lanes.
+def _find_sections(cursor: StoreCursor, kind: bytes, ns_prefixes: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the first key of each section of a due-time index that has tasks outside lanes.
 
-    See `z4sql.tasks.ordering.lanes`. The odd levels only repeat tasks that are in other levels or in queues.
+    See `z4sql.tasks.ordering.lanes`. The odd sections only repeat tasks that are in others or in queues.
     """
+    prefixes: list[bytes] = []
+    for ns_prefix in ns_prefixes:
+        prefixes.append(kind + ns_prefix)
+        prefixes.append(kind + keys.upper_levels_prefix(ns_prefix))
+
     key = b""
-    for prefix in sorted(
-        kind + start for space in spaces for start in (space, keys.upper_levels_prefix(space))
-    ):
+    for prefix in sorted(prefixes):
         # A seek that is skipped would pass the same tombstones as the previous one.
         if key < prefix:
-            key, _ = cursor.seek(prefix) or (_END, b"")
+            key = _seek_key(cursor, prefix)
+
         while key.startswith(prefix):
-            level = keys.prefix_of_entry(key)
-            if keys.level_number(keys.strip_kind(level)) % 2 == 0:
+            section = keys.prefix_of_entry(key)
+            section_number = keys.level_number(keys.strip_kind(section))
+            if section_number % 2 == 0:
                 yield key
-            key, _ = cursor.seek(level + _END) or (_END, b"")
+            key = _seek_key(cursor, section + _END)
+
+
+def _seek_key(cursor: StoreCursor, start: bytes) -> bytes:
+    """Return the first key from ``start`` on, or a bound after all keys if there is none."""
+    item = cursor.seek(start)
+    if item is None:
+        return _END
+
+    key, _ = item
+    return key
 
 
 def _walk(cursor: StoreCursor, prefix: bytes, start: bytes, *, backwards: bool) -> Iterator[Item]:
     """Yield the rows under ``prefix`` from ``start`` on. Several walks can share one cursor."""
-    seek, step = (cursor.seek_before, cursor.previous) if backwards else (cursor.seek, cursor.next)
-    size = 1
+    if backwards:
+        seek, step = cursor.seek_before, cursor.previous
+    else:
+        seek, step = cursor.seek, cursor.next
+
+    # Another walk may move the cursor while this one is suspended, so each chunk starts with a seek. The
+    # chunks start small, because a merge may need only the first row of a walk.
+    chunk_rows = 1
     while True:
-        chunk, item = list[Item](), seek(start)
-        while item is not None and item[0].startswith(prefix) and len(chunk) < size:
+        chunk: list[Item] = []
+        item = seek(start)
+        while item is not None and item[0].startswith(prefix) and len(chunk) < chunk_rows:
             chunk.append(item)
             item = step()
         yield from chunk
-        if item is None or not item[0].startswith(prefix):
+
+        if item is None:
             return
-        start, size = item[0], min(size * _GROWTH_FACTOR, _CHUNK_ROWS)
+        start, _ = item
+        if not start.startswith(prefix):
+            return
+        chunk_rows = min(chunk_rows * _GROWTH_FACTOR, _CHUNK_ROWS)

@@ -13,13 +13,13 @@ from z4sql.sql.planner.requests import ROWS, TRIMMED_PREFIX, ScanRequest, is_mem
 from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.sql.scan.columns.record_columns import (
     MAX_PYTHON_PARSED_DOCUMENTS,
-    MEMBER_TYPE,
+    METADATA_VALUE_TYPE,
     TYPES,
     ExtractorSource,
     Rows,
     SmallRowBatch,
-    extract_members,
-    member_key,
+    metadata_key_of,
+    parse_metadata_values,
     stored_column,
     trimmed,
 )
@@ -49,11 +49,16 @@ class VirtualColumnSource(TaskSource):
     ) -> dict[str, pa.Array]:
         """Return the stored columns ``names``, which may include the values of single metadata keys."""
         columns: dict[str, pa.Array] = {}
-        if members := [name for name in names if is_member(name)]:
+
+        # All metadata keys are extracted together, so that each document is parsed once.
+        metadata_columns = [name for name in names if is_member(name)]
+        if metadata_columns:
             is_small = rows.count <= MAX_PYTHON_PARSED_DOCUMENTS
-            extract = extract_members if is_small else self._extractors.extract_members
-            extracted = extract(rows.column("metadata"), list(map(member_key, members)))
-            columns.update(zip(members, extracted, strict=True))
+            extract = parse_metadata_values if is_small else self._extractors.extract_members
+            keys = [metadata_key_of(name) for name in metadata_columns]
+            extracted = extract(rows.column("metadata"), keys)
+            columns.update(zip(metadata_columns, extracted, strict=True))
+
         for name in names:
             if name == "state":
                 columns[name] = rows.states
@@ -75,12 +80,14 @@ class VirtualColumnSource(TaskSource):
         arrays = []
         for name in request.columns:
             if name == "namespace":
-                arrays.append(encode_names(namespace, count))
+                array = encode_names(namespace, count)
             elif name == ROWS:
-                arrays.append(pa.array(np.ones(count, np.int64)))
+                array = pa.array(np.ones(count, np.int64))
+            elif name.startswith(TRIMMED_PREFIX):
+                array = trimmed(stored[stored_column(name)])
             else:
-                column = stored[stored_column(name)]
-                arrays.append(trimmed(column) if name.startswith(TRIMMED_PREFIX) else column)
+                array = stored[stored_column(name)]
+            arrays.append(array)
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema(request.columns))
 
 
@@ -89,12 +96,14 @@ def get_column_type(name: str) -> pa.DataType:
         return _NAME_TYPE
     if name == ROWS:
         return pa.int64()
-    return MEMBER_TYPE if is_member(name) else TYPES[stored_column(name)]
+    return METADATA_VALUE_TYPE if is_member(name) else TYPES[stored_column(name)]
 
 
 def encode_names(namespace: str | Sequence[str], count: int) -> pa.Array:
     """Return the column ``namespace`` for ``count`` tasks, given the namespace of all or of each."""
     if not isinstance(namespace, str):
         return pa.array(namespace, _NAME_TYPE)
+
+    # The dictionary has one value, so every row has the code 0.
     zeros = _ZEROS if count <= len(_ZEROS) else pa.array(np.zeros(count, np.int8))
     return pa.DictionaryArray.from_arrays(zeros.slice(0, count), pa.array([namespace], pa.string()))

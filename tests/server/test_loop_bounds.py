@@ -45,7 +45,7 @@ from z4sql.fairness.bulk_turns import BulkTurns
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.delivery.consumers.consumer import Consumer, Delivery
 from z4sql.server.delivery.leases import leases
-from z4sql.server.delivery.queues import due_queue
+from z4sql.server.delivery.queues import due_queue, fairness, subscriptions
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import Context, LocalCall
 from z4sql.server.services import settler
@@ -421,7 +421,7 @@ def test_pattern_consumer_joins_its_queues_in_steps(
             assert sorted(await asyncio.wait_for(consumer.wait_for_tasks(100), 60)) == sorted(names)
         counter.check(100, 10)
 
-    monkeypatch.setattr(due_queue, "JOINS_PER_ITERATION", 10)
+    monkeypatch.setattr(subscriptions, "JOINS_PER_ITERATION", 10)
     run(play())
 
 
@@ -435,8 +435,9 @@ def test_queues_that_wake_each_other_share_one_time_slice(
             await asyncio.wait_for(SteadyConsumer(world, ["a.*"], 1_000).wait_for_tasks(100), 60)
         counter.check(100, 1)
 
-    monkeypatch.setattr(due_queue, "_SLICE_S", 0)
-    monkeypatch.setattr(due_queue, "_MAX_COMPARED_QUEUES", 10)
+    monkeypatch.setattr(fairness, "_SLICE_S", 0)
+    monkeypatch.setattr(fairness, "_MAX_COMPARED_QUEUES", 10)
+    monkeypatch.setattr(subscriptions, "_MAX_WOKEN_QUEUES", 10)
     run(play())
 
 

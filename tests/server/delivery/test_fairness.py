@@ -14,7 +14,7 @@ from raftcore.storage.kv import Store
 from tests.server.delivery.steady_consumer import SteadyConsumer
 from tests.server.delivery.world import Listener, World, run
 from z4sql.server.delivery.consumers.consumer import SessionClaim
-from z4sql.server.delivery.queues import due_queue
+from z4sql.server.delivery.queues import subscriptions
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.tables.namespaces import SettingsChange, namespaces_in
@@ -80,7 +80,7 @@ def test_unary_calls_with_pattern_do_not_rescan_namespaces(
         calls += 1
         return namespaces_in(store)
 
-    monkeypatch.setattr(due_queue, "namespaces_in", counting)
+    monkeypatch.setattr(subscriptions, "namespaces_in", counting)
 
     async def play() -> None:
         world = World(tmp_path / "state", 5)

@@ -12,7 +12,7 @@ import pytest
 
 from raftcore.storage.kv import Batch, Store
 from tests.samples import sampled
-from z4sql.server.delivery.queues.due_queue import MAX_MARKS, NextDue
+from z4sql.server.delivery.queues.next_due import MAX_MARKS, NextDue
 from z4sql.tasks.formats.clock_steps import CLOCK_KEY, ClockSteps
 from z4sql.tasks.formats.keys import AT_TIME, DUE, encode_suffix, index_key, namespace_prefix, time_bytes
 from z4sql.tasks.ordering.due import DueReader, cursor_before

@@ -21,7 +21,7 @@ from z4sql.server.delivery.consumers.consumer import Delivery
 from z4sql.server.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
 from z4sql.server.delivery.leases.leases import SettleRequest
 from z4sql.server.delivery.maintenance import retention
-from z4sql.server.delivery.queues import due_queue
+from z4sql.server.delivery.queues import subscriptions
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -376,9 +376,9 @@ def test_queues_of_missing_namespaces_and_unused_patterns_are_deleted(tmp_path: 
         world = World(tmp_path, 1)
         await world.create([NewTask("n.a")])
         await call(world, ["n.*", "missing", "missing.*"])
-        await asyncio.sleep(due_queue.PATTERN_LINGER_S + 1)
-        queues = world.dispatcher._leadership.queues
-        assert (list(queues._queues), queues._pools) == (["n.a"], {})
+        await asyncio.sleep(subscriptions.PATTERN_LINGER_S + 1)
+        subscribed = world.dispatcher._leadership.subscriptions
+        assert (list(subscribed.queues), subscribed._pools) == (["n.a"], {})
         await close(world)
 
     run(play())

@@ -30,7 +30,7 @@ from z4sql.server.delivery.consumers import takeover
 from z4sql.server.delivery.leases import attempts, leases, settlements
 from z4sql.server.delivery.leases.leases import SettleRequest
 from z4sql.server.delivery.maintenance import retention
-from z4sql.server.delivery.queues import due_queue
+from z4sql.server.delivery.queues import due_queue, fairness
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import change_tasks
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
@@ -51,7 +51,8 @@ STEP_SIZES = {
     change_tasks: "BULK_STEP_ITEMS _IDS_PER_STEP",
     attempts: "_LEASES_PER_STEP",
     dispatcher: "_CLOSES_PER_ITERATION",
-    due_queue: "MAX_TASKS_PER_ROUND MAX_COST_IN_FLIGHT",
+    due_queue: "MAX_TASKS_PER_BATCH",
+    fairness: "MAX_COST_IN_FLIGHT",
     jobs: "COST_PER_ITERATION _COST_PER_TURN",
     leases: "BULK_STEP_ITEMS",
     reader: "PAGE_BYTES",
@@ -506,7 +507,7 @@ def test_interleaved_heavy_tasks_do_not_evade_the_sample_of_a_round(tmp_path: Pa
             patch.setattr(LifecycleCommands, "lease", weigh)
             patch.setattr(due_queue, "random", random.Random(run_length))
             await Client(world, ["n"], 512).receive(512)
-        assert sum(rounds) > 1_500 and max(rounds) < due_queue.MAX_TASKS_PER_ROUND + 8
+        assert sum(rounds) > 1_500 and max(rounds) < due_queue.MAX_TASKS_PER_BATCH + 8
         await close(world)
 
     run(play())

@@ -19,7 +19,8 @@ from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease
 from z4sql.server.delivery.leases.settlements import SettleCallback, SettlementBatcher
 from z4sql.server.delivery.maintenance.retention import Retention
 from z4sql.server.delivery.maintenance.scheduler import Scheduler, _DueSchedule
-from z4sql.server.delivery.queues.due_queue import DueQueue, DueQueues
+from z4sql.server.delivery.queues.due_queue import DueQueue
+from z4sql.server.delivery.queues.subscriptions import Subscriptions
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands.builder import CommandBuilder
@@ -91,15 +92,15 @@ def the_clock_runs_ahead() -> None:
 
 def new_consumer_releases_other_leases() -> None:
     """Inject a bug that releases the other consumers' leases whenever a consumer connects."""
-    original = DueQueues.register
+    original = Subscriptions.register
 
-    def register(self: DueQueues, consumer: Consumer) -> None:
-        for lease in self.leases.oldest(1_000_000):
+    def register(self: Subscriptions, consumer: Consumer) -> None:
+        for lease in self._leases.oldest(1_000_000):
             if lease.sent and not lease.settling:
-                self.leases.release(lease)
+                self._leases.release(lease)
         original(self, consumer)
 
-    DueQueues.register = register  # type: ignore[method-assign]
+    Subscriptions.register = register  # type: ignore[method-assign]
 
 
 def order_is_reversed() -> None:

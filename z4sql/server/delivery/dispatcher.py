@@ -48,7 +48,7 @@ from z4sql.server.delivery.leases.leases import LeaseTable, TaskLease
 from z4sql.server.delivery.maintenance.due_counter import DueCounter
 from z4sql.server.delivery.maintenance.retention import Retention
 from z4sql.server.delivery.maintenance.scheduler import Scheduler
-from z4sql.server.delivery.queues.due_queue import DueQueues
+from z4sql.server.delivery.queues.collection import DueQueues
 from z4sql.server.delivery.queues.new_tasks import NewTaskLeases
 from z4sql.tasks.commands.builder import CommandBuilder
 
@@ -121,12 +121,16 @@ class Dispatcher:
         A consumer that polls with unary RPCs stays in the list between two polls if it still holds leases.
         """
         leadership = self._leadership
-        return [] if leadership is None else [*leadership.queues.consumers, *leadership.between_calls]
+        return [] if leadership is None else [*leadership.subscriptions.consumers, *leadership.between_calls]
 
     @property
     def consumer_count(self) -> int:
         leadership = self._leadership
-        return 0 if leadership is None else len(leadership.queues.consumers) + len(leadership.between_calls)
+        return (
+            0
+            if leadership is None
+            else len(leadership.subscriptions.consumers) + len(leadership.between_calls)
+        )
 
     @property
     def total_credit(self) -> int:
@@ -198,7 +202,7 @@ class Dispatcher:
         )
         if leadership.sessions.is_outdated(consumer):
             raise SessionTakenOver
-        leadership.queues.register(consumer)
+        leadership.subscriptions.register(consumer)
         if claim.session or claim.held:
             leadership.count_claim(consumer, len(claim.held))
             consumer.run_job(leadership.resume(consumer, credit))
@@ -308,8 +312,9 @@ class _Leadership:
         self.effects.has_reader = True
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
+        self.subscriptions = self.queues.subscriptions
         self.new_tasks = NewTaskLeases(context, self.queues)
-        self.on_credit = self.queues.on_credit
+        self.on_credit = self.subscriptions.on_credit
         self.sessions = Sessions(context, self.leases)
         self._takeover = Takeover(context, self.leases, self.sessions)
         self._attempts = AttemptMonitor(context, self.leases)
@@ -402,7 +407,7 @@ class _Leadership:
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> Job:
         """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
-        self.queues.remove(consumer)
+        self.subscriptions.remove(consumer)
         for token in consumer.claim.held:
             del self._claims[token][consumer]
             if not self._claims[token]:
@@ -426,7 +431,7 @@ class _Leadership:
             queued_count = self.leases.queued_release_count
             try:
                 async with asyncio.timeout(_DRAIN_IDLE_S):
-                    await self.queues.idle()
+                    await self.queues.scheduler.wait_until_idle()
                     await self.leases.settled()
                 return
             except TimeoutError:
@@ -454,7 +459,7 @@ class _Leadership:
         self._scheduler.stop()
         self.sessions.stop()
         self.queues.stop()
-        self._close_consumers(iter(list(self.queues.consumers)), reason)
+        self._close_consumers(iter(list(self.subscriptions.consumers)), reason)
         self.leases.stop()
 
     def _close_consumers(self, consumers: Iterator[Consumer], reason: CloseReason) -> None:

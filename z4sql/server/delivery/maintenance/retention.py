@@ -28,7 +28,7 @@ from z4sql.server.delivery.leases.attempts import AttemptMonitor
 from z4sql.server.delivery.leases.leases import LeaseTable
 from z4sql.server.delivery.maintenance.due_counter import DueCounter
 from z4sql.server.delivery.maintenance.sweep_list import SweepList
-from z4sql.server.delivery.queues.due_queue import DueQueues
+from z4sql.server.delivery.queues.collection import DueQueues
 from z4sql.server.delivery.queues.levels import Level
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
 from z4sql.tasks.formats.clock_steps import ClusterMoment

@@ -13,7 +13,8 @@ from typing import Final
 
 from raftcore import RaftError
 from z4sql.server.delivery.context import Applied, DeliveryContext
-from z4sql.server.delivery.queues.due_queue import MAX_TASKS_PER_ROUND, DueQueues
+from z4sql.server.delivery.queues.collection import DueQueues
+from z4sql.server.delivery.queues.due_queue import MAX_TASKS_PER_BATCH
 from z4sql.server.delivery.queues.levels import build_due
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.clock_steps import ClusterMoment
@@ -65,7 +66,7 @@ class NewTaskLeases:
         create = pb.Command.FromString(data).create_tasks
         task_keys = create.task_keys[:]
         if (
-            len(task_keys) > MAX_TASKS_PER_ROUND
+            len(task_keys) > MAX_TASKS_PER_BATCH
             or len(data) > _MAX_COMMAND_BYTES
             or _ANY_NAMESPACE in self._unleased
         ):

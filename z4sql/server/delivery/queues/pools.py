@@ -17,7 +17,8 @@ from z4sql.server.delivery.consumers.consumer import Consumer
 class PooledQueue(Protocol):
     """The delivery queue of a namespace. `z4sql.server.delivery.queues.due_queue.DueQueue` implements it."""
 
-    latest_round: int
+    last_command: int
+    """The number of the queue's latest lease command, among the commands of all queues."""
 
     def wake(self) -> None:
         """Schedule the queue to check for due tasks soon."""

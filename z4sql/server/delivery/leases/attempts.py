@@ -55,25 +55,39 @@ class AttemptMonitor:
         """Apply a namespace's current timeout to the attempts that started before it was set."""
         if not timeout_ms:
             return
+
+        # Give each overdue attempt a deadline, oldest first. `_fail_overdue` then fails it.
         started_before_us = self._context.builder.stamp_us() - timeout_ms * 1000
-        for moved in count(1):
-            if (lease := await self._find_oldest(ns_prefix)) is None or lease.started_us > started_before_us:
+        for moved_count in count(1):
+            lease = await self._find_oldest(ns_prefix)
+            if lease is None or lease.started_us > started_before_us:
                 return
+
             heappop(self._starts[ns_prefix])
             lease.timeout_ms = choose_timeout_ms(lease.timeout_ms, timeout_ms)
             heappush(self._deadlines, (_get_deadline_us(lease), lease.token))
-            if moved % _LEASES_PER_STEP == 0:
+
+            if moved_count % _LEASES_PER_STEP == 0:
                 await asyncio.sleep(0)
 
     async def find_longest_s(self, ns_prefix: bytes) -> float:
         """Return how long a namespace's oldest attempt has been running, in seconds, or 0 if none is."""
         lease = await self._find_oldest(ns_prefix)
-        return 0.0 if lease is None else max(self._context.builder.stamp_us() - lease.started_us, 0) / 1e6
+        if lease is None:
+            return 0.0
+
+        running_us = self._context.builder.stamp_us() - lease.started_us
+        return max(running_us, 0) / 1e6
 
     async def _find_oldest(self, ns_prefix: bytes) -> TaskLease | None:
+        """Return a namespace's oldest running attempt, and leave its entry at the top of the heap."""
+        # `_clear` may replace the heap during a pause, so look it up for each entry.
         while starts := self._starts.get(ns_prefix):
-            if (lease := self._leases.find_running(starts[0][1])) is not None:
+            _, token = starts[0]
+            lease = self._leases.find_running(token)
+            if lease is not None:
                 return lease
+
             heappop(starts)
             if len(starts) % _LEASES_PER_STEP == 0:
                 await asyncio.sleep(0)
@@ -83,20 +97,37 @@ class AttemptMonitor:
         try:
             while True:
                 await asyncio.sleep(_PAUSE_S)
-                started = self._leases.take_started()
-                if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
-                    # Most of the entries belong to attempts that have ended, so rebuild the heaps.
-                    started += await self._clear()
-                for at in range(0, len(started), _LEASES_PER_STEP):
-                    self._add(started[at : at + _LEASES_PER_STEP])
-                    await asyncio.sleep(0)
-                while self._fail_overdue() + self._leases.expire_revoked(_LEASES_PER_STEP):  # noqa: ASYNC110
-                    await asyncio.sleep(0)
+                await self._add_started()
+                await self._end_overdue()
         except Exception as error:
             self._context.failed(error)
 
+    async def _add_started(self) -> None:
+        """Add the attempts that have started since the last call to the heaps, in steps."""
+        tokens = self._leases.take_started()
+        if self._added > 2 * len(self._leases) + _LEASES_PER_STEP:
+            # Most of the entries belong to attempts that have ended, so rebuild the heaps.
+            tokens += await self._clear()
+
+        for start in range(0, len(tokens), _LEASES_PER_STEP):
+            self._add(tokens[start : start + _LEASES_PER_STEP])
+            await asyncio.sleep(0)
+
+    async def _end_overdue(self) -> None:
+        """End the attempts and the revoked leases that are past their deadlines, in steps."""
+        while True:
+            attempt_count = self._fail_overdue()
+            revoked_count = self._leases.expire_revoked(_LEASES_PER_STEP)
+            if not attempt_count and not revoked_count:
+                return
+            await asyncio.sleep(0)
+
     def _add(self, tokens: Iterable[int]) -> None:
-        for lease in filter(None, map(self._leases.find_running, tokens)):
+        for token in tokens:
+            lease = self._leases.find_running(token)
+            if lease is None:
+                continue
+
             self._added += 1
             self._leases.save_start(lease)
             heappush(self._starts[namespace_of_task(lease.task_key)], (lease.started_us, lease.token))
@@ -105,19 +136,31 @@ class AttemptMonitor:
 
     def _fail_overdue(self) -> int:
         """Fail a limited number of attempts that have timed out, and return how many were examined."""
-        now_us, examined = self._context.builder.stamp_us(), 0
-        while self._deadlines and self._deadlines[0][0] <= now_us and examined < _LEASES_PER_STEP:
-            examined += 1
-            if (lease := self._leases.find_running(heappop(self._deadlines)[1])) is not None:
+        now_us = self._context.builder.stamp_us()
+        examined_count = 0
+        while self._deadlines and examined_count < _LEASES_PER_STEP:
+            deadline_us, token = self._deadlines[0]
+            if deadline_us > now_us:
+                break
+
+            heappop(self._deadlines)
+            examined_count += 1
+            lease = self._leases.find_running(token)
+            if lease is not None:
                 self._leases.time_out(lease, lease.timeout_ms)
-        return examined
+        return examined_count
 
     async def _clear(self) -> list[int]:
         """Empty the heaps, and return the tokens that they held."""
-        entries, tokens = chain(self._deadlines, *self._starts.values()), dict[int, None]()
-        self._deadlines, self._starts, self._added = [], defaultdict(list), 0
-        while batch := {token: None for _, token in islice(entries, _LEASES_PER_STEP)}:
-            tokens |= batch
+        entries = chain(self._deadlines, *self._starts.values())
+        self._deadlines = []
+        self._starts = defaultdict(list)
+        self._added = 0
+
+        # An attempt can be in two heaps, so the tokens are collected in an ordered set.
+        tokens: dict[int, None] = {}
+        while step := {token: None for _, token in islice(entries, _LEASES_PER_STEP)}:
+            tokens |= step
             await asyncio.sleep(0)
         return list(tokens)
 

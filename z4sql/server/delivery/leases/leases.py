@@ -19,9 +19,7 @@ from typing import Final, NamedTuple, Protocol
 from raftcore import NotAccepted, RaftError
 from z4sql.fairness.fair_queue import FairQueue
 from z4sql.proto.failures import NO_REPORT, ErrorKind, FailureReport
-from z4sql.server.delivery.context import (
-    DeliveryContext,
-)
+from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.server.delivery.leases.revocations import Revocations
 from z4sql.server.delivery.leases.settlements import NO_TASK, SettleCallback, SettlementBatcher
@@ -136,6 +134,7 @@ class TaskLease:
     weight_bytes: int = 0
     """The approximate weight of the task's record (`z4sql.tasks.formats.weights`), or 0 if it is unread."""
     settling: bool = False
+    """True once the consumer's ack or nack, or any other request that ends the lease, has been queued."""
     started: bool | None = None
     """Whether the consumer has started the task, or None if the consumer does not report task starts.
 
@@ -180,7 +179,10 @@ class TaskLease:
         A stream reports a start before it happens. A unary caller reports it afterward, and a report to an
         earlier leader may have been lost, so in those cases the task may have crashed its worker.
         """
-        return not self.sent or (self.started is False and not self.is_unary and bool(self.sent_s))
+        if not self.sent:
+            return True
+        # `sent_s` is 0 for a lease from a previous leader until the client resumes or extends the lease.
+        return self.started is False and not self.is_unary and bool(self.sent_s)
 
     @property
     def is_suspect(self) -> bool:
@@ -204,7 +206,9 @@ class TaskLease:
 
 def choose_timeout_ms(first_ms: int, second_ms: int) -> int:
     """Return the shorter of two attempt timeouts. The value 0 means no timeout."""
-    return min(first_ms or second_ms, second_ms or first_ms)
+    if first_ms and second_ms:
+        return min(first_ms, second_ms)
+    return first_ms or second_ms
 
 
 class SettleRequest(NamedTuple):
@@ -256,16 +260,20 @@ class LeaseTable:
         self._leases: dict[int, TaskLease] = {}
         self._settlements = SettlementBatcher(context)
         self._revocations = Revocations(context)
-        self._started: list[int] = []
-        """The tokens of the leases that `take_started` has not returned yet."""
-        self._released: dict[int, TaskLease] = {}
-        """The leases whose releases wait for their turn as bulk work, by token."""
         self.reported_revocations: set[int] = set()
         """The tokens of the revoked leases that were reported to a consumer."""
+        self._started: list[int] = []
+        """The tokens of the leases that `take_started` has not returned yet."""
         self._acked_s: list[float] = []
+        """The time from delivery to ack of the tasks that `survey` has not reported yet."""
+
+        # Leases and tasks that the leader is ending
+        self._released: dict[int, TaskLease] = {}
+        """The leases whose releases wait for their turn as bulk work, by token."""
         self._expiring: FairQueue[tuple[bytes, int]] = FairQueue()
         """The task key and due time of each task that is waiting to be marked as expired."""
         self._is_retiring = False
+        """True if `_retire_next` is scheduled, or will be when its commands have completed."""
         self._ending: dict[tuple[bytes, int], float] = {}
         """The releases and expirations that are in flight, tracked so that none is proposed twice.
 
@@ -288,10 +296,13 @@ class LeaseTable:
 
     def is_open_in(self, token: int, namespaces: Container[str]) -> bool:
         """Return True if ``token`` is that of a known, open lease in one of ``namespaces``."""
-        if (lease := self._leases.get(token)) is not None:
+        lease = self._leases.get(token)
+        if lease is not None:
             return decode_namespace(lease.task_key) in namespaces
-        grant = self._context.state.grants().by_token.get(token)
-        return grant is not None and decode_namespace(grant.get_task_key(token)) in namespaces
+
+        # A lease of an earlier leader may not have been loaded yet.
+        lease_batch = self._context.state.grants().by_token.get(token)
+        return lease_batch is not None and decode_namespace(lease_batch.get_task_key(token)) in namespaces
 
     def oldest(self, max_count: int) -> list[TaskLease]:
         """Return up to ``max_count`` leases, in the order in which they were added."""
@@ -312,33 +323,49 @@ class LeaseTable:
     def _read_lease(self, token: int) -> TaskLease | None:
         """Build a lease from the replicated state, or return None if it has ended."""
         context = self._context
-        if (grant := context.state.grants().by_token.get(token)) is None:
+        lease_batch = context.state.grants().by_token.get(token)
+        if lease_batch is None:
             return None
-        task_key, terms = grant.get_task_key(token), grant.terms
-        if (revoked := context.state.revoked().leases.get(token)) is not None:
-            return TaskLease(task_key, token, 0, revoked.until_us, 1, None, sent=True)
+        task_key = lease_batch.get_task_key(token)
+        terms = lease_batch.terms
+
+        # The task's record no longer describes a revoked lease.
+        revoked = context.state.revoked().leases.get(token)
+        if revoked is not None:
+            return TaskLease(
+                task_key, token, due_us=0, until_us=revoked.until_us, length_us=1, consumer=None, sent=True
+            )
+
         (data,) = context.reader.records_at([task_key])
         if data is None or data[STATE_AT] != State.LEASED or decode_token(data) != token:
             return None
         record = Record(data)
+
+        # The record holds the time of the lease until a reported start replaces it.
+        started = None
+        if terms.report_start:
+            started = record.last_attempt_at_us != terms.granted_us
+
+        at_time_us = record.next_attempt_at_us if record.flags & FLAG_BY_CLOCK else None
         lease = TaskLease(
             task_key,
             token,
-            record.next_attempt_at_us,
-            record.lease_until_us,
-            max(terms.length_us, 1),
-            None,
-            at_time_us=record.next_attempt_at_us if record.flags & FLAG_BY_CLOCK else None,
+            due_us=record.next_attempt_at_us,
+            until_us=record.lease_until_us,
+            length_us=max(terms.length_us, 1),
+            consumer=None,
+            at_time_us=at_time_us,
             attempts=record.attempts,
             task_id=decode_task_id(task_key, data),
             sent=True,
             weight_bytes=weigh_record(data, with_failures=False),
-            started=record.last_attempt_at_us != terms.granted_us if terms.report_start else None,
+            started=started,
             started_us=record.last_attempt_at_us,
             is_unary=terms.is_unary,
             timeout_ms=terms.timeout_ms,
             losses=Interruptions.from_record(data).losses,
         )
+
         if lease.started is False and not terms.is_unary and not terms.session:
             # The stream may have reported the start just before the leader changed, and cannot be resumed to
             # report it again.
@@ -351,7 +378,8 @@ class LeaseTable:
 
     def take_started(self) -> list[int]:
         """Return the tokens of the leases whose attempts may have started since the last call."""
-        started, self._started = self._started, []
+        started = self._started
+        self._started = []
         return started
 
     def record_start(self, lease: TaskLease, started_us: int) -> None:
@@ -361,18 +389,24 @@ class LeaseTable:
         """
         if lease.started is False:
             lease.started_us = max(lease.started_us, started_us)
-            lease.started = lease.has_unsaved_start = True
+            lease.started = True
+            lease.has_unsaved_start = True
             self._started.append(lease.token)
 
     def save_start(self, lease: TaskLease) -> None:
         """Replicate the start of a running attempt, if that has not been done."""
         if lease.has_unsaved_start:
-            self._submit(lease, Settlement(lease.task_key, lease.token, SettleKind.START), lambda *_: None)
+            item = Settlement(lease.task_key, lease.token, SettleKind.START)
+            self._submit(lease, item, lambda *_: None)
 
     def _submit(self, lease: TaskLease, item: Settlement, done: SettleCallback) -> None:
+        """Queue a settlement of ``lease``, together with the start of its attempt if that is unsaved."""
         if lease.has_unsaved_start:
-            item, lease.has_unsaved_start = item._replace(started_us=lease.started_us), False
-        self._settlements.add(item, done, lease.weight_bytes or self._weigh(lease.task_key))
+            item = item._replace(started_us=lease.started_us)
+            lease.has_unsaved_start = False
+
+        weight_bytes = lease.weight_bytes or self._weigh(lease.task_key)
+        self._settlements.add(item, done, weight_bytes)
 
     def _weigh(self, task_key: bytes) -> int:
         (record,) = self._context.reader.records_at([task_key])
@@ -390,16 +424,18 @@ class LeaseTable:
         """
         selected = []
         for due in dues:
-            expired = due.expire_at_us is not None and due.expire_at_us <= now.clock_us
-            if not due.lease_token and not expired:
+            is_task_expired = due.expire_at_us is not None and due.expire_at_us <= now.clock_us
+            if not due.lease_token and not is_task_expired:
                 selected.append(due)
-            elif self.is_ending(due):
                 continue
-            elif due.lease_token:
+            if self.is_ending(due):
+                continue
+
+            if due.lease_token:
+                # The index entry of a leased task is due when its lease expires.
                 self._ending[due.task_key, due.next_attempt_at_us] = math.inf
-                self._settlements.defer(
-                    due.task_key, partial(self._expire_lease, due, settings, now.monotonic_us)
-                )
+                expire_lease = partial(self._expire_lease, due, settings, now.monotonic_us)
+                self._settlements.defer(due.task_key, expire_lease)
             else:
                 self._expire(due)
         return selected
@@ -419,10 +455,12 @@ class LeaseTable:
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
             lease = self._leases.pop(item.token, None)
-            if lease is not None and lease.sent and outcome is SettleOutcome.DONE:
-                self._acked_s.append(self._loop.time() - lease.sent_s)
-            if lease is not None and lease.consumer is not None:
-                lease.consumer.remove_lease(lease)
+            if lease is not None:
+                if lease.sent and outcome is SettleOutcome.DONE:
+                    self._acked_s.append(self._loop.time() - lease.sent_s)
+                if lease.consumer is not None:
+                    lease.consumer.remove_lease(lease)
+
             if outcome is not SettleOutcome.DONE:
                 self._forget_revocation(item.token)
             done(item.token, outcome)
@@ -436,13 +474,14 @@ class LeaseTable:
                     consumer.namespaces, request, lambda settled: done(settled.token, settled.outcome)
                 )
                 continue
+
+            # This is a faster form of `settle` and `_submit`, because it runs for almost every task.
+            # Positional arguments are faster too. All but the last have their default values.
             lease.settling = True
-            # Positional arguments are faster, and this runs for almost every task.
-            item = (
-                Settlement(lease.task_key, token, _ACK, 0, "", b"", None, None, lease.started_us)
-                if lease.has_unsaved_start
-                else Settlement(lease.task_key, token, _ACK)
-            )
+            if lease.has_unsaved_start:
+                item = Settlement(lease.task_key, token, _ACK, 0, "", b"", None, None, lease.started_us)
+            else:
+                item = Settlement(lease.task_key, token, _ACK)
             self._settlements.add(item, ended, lease.weight_bytes or self._weigh(lease.task_key))
 
     def settle(
@@ -456,48 +495,78 @@ class LeaseTable:
         """
         if self._context.ended:
             return
-        token, kind = request.token, request.kind
+
+        token = request.token
         if token in self._released:
-            # Otherwise, the release could end a lease whose extension has been confirmed.
+            # Submit the release first. Otherwise, it could end a lease whose extension has been confirmed.
             self._release_task(token)
+
         lease = self._leases.get(token) or self.inherit(token)
         if lease is None or decode_namespace(lease.task_key) not in namespaces:
             self._settle_unknown(namespaces, request, done)
             return
+
         if request.running_ms:
             self.record_start(lease, self._context.builder.stamp_us() - request.running_ms * 1000)
-        item = Settlement(
-            lease.task_key, token, kind, 0, request.error, request.result, request.progress, step=request.step
-        )
-        if kind is SettleKind.EXTEND:
-            at_us = self._context.builder.stamp_us() + (request.lease_ms * 1000 or lease.length_us)
-            if token in self._context.state.revoked().leases:
-                item = item._replace(at_us=at_us, report=request.report)
-            else:
-                item = item._replace(at_us=at_us, error="")
+
+        item = self._build_settlement(lease, request)
+        is_extension = request.kind is SettleKind.EXTEND
+        if is_extension:
+            # This marks a lease of an earlier leader as extended (see `TaskLease.is_blameless`).
             lease.sent_s = lease.sent_s or self._loop.time()
-        elif kind is not SettleKind.ACK:
-            item = self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)
-        elif request.report is not NO_REPORT:
-            item = item._replace(report=request.report)
+        else:
+            lease.settling = True
 
         def ended(_: Settlement, outcome: SettleOutcome) -> None:
             if outcome is SettleOutcome.REJECTED:
-                lease.settling &= kind is SettleKind.EXTEND
+                # The step could not be stored, and the lease continues.
+                if not is_extension:
+                    lease.settling = False
                 done(SettleResult(token, outcome))
                 return
-            if kind is SettleKind.EXTEND and outcome is SettleOutcome.DONE:
+
+            if is_extension and outcome is SettleOutcome.DONE:
                 lease.until_us = item.at_us
-                lease.weight_bytes += 0 if item.step is None else MESSAGE_BYTES + item.step.ByteSize()
-                done(SettleResult(token, outcome, self._context.clock_us(item.at_us)))
+                if item.step is not None:
+                    lease.weight_bytes += MESSAGE_BYTES + item.step.ByteSize()
+                done(SettleResult(token, outcome, lease_until_us=self._context.clock_us(item.at_us)))
                 return
+
+            # A lease that is still revoked stays in the table until its revocation ends.
             if token not in self._context.state.revoked().leases:
                 self._remove(lease)
-            done(SettleResult(token, outcome, None, item.kind is SettleKind.DEAD and self._is_dead(lease)))
+            is_dead = item.kind is SettleKind.DEAD and self._is_dead(lease)
+            done(SettleResult(token, outcome, is_dead=is_dead))
 
-        if kind is not SettleKind.EXTEND:
-            lease.settling = True
         self._submit(lease, item, ended)
+
+    def _build_settlement(self, lease: TaskLease, request: SettleRequest) -> Settlement:
+        """Convert a consumer's request into an item of the log, with the leader's times and decisions."""
+        item = Settlement(
+            lease.task_key,
+            request.token,
+            request.kind,
+            error=request.error,
+            result=request.result,
+            progress=request.progress,
+            step=request.step,
+        )
+
+        if request.kind is SettleKind.ACK:
+            if request.report is NO_REPORT:
+                return item
+            return item._replace(report=request.report)
+
+        if request.kind is SettleKind.EXTEND:
+            length_us = request.lease_ms * 1000 or lease.length_us
+            until_us = self._context.builder.stamp_us() + length_us
+
+            # The extension of a revoked lease can add the details of a timeout to the task's record.
+            if request.token in self._context.state.revoked().leases:
+                return item._replace(at_us=until_us, report=request.report)
+            return item._replace(at_us=until_us, error="")
+
+        return self._plan_retry(lease, item._replace(report=request.report), request.delay_ms)
 
     def _settle_unknown(
         self, namespaces: Container[str], request: SettleRequest, done: Callable[[SettleResult], None]
@@ -506,19 +575,27 @@ class LeaseTable:
 
         A rejection is final for the consumer, so it is delayed until the lease is certain to have ended.
         """
-        context, token, kind = self._context, request.token, request.kind
+        context = self._context
+        token = request.token
 
         def respond(outcome: SettleOutcome) -> None:
-            context.observer.record_settled(kind.name.lower(), outcome, "", 1)
+            context.observer.record_settled(request.kind.name.lower(), outcome, "", 1)
             done(SettleResult(token, outcome))
 
-        if token >> SEQUENCE_BITS > context.state.applied_index():
+        leased_at_index = token >> SEQUENCE_BITS
+        if leased_at_index > context.state.applied_index():
             # The token is either forged or from a newer leader that this peer has not heard of yet.
             self._settlements.add(NO_TASK, lambda _, outcome: respond(outcome))
             return
-        task_key = context.state.grants().find_task_key(token)
+
+        # The lease has ended. An ack is a repetition if this same lease has completed the task.
         outcome = SettleOutcome.STALE
-        if kind is SettleKind.ACK and task_key is not None and decode_namespace(task_key) in namespaces:
+        task_key = context.state.grants().find_task_key(token)
+        if (
+            request.kind is SettleKind.ACK
+            and task_key is not None
+            and decode_namespace(task_key) in namespaces
+        ):
             (record,) = context.reader.records_at([task_key])
             if record is not None and record[STATE_AT] == State.DONE and decode_token(record) == token:
                 outcome = SettleOutcome.REPEATED
@@ -530,9 +607,11 @@ class LeaseTable:
         Return a copy of ``item`` that contains the decision.
         """
         settings = self._context.settings(decode_namespace(lease.task_key))
-        kind, error = item.kind, item.error
-        tail = item.report.traceback.encode()
-        end = pb.AttemptEnd(traceback=tail) if tail else item.end
+        kind = item.kind
+        error = item.error
+        traceback = item.report.traceback.encode()
+        end = pb.AttemptEnd(traceback=traceback) if traceback else item.end
+
         # A worker may return a prefetched task any number of times, which is no fault of the task.
         is_released_after_start = kind is SettleKind.RELEASE and not lease.is_known_unstarted
         is_snoozed = kind is SettleKind.SNOOZE and item.step is None  # Sleeps have their own limit.
@@ -540,17 +619,26 @@ class LeaseTable:
             snoozes, losses = self._read_interruptions(lease)
             end = pb.AttemptEnd(interruptions=Interruptions(snoozes + 1, losses).encode())
             if snoozes >= settings.max_snoozes:
-                kind, item = SettleKind.NACK, item._replace(report=_FAILED)
-                limit = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
-                error = f"{limit}: {error}" if error else limit
+                kind = SettleKind.NACK
+                item = item._replace(report=_FAILED)
+                reason = f"snoozed or released more often than max_snoozes ({settings.max_snoozes})"
+                error = f"{reason}: {error}" if error else reason
+
         if kind is SettleKind.NACK and lease.attempts >= settings.max_attempts:
             kind = SettleKind.DEAD
-        at_us = self._due_again_us(lease) if kind is SettleKind.RELEASE else 0
-        if kind in (SettleKind.NACK, SettleKind.SNOOZE):
+
+        if kind is SettleKind.RELEASE:
+            at_us = self._due_again_us(lease)
+        elif kind in (SettleKind.NACK, SettleKind.SNOOZE):
             if delay_ms is None:
-                share = random.random()  # noqa: S311 - jitter, not a secret
-                delay_ms = backoff_ms(settings, lease.attempts if kind is SettleKind.NACK else 1, share)
+                # A snooze always has the backoff of a first attempt.
+                attempts = lease.attempts if kind is SettleKind.NACK else 1
+                jitter = random.random()  # noqa: S311 - not a secret
+                delay_ms = backoff_ms(settings, attempts, jitter)
             at_us = self._context.builder.stamp_us() + delay_ms * 1000
+        else:
+            at_us = 0
+
         return item._replace(kind=kind, at_us=at_us, error=error, end=end)
 
     def _is_dead(self, lease: TaskLease) -> bool:
@@ -577,31 +665,36 @@ class LeaseTable:
 
     def time_out(self, lease: TaskLease, timeout_ms: int) -> None:
         """Fail an attempt that has exceeded its timeout, and revoke its lease."""
-        if (
-            lease not in self
-            or lease.is_timeout_deferred
-            or self._is_ending(lease.task_key, lease.started_us)
-        ):
+        if lease not in self or lease.is_timeout_deferred:
             return
+        if self._is_ending(lease.task_key, lease.started_us):
+            return
+
         error = f"the attempt timed out after {timeout_ms / 1000:g} s"
         item = Settlement(
-            lease.task_key, lease.token, SettleKind.NACK, 0, error, end=_REVOKED_END, report=_TIMED_OUT
+            lease.task_key, lease.token, SettleKind.NACK, error=error, end=_REVOKED_END, report=_TIMED_OUT
         )
         clear_mark = self._mark_ending(lease.task_key, lease.started_us)
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
             clear_mark(item, outcome)
-            if lease.token not in self._context.state.revoked().leases and not lease.settling:
+
+            # A revoked lease stays until its revocation ends, and a pending settlement removes its own lease.
+            is_revoked = lease.token in self._context.state.revoked().leases
+            if not is_revoked and not lease.settling:
                 self._drop_unsettled(lease)
 
         self._submit(lease, self._plan_retry(lease, item), ended)
 
     def on_revoked(self, tokens: Collection[int]) -> None:
         """Notify the holders of revoked leases, and end the oldest ones if a tenant has too many."""
-        for lease in filter(None, map(self._leases.get, tokens)):
-            if lease.consumer is not None and not lease.consumer.closed:
-                lease.consumer.notify_revoked([lease.token])
-        for token in self._revocations.add(tokens):
+        for token in tokens:
+            lease = self._leases.get(token)
+            if lease is not None and lease.consumer is not None and not lease.consumer.closed:
+                lease.consumer.notify_revoked([token])
+
+        excess_tokens = self._revocations.add(tokens)
+        for token in excess_tokens:
             self._end_revoked(token)
 
     def expire_revoked(self, max_count: int) -> int:
@@ -615,14 +708,20 @@ class LeaseTable:
         return len(expired)
 
     def _end_revoked(self, token: int) -> None:
+        """Release a revoked lease without waiting for its consumer, unless it has already ended."""
+        revoked = self._context.state.revoked().leases.get(token)
+        if revoked is None:
+            return
+
         def ended(_: Settlement, __: SettleOutcome) -> None:
             self._forget_revocation(token)
-            if (lease := self._leases.get(token)) is not None:
+            lease = self._leases.get(token)
+            if lease is not None:
                 self._drop_unsettled(lease)
 
-        if (revoked := self._context.state.revoked().leases.get(token)) is not None:
-            item, lease = Settlement(revoked.task_key, token, SettleKind.RELEASE), self._leases.get(token)
-            self._settlements.add(item, ended, 0 if lease is None else lease.weight_bytes)
+        known = self._leases.get(token)
+        weight_bytes = 0 if known is None else known.weight_bytes
+        self._settlements.add(Settlement(revoked.task_key, token, SettleKind.RELEASE), ended, weight_bytes)
 
     def release(self, lease: TaskLease) -> None:
         """End a lease that its consumer will never ack or nack, so that the task can be delivered again.
@@ -635,25 +734,37 @@ class LeaseTable:
         self._settlements.defer(lease.task_key, partial(self._release_task, lease.token))
 
     def _release_task(self, token: int) -> None:
-        if (lease := self._released.pop(token, None)) is None:
+        """Submit the release that `release` has deferred, unless that has been done."""
+        lease = self._released.pop(token, None)
+        if lease is None:
             return
-        kind, at_us, error = SettleKind.RELEASE, self._due_again_us(lease), ""
-        end = None
+
         if lease.sent and not lease.was_prefetched:
-            kind, at_us, error = SettleKind.NACK, self._context.builder.stamp_us(), _DISCONNECTED_ERROR
-            end = self._count_loss(lease)
-            is_last = lease.attempts >= self._context.settings(decode_namespace(lease.task_key)).max_attempts
-            if is_last and not end.is_refunded:
-                kind = SettleKind.DEAD
+            item = self._plan_loss(lease)
+        else:
+            # The task has not run, so it is due again at its original time.
+            item = Settlement(
+                lease.task_key, token, SettleKind.RELEASE, self._due_again_us(lease), report=_LOST
+            )
         clear_mark = self._mark_ending(lease.task_key, lease.until_us)
 
         def ended(item: Settlement, outcome: SettleOutcome) -> None:
             clear_mark(item, outcome)
             # A settlement may have loaded the lease again before the release was applied.
-            self._remove(self._leases.get(lease.token, lease))
+            self._remove(self._leases.get(token, lease))
 
-        self._submit(
-            lease, Settlement(lease.task_key, lease.token, kind, at_us, error, end=end, report=_LOST), ended
+        self._submit(lease, item, ended)
+
+    def _plan_loss(self, lease: TaskLease) -> Settlement:
+        """Return the item that retries a disconnected consumer's task immediately, or marks it as dead."""
+        now_us = self._context.builder.stamp_us()
+        end = self._count_loss(lease)
+
+        settings = self._context.settings(decode_namespace(lease.task_key))
+        is_dead = lease.attempts >= settings.max_attempts and not end.is_refunded
+        kind = SettleKind.DEAD if is_dead else SettleKind.NACK
+        return Settlement(
+            lease.task_key, lease.token, kind, now_us, _DISCONNECTED_ERROR, end=end, report=_LOST
         )
 
     def _due_again_us(self, lease: TaskLease) -> int:
@@ -665,14 +776,17 @@ class LeaseTable:
     def release_unsent(self) -> Job:
         """Release all leases whose tasks have not been sent, and replicate the starts of the others."""
         for lease in list(self._leases.values()):
-            if (lease.sent and not lease.has_unsaved_start) or lease.settling or lease not in self:
+            # The lease may have ended while this job was suspended.
+            if lease.settling or lease not in self:
                 yield VISIT
-                continue
-            if lease.sent:
-                self.save_start(lease)
-            else:
+            elif not lease.sent:
                 self.release(lease)
-            yield CHANGE
+                yield CHANGE
+            elif lease.has_unsaved_start:
+                self.save_start(lease)
+                yield CHANGE
+            else:
+                yield VISIT
 
     @property
     def queued_release_count(self) -> int:
@@ -687,13 +801,15 @@ class LeaseTable:
     def survey(self) -> None:
         """Update the ack latency metric with the acks that have completed since the last call."""
         if self._acked_s:
-            latencies_s, self._acked_s = self._acked_s, []
+            latencies_s = self._acked_s
+            self._acked_s = []
             self._context.observer.record_ack_latency(latencies_s)
 
     def _drop_unsettled(self, lease: TaskLease) -> None:
         """Remove a lease that ended without an ack or a nack, and notify its consumer."""
         consumer = lease.consumer
-        if self._remove(lease) and consumer is not None:
+        was_known = self._remove(lease)
+        if was_known and consumer is not None:
             consumer.missed(lease)
 
     def _remove(self, lease: TaskLease) -> bool:
@@ -724,31 +840,39 @@ class LeaseTable:
     def _expire_lease(self, due: Due, settings: NamespaceSettings, now_us: int) -> None:
         """Propose a retry of a task whose lease has expired, or mark the task dead if no attempts remain."""
         self._ending.pop((due.task_key, due.next_attempt_at_us), None)
-        token, (record,) = due.lease_token, self._context.reader.records_at([due.task_key])
+
+        # The lease may have been ended, released or extended while this call waited for its turn.
+        token = due.lease_token
+        until_us = due.next_attempt_at_us
+        (record,) = self._context.reader.records_at([due.task_key])
         if record is None or token in self._released:
             return
         task = read_header(record)
-        if (task.lease_token, task.lease_until_us) != (token, due.next_attempt_at_us):
+        if task.lease_token != token or task.lease_until_us != until_us:
             return
-        known = self._leases.get(token)
-        if known is not None and known.is_known_unstarted and not known.settling:
+
+        lease = self._leases.get(token)
+        if lease is None:
+            # The lease has not been loaded, for example because an earlier leader granted it.
+            lease = TaskLease(due.task_key, token, due_us=0, until_us=until_us, length_us=1, consumer=None)
+        elif lease.is_known_unstarted and not lease.settling:
             # The log or the consumer was slow and the task never started, so the attempt does not count.
-            consumer, known.sent = known.consumer, False
-            self.release(known)
+            consumer = lease.consumer
+            lease.sent = False
+            self.release(lease)
             if consumer is not None:
-                consumer.missed(known)
+                consumer.missed(lease)
             return
-        lost = known or TaskLease(due.task_key, token, 0, due.next_attempt_at_us, 1, None)
+
         # A consumer that is still connected has not crashed, so the attempt is an ordinary failure.
-        is_connected = lost.consumer is not None and not lost.consumer.closed
-        end = None if is_connected else self._count_loss(lost)
-        is_dead = task.attempts >= settings.max_attempts and not (end is not None and end.is_refunded)
+        is_connected = lease.consumer is not None and not lease.consumer.closed
+        end = None if is_connected else self._count_loss(lease)
+        is_refunded = end is not None and end.is_refunded
+        is_dead = task.attempts >= settings.max_attempts and not is_refunded
+
         kind = SettleKind.LEASE_EXPIRED_DEAD if is_dead else SettleKind.LEASE_EXPIRED
-        self._propose_expiry(
-            Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end, report=_LOST),
-            due.next_attempt_at_us,
-            weigh_record(record, with_failures=False),
-        )
+        item = Settlement(due.task_key, token, kind, now_us, _EXPIRED_ERROR, end=end, report=_LOST)
+        self._propose_expiry(item, until_us, weigh_record(record, with_failures=False))
 
     def _propose_expiry(self, item: Settlement, until_us: int, weight_bytes: int) -> None:
         clear_mark = self._mark_ending(item.task_key, until_us)
@@ -768,32 +892,43 @@ class LeaseTable:
         """
         self._ending[due.task_key, due.next_attempt_at_us] = math.inf
         self._expiring.push(decode_namespace(due.task_key), (due.task_key, due.next_attempt_at_us))
+
         if not self._is_retiring:
             self._is_retiring = True
             self._loop.call_soon(self._retire_next)
 
     def _retire_next(self) -> None:
         """Mark a batch of tasks as expired, with one command per namespace. Only one batch is in flight."""
-        context, groups = self._context, defaultdict[str, list[tuple[bytes, int]]](list)
-        self._is_retiring, items = bool(self._expiring), 0
-        while self._expiring and items < BULK_STEP_ITEMS and not context.ended:
-            key = self._expiring.pop()
-            items += 1 + self._weigh(key[0]) // ITEM_BYTES
-            groups[decode_namespace(key[0])].append(key)
+        context = self._context
+        self._is_retiring = bool(self._expiring)
+
+        # A heavy task counts as several items.
+        pending: defaultdict[str, list[tuple[bytes, int]]] = defaultdict(list)
+        item_count = 0
+        while self._expiring and item_count < BULK_STEP_ITEMS and not context.ended:
+            task_key, due_us = self._expiring.pop()
+            item_count += 1 + self._weigh(task_key) // ITEM_BYTES
+            pending[decode_namespace(task_key)].append((task_key, due_us))
 
         def retired(namespace: str, result: bytes | RaftError) -> None:
-            for key in groups.pop(namespace):
+            for task in pending.pop(namespace):
                 if isinstance(result, NotAccepted):
-                    self._expiring.push(namespace, key)
+                    self._expiring.push(namespace, task)
                 else:
-                    self._ending.pop(key, None)
+                    self._ending.pop(task, None)
+
             if isinstance(result, bytes):
                 context.observer.record_removed("expired", namespace, retire_outcome(result).expired)
-            if not groups:
-                self._loop.call_later(0 if isinstance(result, bytes) else _BUSY_PAUSE_S, self._retire_next)
 
-        for namespace, keys in list(groups.items()):
+            # The last command of this batch starts the next one.
+            if not pending:
+                delay_s = 0 if isinstance(result, bytes) else _BUSY_PAUSE_S
+                self._loop.call_later(delay_s, self._retire_next)
+
+        for namespace, tasks in list(pending.items()):
+            task_keys = sorted({task_key for task_key, _ in tasks})
             try:
-                context.propose(context.commands.retire((), sorted(dict(keys))), partial(retired, namespace))
+                command = context.commands.retire(forget=(), expire=task_keys)
+                context.propose(command, partial(retired, namespace))
             except NotAccepted as error:
                 retired(namespace, error)

@@ -46,23 +46,37 @@ class Revocations:
             The tokens of the oldest leases that must end so that no limit is exceeded. They are removed from
             the index.
         """
-        revoked, read_limits = self._context.state.revoked().leases, cache(self._read_limits)
+        revoked = self._context.state.revoked().leases
+        read_limits = cache(self._read_limits)  # Quotas can change, so the cache lasts only for this call.
         excess = []
         for token in tokens:
             if token in self._scopes or token not in revoked:
                 continue
-            limits = self._scopes[token] = read_limits(decode_namespace(revoked[token].task_key))
-            heappush(self._deadlines, self._entries.setdefault(token, (revoked[token].until_us, token)))
-            for scope in limits:
-                self._tokens[scope][token] = None
+
+            lease = revoked[token]
+            limits = read_limits(decode_namespace(lease.task_key))
+            self._index(token, lease.until_us, limits)
+
             for scope, limit in limits.items():
                 while len(self._tokens[scope]) > limit:
-                    excess.append(next(iter(self._tokens[scope])))
-                    self.discard(excess[-1])
+                    oldest = next(iter(self._tokens[scope]))
+                    excess.append(oldest)
+                    self.discard(oldest)
+
+        # `discard` leaves entries in the heap, so rebuild it when they are the majority.
         if len(self._deadlines) > 2 * len(self._scopes):
             self._deadlines = list(self._entries.values())
             heapify(self._deadlines)
         return excess
+
+    def _index(self, token: int, until_us: int, scopes: Iterable[_Scope]) -> None:
+        self._scopes[token] = scopes
+        for scope in scopes:
+            self._tokens[scope][token] = None
+
+        entry = (until_us, token)
+        self._entries[token] = entry
+        heappush(self._deadlines, entry)
 
     def discard(self, token: int) -> None:
         """Remove a lease from the index, if it is there."""
@@ -78,16 +92,23 @@ class Revocations:
         Some of them may have ended already.
         """
         expired: list[int] = []
-        while self._deadlines and self._deadlines[0][0] <= now_us and len(expired) < max_count:
-            expired.append(heappop(self._deadlines)[1])
-            self.discard(expired[-1])
+        while self._deadlines and len(expired) < max_count:
+            deadline_us, token = self._deadlines[0]
+            if deadline_us > now_us:
+                break
+
+            heappop(self._deadlines)
+            expired.append(token)
+            self.discard(token)
         return expired
 
     def _read_limits(self, namespace: str) -> dict[_Scope, int]:
+        """Return the maximum number of revoked leases for a namespace and for each quota that covers it."""
         limits = {("namespace", namespace.encode()): MAX_REVOKED}
         for quota in self._context.reader.quotas_covering(namespace):
-            is_limited = quota.max_tasks != NO_LIMIT
-            limits["quota", quota.name] = (
-                max(quota.max_tasks, MIN_REVOKED_PER_QUOTA) if is_limited else MAX_REVOKED
-            )
+            if quota.max_tasks == NO_LIMIT:
+                limit = MAX_REVOKED
+            else:
+                limit = max(quota.max_tasks, MIN_REVOKED_PER_QUOTA)
+            limits["quota", quota.name] = limit
         return limits

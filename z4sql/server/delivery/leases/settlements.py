@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
 from raftcore import NotAccepted, RaftError
 from z4sql.fairness.fair_queue import FairQueue
 from z4sql.server.delivery.batching import PIPELINED_ITEMS
-from z4sql.server.delivery.context import (
-    DeliveryContext,
-)
+from z4sql.server.delivery.context import DeliveryContext
 from z4sql.tasks.formats.keys import (
     SUFFIX_BYTES,
     decode_namespace,
@@ -62,6 +60,8 @@ class SettlementBatcher:
     def __init__(self, context: DeliveryContext) -> None:
         self._context = context
         self._loop = asyncio.get_running_loop()
+
+        # Items that wait to be proposed
         self._next: list[_Pending] = []
         """The items of the next command. They bypass ``_backlog`` while that is empty."""
         self._next_cost = 0
@@ -69,10 +69,18 @@ class SettlementBatcher:
         self._rejected: dict[int, list[_Pending]] = {}
         """The batches to retry, by sequence number. The log can reject a later batch first."""
         self._batch_count = 0
+
+        # Bulk work
         self._bulk: FairQueue[Callable[[], None]] = FairQueue()
-        self._commands_since_bulk = self._cost_since_bulk = 0
+        """The functions that `defer` has queued."""
+        self._commands_since_bulk = 0
+        """The number of commands that have completed since bulk work last had a turn."""
+        self._cost_since_bulk = 0
+        """The cost of the items that were added since the start of that turn."""
+
         self._in_flight = 0
         self._scheduled = False
+        """True if a call of `_flush` has been requested."""
         self._stopped = False
         self._drained = asyncio.Event()
         self._drained.set()
@@ -83,28 +91,34 @@ class SettlementBatcher:
         ``done`` is called after the change has been applied, and never before this method returns.
         ``weight_bytes`` is the weight of the record that the change rewrites.
         """
-        cost = weight_bytes // _BYTES_PER_COST + (
-            1
-            if item.kind is _ACK and not item.result
-            else _estimate_cost(item) + self._estimate_hook_cost(item)
-        )
+        cost = weight_bytes // _BYTES_PER_COST
+        if item.kind is _ACK and not item.result:
+            cost += 1
+        else:
+            cost += _estimate_cost(item) + self._estimate_hook_cost(item)
         self._cost_since_bulk += cost
+
         if self._next_cost >= COST_PER_COMMAND or self._backlog:
             self._backlog.push(decode_namespace(item.task_key), (item, done, cost))
         else:
             self._next.append((item, done, cost))
             self._next_cost += cost
             if len(self._next) == PIPELINED_ITEMS:
+                # The batch has become urgent, so request the flush again, without waiting for a command.
                 self._scheduled = False
+
         if not self._scheduled:
             self._schedule()
 
     def _estimate_hook_cost(self, item: Settlement) -> int:
         """Return the cost of the task that an item creates for an ``on_dead`` hook, or 0 if there is none."""
-        context = self._context
-        if item.kind not in FATAL_KINDS or not context.settings(decode_namespace(item.task_key)).on_dead:
+        if item.kind not in FATAL_KINDS:
             return 0
-        (record,) = context.reader.records_at([item.task_key])
+        settings = self._context.settings(decode_namespace(item.task_key))
+        if not settings.on_dead:
+            return 0
+
+        (record,) = self._context.reader.records_at([item.task_key])
         if record is None:
             return 0
         copied_bytes = weigh_record(record, with_failures=False) + read_header(record).payload_length
@@ -130,19 +144,29 @@ class SettlementBatcher:
         await self._drained.wait()
 
     def _flush(self) -> None:
+        """Propose batches until none is left, the log rejects one, or too many are in flight."""
         if self._stopped:
             return
+
         # Bulk work waits until no command is in flight, but a steady load must not starve it.
         is_bulk_due = not self._in_flight or self._commands_since_bulk >= MAX_COMMANDS_IN_FLIGHT
         if self._bulk and is_bulk_due and not self._rejected:
             self._start_bulk()
         self._scheduled = False
+
         while not self._stopped and self._in_flight < MAX_COMMANDS_IN_FLIGHT:
-            number = min(self._rejected, default=self._batch_count)
-            if not (batch := self._rejected.pop(number, None) or self._take_batch()):
+            # Rejected batches are proposed first, in their original order.
+            if self._rejected:
+                number = min(self._rejected)
+                batch = self._rejected.pop(number)
+            else:
+                number = self._batch_count
+                batch = self._take_batch()
+            if not batch:
                 break
             self._batch_count += 1
-            command = self._context.commands.settle([pending[0] for pending in batch])
+
+            command = self._context.commands.settle([item for item, _, _ in batch])
             try:
                 self._context.propose(command, partial(self._on_applied, number, batch))
             except NotAccepted:
@@ -150,24 +174,36 @@ class SettlementBatcher:
                 self._retry_later()
                 return
             self._in_flight += 1
+
+        # Otherwise, `_on_applied` continues.
         if not self._in_flight:
             self._continue()
 
     def _start_bulk(self) -> None:
-        self._commands_since_bulk = self._cost_since_bulk = 0
+        """Call up to `BULK_ITEMS` deferred functions, but stop when their items fill a command."""
+        self._commands_since_bulk = 0
+        self._cost_since_bulk = 0
         try:
             for _ in range(BULK_ITEMS):
-                if self._bulk and self._cost_since_bulk < COST_PER_COMMAND:
-                    self._bulk.pop()()
+                if not self._bulk or self._cost_since_bulk >= COST_PER_COMMAND:
+                    break
+                submit = self._bulk.pop()
+                submit()
         except Exception as error:
             self._context.failed(error)
 
     def _take_batch(self) -> list[_Pending]:
         """Remove and return as many queued items as fit in one log command."""
-        batch, cost, self._next, self._next_cost = self._next, self._next_cost, [], 0
-        while self._backlog and cost < COST_PER_COMMAND:
-            batch.append(pending := self._backlog.pop())
-            cost += pending[2]
+        batch = self._next
+        batch_cost = self._next_cost
+        self._next = []
+        self._next_cost = 0
+
+        while self._backlog and batch_cost < COST_PER_COMMAND:
+            pending = self._backlog.pop()
+            batch.append(pending)
+            _, _, cost = pending
+            batch_cost += cost
         return batch
 
     def _retry_later(self) -> None:
@@ -184,37 +220,48 @@ class SettlementBatcher:
         self._in_flight -= 1
         if self._stopped:
             return
+
         if isinstance(result, NotAccepted):
             self._rejected[number] = batch
             self._retry_later()
             return
+
+        # After any other error, the outcomes are unknown, and the callbacks are dropped.
         self._commands_since_bulk += 1
         if isinstance(result, bytes):
-            counts: dict[tuple[SettleKind, SettleOutcome, bytes], int] = {}
-            for (item, done, _), outcome in zip(batch, settle_outcome(result), strict=True):
-                done(item, outcome)
-                if item is not NO_TASK:
-                    key = item.kind, outcome, namespace_name(namespace_of_task(item.task_key))
-                    counts[key] = counts.get(key, 0) + 1
-            for (kind, outcome, name), count in counts.items():
-                self._context.observer.record_settled(kind.name.lower(), outcome, name.decode(), count)
+            self._report_outcomes(batch, settle_outcome(result))
         self._continue()
 
+    def _report_outcomes(self, batch: list[_Pending], outcomes: Iterable[SettleOutcome]) -> None:
+        """Call the callback of each item, and update the metrics."""
+        counts: dict[tuple[SettleKind, SettleOutcome, bytes], int] = {}
+        for (item, done, _), outcome in zip(batch, outcomes, strict=True):
+            done(item, outcome)
+            if item is not NO_TASK:
+                labels = (item.kind, outcome, namespace_name(namespace_of_task(item.task_key)))
+                counts[labels] = counts.get(labels, 0) + 1
+
+        for (kind, outcome, name), count in counts.items():
+            self._context.observer.record_settled(kind.name.lower(), outcome, name.decode(), count)
+
     def _continue(self) -> None:
-        if not (self._next or self._backlog or self._rejected or self._bulk):
-            if not self._in_flight:
-                self._drained.set()
-        elif not self._scheduled:
-            self._scheduled = True
-            self._loop.call_soon(self._flush)
+        """Request another flush if work is waiting. If all work has been applied, wake `drained`."""
+        if self._next or self._backlog or self._rejected or self._bulk:
+            if not self._scheduled:
+                self._scheduled = True
+                self._loop.call_soon(self._flush)
+        elif not self._in_flight:
+            self._drained.set()
 
 
 def _estimate_cost(item: Settlement) -> int:
     """Return the cost of encoding and applying an item other than a plain ack."""
     size_bytes = len(item.result) + len(item.error) + len(item.report.log) + len(item.progress or b"")
-    cost = _DETAILED_COST + len(item.report.traceback) // _TRACEBACK_BYTES_PER_COST
     if item.step is not None:
         size_bytes += item.step.ByteSize()
+
+    cost = _DETAILED_COST
     if item.step is not None or item.kind in FAILING_KINDS:
         cost += _DETAILED_COST
+    cost += len(item.report.traceback) // _TRACEBACK_BYTES_PER_COST
     return cost + size_bytes // _BYTES_PER_COST

@@ -21,6 +21,7 @@ class BatchGate:
         self._loop = asyncio.get_running_loop()
         self._in_flight = 0
         self._waiting: dict[Callable[[], None], None] = {}
+        """The functions to call when the next command completes, as an ordered set."""
 
     def schedule(self, flush: Callable[[], None], *, is_urgent: bool) -> None:
         """Call ``flush`` in a later loop iteration. If ``is_urgent``, do not wait for a command."""
@@ -35,6 +36,7 @@ class BatchGate:
 
     def on_completed(self) -> None:
         self._in_flight -= 1
+
         for flush in self._waiting:
             self._loop.call_soon(flush)
         self._waiting.clear()

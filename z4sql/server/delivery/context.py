@@ -136,11 +136,13 @@ class DeliveryContext:
         self.builder = builder
         self.disks = disks
         self.observer = observer
+
         self.failed = on_failure
         self.commands = LifecycleCommands(builder)
         self.due = DueReader(store)
         self.finished = FinishedReader(store)
         self.reader = TaskReader(store)
+
         self.gate = BatchGate()
         self.jobs = Jobs(on_failure)
         self.draining = False

@@ -62,6 +62,7 @@ _MAX_CLAIMED_TOKENS: Final = 200_000
 _MAX_CLAIMED_TOKENS_PER_APPLICATION: Final = 100_000
 """The same limit for one application. Even with one more claim, it leaves capacity for the others."""
 _SMALL_CLAIM_TOKENS: Final = 256
+"""The size up to which a claim never waits."""
 _CLAIM_PAUSE_S: Final = 0.1
 _CLOSES_PER_ITERATION: Final = 200
 
@@ -100,7 +101,7 @@ class Dispatcher:
         self._log = log
         self._leader = leader
         self._state = state
-        self._context = partial(
+        self._create_context = partial(
             DeliveryContext,
             log=log,
             state=state,
@@ -109,6 +110,7 @@ class Dispatcher:
             observer=observer,
             on_failure=self._on_failure,
         )
+
         self._leadership: _Leadership | None = None
         self._restart: asyncio.TimerHandle | None = None
         self._closed = False
@@ -121,16 +123,16 @@ class Dispatcher:
         A consumer that polls with unary RPCs stays in the list between two polls if it still holds leases.
         """
         leadership = self._leadership
-        return [] if leadership is None else [*leadership.subscriptions.consumers, *leadership.between_calls]
+        if leadership is None:
+            return []
+        return [*leadership.subscriptions.consumers, *leadership.between_calls]
 
     @property
     def consumer_count(self) -> int:
         leadership = self._leadership
-        return (
-            0
-            if leadership is None
-            else len(leadership.subscriptions.consumers) + len(leadership.between_calls)
-        )
+        if leadership is None:
+            return 0
+        return len(leadership.subscriptions.consumers) + len(leadership.between_calls)
 
     @property
     def total_credit(self) -> int:
@@ -161,7 +163,10 @@ class Dispatcher:
 
     async def wait_for_claim_capacity(self, namespaces: Sequence[str], token_count: int) -> None:
         """Wait until a consumer may list ``token_count`` leases as held, which takes memory and time."""
-        while namespaces and token_count > _SMALL_CLAIM_TOKENS and self._leadership is not None:
+        if not namespaces or token_count <= _SMALL_CLAIM_TOKENS:
+            return
+
+        while self._leadership is not None:
             claimed = self._leadership.claimed_tokens
             own_count = claimed[get_application(min(namespaces))]
             if own_count < _MAX_CLAIMED_TOKENS_PER_APPLICATION and claimed.total() < _MAX_CLAIMED_TOKENS:
@@ -190,6 +195,7 @@ class Dispatcher:
         leadership = self._leadership
         if leadership is None:
             raise DeliveryNotRunning
+
         consumer = Consumer(
             leadership.context,
             leadership.leases,
@@ -202,6 +208,7 @@ class Dispatcher:
         )
         if leadership.sessions.is_outdated(consumer):
             raise SessionTakenOver
+
         leadership.subscriptions.register(consumer)
         if claim.session or claim.held:
             leadership.count_claim(consumer, len(claim.held))
@@ -222,7 +229,10 @@ class Dispatcher:
         if self._leadership is not None and not self._leadership.effects.is_empty:
             # The caller is a callback of an entry whose changes the queues do not know yet.
             self.applied(())
-        if (leadership := self._leadership) is None:
+
+        # A failure in `applied` stops delivery, so read the attribute again.
+        leadership = self._leadership
+        if leadership is None:
             self._log.propose(command, done)
         else:
             leadership.new_tasks.propose(command, done, has_credit=leadership.total_credit > 0)
@@ -277,12 +287,14 @@ class Dispatcher:
     def _start_if_leader(self) -> None:
         if self._leadership is not None or self._closed or not self._leader.is_ready_leader:
             return
+
         store = self._state.store()
         if store is not None:
-            self._leadership = _Leadership(self._context(store))
+            self._leadership = _Leadership(self._create_context(store))
 
     def _stop_leadership(self, reason: CloseReason) -> None:
-        leadership, self._leadership = self._leadership, None
+        leadership = self._leadership
+        self._leadership = None
         if leadership is not None:
             leadership.stop(reason)
             _log.info("delivery_stopped", reason=reason.name.lower())
@@ -307,27 +319,33 @@ class _Leadership:
 
     def __init__(self, context: DeliveryContext) -> None:
         self.context = context
+
+        # The components start from the stored state, so they need only the effects of later entries.
         self.effects = context.state.effects()
         self.effects.clear()
         self.effects.has_reader = True
+
         self.leases = LeaseTable(context)
         self.queues = DueQueues(context, self.leases)
         self.subscriptions = self.queues.subscriptions
         self.new_tasks = NewTaskLeases(context, self.queues)
         self.on_credit = self.subscriptions.on_credit
+
         self.sessions = Sessions(context, self.leases)
         self._takeover = Takeover(context, self.leases, self.sessions)
         self._attempts = AttemptMonitor(context, self.leases)
         self._attempts.start()
-        self._retention = Retention(
-            context, self.leases, self.queues, DueCounter(context.state, context.due), self._attempts
-        )
+
+        due_counter = DueCounter(context.state, context.due)
+        self._retention = Retention(context, self.leases, self.queues, due_counter, self._attempts)
         self.overdue_us = self._retention.overdue_us
         self._clock_steps = context.state.clock()
+
         self.between_calls: set[Consumer] = set()
         """The consumers that poll with unary RPCs and are between two polls, but still hold leases."""
         self.total_credit = 0
         self._drain_count = 0
+        """The number of calls of `drain` that `undrain` has not undone."""
         self.claimed_tokens: Counter[str] = Counter()
         """The number of tokens in the claims that wait for `resume`, by application."""
         self._processes: WeakValueDictionary[bytes, WorkerProcess] = WeakValueDictionary()
@@ -336,29 +354,37 @@ class _Leadership:
 
         This is the case for a lease of an earlier leader or call, unless a session has preserved it.
         """
+
         self._retention.start()
         self._scheduler = Scheduler(context, self.new_tasks)
         self._scheduler.start()
 
     def applied(self) -> None:
+        """Report the effects of the entries that were applied since the last call to each component."""
+        # A change of the clock moves the tasks that are scheduled in wall-clock time, so scans start again.
         steps = self.context.state.clock()
         if steps is not self._clock_steps:
             self._clock_steps = steps
             self.context.due.clock_set()
             self.queues.reset()
             self._retention.reset()
-        if revoked := sorted(self.context.state.revoked().take_new()):
+
+        revoked = sorted(self.context.state.revoked().take_new())
+        if revoked:
             self.leases.on_revoked(revoked)
             for token in revoked:
                 for consumer in self._claims.get(token, ()):
                     consumer.notify_revoked([token])
+
         self.queues.applied(self.effects)
         self._scheduler.on_applied(self.effects)
         self._retention.sweep_list.on_applied(self.effects)
+
         for insertion in self.effects.group_insertions(steps.offset_us):
             self.context.due.on_insert(insertion)
             self.queues.on_insert(insertion)
             self._retention.on_insert(insertion)
+
         self.effects.clear()
 
     def find_process(self, process_id: bytes) -> WorkerProcess:
@@ -369,6 +395,7 @@ class _Leadership:
         return process
 
     def count_claim(self, consumer: Consumer, token_count: int) -> None:
+        """Add ``token_count``, which may be negative, to the claimed tokens of a consumer's application."""
         application = get_application(min(consumer.namespaces.scope))
         self.claimed_tokens[application] += token_count
         if not self.claimed_tokens[application]:
@@ -381,6 +408,8 @@ class _Leadership:
             yield from self._takeover.load_session(claim.session)
             yield from self.sessions.begin(consumer)
         yield from self._watch_claim(consumer)
+
+        # `claim` still has all tokens that `register` counted, unlike the consumer's current claim.
         self.count_claim(consumer, -len(claim.held))
         consumer.add_credit(credit)
         consumer.on_resumed()
@@ -391,29 +420,32 @@ class _Leadership:
         The consumer's claim retains only the tokens that must be watched. The client chooses the list, and a
         unary consumer remains in memory for as long as its leases.
         """
-        watched, revoked = [], self.context.state.revoked().leases
+        revoked = self.context.state.revoked().leases
+        watched = []
         for token in consumer.claim.held:
             if token in revoked:
                 consumer.notify_revoked([token])
-            if (
-                token not in consumer.held
-                and self.leases.is_open_in(token, consumer.namespaces)
-                and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE
-            ):
+
+            # The lease table itself notifies the consumer of the leases that are assigned to it.
+            needs_watching = token not in consumer.held and self.leases.is_open_in(token, consumer.namespaces)
+            if needs_watching and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE:
                 self._claims.setdefault(token, {})[consumer] = None
                 watched.append(token)
             yield 2 * VISIT
+
         consumer.claim = consumer.claim._replace(held=frozenset(watched))
 
     def on_left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> Job:
         """Stop delivering to a disconnected consumer, and keep ``leases`` for it in case it reconnects."""
         self.subscriptions.remove(consumer)
+
         for token in consumer.claim.held:
             del self._claims[token][consumer]
             if not self._claims[token]:
                 del self._claims[token]
             yield VISIT
         consumer.claim = consumer.claim._replace(held=frozenset())
+
         if consumer.held:
             self.between_calls.add(consumer)
         self.sessions.left(consumer, leases)
@@ -427,6 +459,8 @@ class _Leadership:
         self._drain_count += 1
         self.context.draining = True
         self.context.jobs.run(self.leases.release_unsent(), "")
+
+        # Many releases can take longer than the timeout, so keep waiting while their number changes.
         while True:
             queued_count = self.leases.queued_release_count
             try:
@@ -451,6 +485,7 @@ class _Leadership:
         if self.context.ended:
             return
         self.context.ended = True
+
         self.context.jobs.stop()
         self._takeover.stop()
         self.effects.has_reader = False
@@ -459,10 +494,12 @@ class _Leadership:
         self._scheduler.stop()
         self.sessions.stop()
         self.queues.stop()
+
         self._close_consumers(iter(list(self.subscriptions.consumers)), reason)
         self.leases.stop()
 
     def _close_consumers(self, consumers: Iterator[Consumer], reason: CloseReason) -> None:
+        """Close the consumers in steps. Each event loop iteration continues the same iterator."""
         for position, consumer in enumerate(consumers, 1):
             consumer.close(reason)
             if position == _CLOSES_PER_ITERATION:

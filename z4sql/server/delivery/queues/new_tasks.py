@@ -26,6 +26,7 @@ from z4sql.tasks.ordering.lanes import Lane
 _MAX_COMMAND_BYTES: Final = 512 << 10
 """The size above which a create command may fill a log entry, so that a lease would be in the next one."""
 _ANY_NAMESPACE: Final = b""
+"""The key in `NewTaskLeases._unleased` of the creates that were not decoded, whose namespaces are unknown."""
 
 
 class NewTaskLeases:
@@ -43,6 +44,7 @@ class NewTaskLeases:
         Raises:
             NotAccepted: If the log rejects the command.
         """
+        # The lease must follow the create in the log, so this is known only after the create is proposed.
         unleased: Collection[bytes] = ()
 
         def applied(result: bytes | RaftError) -> None:
@@ -52,12 +54,14 @@ class NewTaskLeases:
                     del self._unleased[ns_prefix]
             done(result)
 
-        context = self._context
-        context.log.propose(data, applied)
+        self._context.log.propose(data, applied)
+
+        # The log has accepted the create, so a failure from here on must not reach the caller.
         try:
             unleased = self._lease(data) if has_credit else (_ANY_NAMESPACE,)
         except Exception as error:
-            context.failed(error)
+            self._context.failed(error)
+
         for ns_prefix in unleased:
             self._unleased[ns_prefix] += 1
 
@@ -65,18 +69,20 @@ class NewTaskLeases:
         """Lease the tasks of a create command, and return the namespaces in which some tasks may remain."""
         create = pb.Command.FromString(data).create_tasks
         task_keys = create.task_keys[:]
-        if (
-            len(task_keys) > MAX_TASKS_PER_BATCH
-            or len(data) > _MAX_COMMAND_BYTES
-            or _ANY_NAMESPACE in self._unleased
-        ):
+        is_too_large = len(task_keys) > MAX_TASKS_PER_BATCH or len(data) > _MAX_COMMAND_BYTES
+        if is_too_large or _ANY_NAMESPACE in self._unleased:
             return {namespace_of_new_task(task_key) for task_key in task_keys}
-        positions: defaultdict[bytes, list[int]] = defaultdict(list)
+
+        positions_by_namespace: defaultdict[bytes, list[int]] = defaultdict(list)
         for position, task_key in enumerate(task_keys):
-            positions[namespace_of_new_task(task_key)].append(position)
-        return [
-            ns_prefix for ns_prefix in positions if not self._offer(ns_prefix, create, positions[ns_prefix])
-        ]
+            positions_by_namespace[namespace_of_new_task(task_key)].append(position)
+
+        unleased = []
+        for ns_prefix, positions in positions_by_namespace.items():
+            is_leased = self._offer(ns_prefix, create, positions)
+            if not is_leased:
+                unleased.append(ns_prefix)
+        return unleased
 
     def _offer(self, ns_prefix: bytes, create: pb.CreateTasks, positions: Sequence[int]) -> bool:
         """Lease the new tasks of one namespace if possible.
@@ -86,24 +92,36 @@ class NewTaskLeases:
         queue = self._queues.find_queue(ns_prefix)
         if queue is None or ns_prefix in self._unleased or not queue.has_credit():
             return False
+
         now_us = self._context.builder.stamp_us()
         now = ClusterMoment(now_us, self._context.clock_us(now_us))
-        found: list[tuple[int, int, Due]] = []
+
+        # These tuples sort in the order of delivery: highest priority first, then earliest due time.
+        ready: list[tuple[int, int, Due]] = []
         has_lanes = False
         for position in positions:
             record = create.records[position]
-            due = build_due(create.task_keys[position] + SEQUENCE.pack(position), record, b"", now)
-            order = decode_order(record)
-            lane_name = lane_of(order)
-            has_lanes |= bool(lane_name)
+            task_key = create.task_keys[position] + SEQUENCE.pack(position)
+            due = build_due(task_key, record, b"", now)
+
+            scheduling_key = decode_order(record)
+            lane_name = lane_of(scheduling_key)
+            if lane_name:
+                has_lanes = True
+
             if due.due_us > now_us or record[FLAGS_AT] & FLAG_AWAITS_BATCH:
                 continue
             if not lane_name or self._is_lane_empty(ns_prefix, lane_name):
-                found.append((-priority_of(order), due.due_us, due))
-        found.sort()
-        is_leased = bool(found) and queue.lease_new([due for _, _, due in found], now)
-        return is_leased and len(found) == len(positions) and not has_lanes
+                ready.append((-priority_of(scheduling_key), due.due_us, due))
+
+        if not ready:
+            return False
+
+        ready.sort()
+        is_leased = queue.lease_new([due for _, _, due in ready], now)
+        return is_leased and len(ready) == len(positions) and not has_lanes
 
     def _is_lane_empty(self, ns_prefix: bytes, name: bytes) -> bool:
         """Return True if no task waits for a group or a limit key."""
-        return not Lane(ns_prefix, name, self._context.store.get(LANE + ns_prefix + name)).heads
+        lane = Lane(ns_prefix, name, self._context.store.get(LANE + ns_prefix + name))
+        return not lane.heads

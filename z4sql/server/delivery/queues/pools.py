@@ -47,23 +47,29 @@ class Pool:
 
     def has_credit(self) -> bool:
         """Return True if a consumer can accept a task."""
-        while self.ready and not next(iter(self.ready)).wants:
-            self.ready.popitem(last=False)
-        return bool(self.ready)
+        while self.ready:
+            first = next(iter(self.ready))
+            if first.wants:
+                return True
+            del self.ready[first]
+        return False
 
     def wake_next(self) -> None:
         """Wake the queue that has waited longest for a consumer, if there is one with credit."""
         if self.starved and self.has_credit():
-            next(iter(self.starved)).wake()
+            longest_waiting = next(iter(self.starved))
+            longest_waiting.wake()
 
     def sample(self, count: int) -> list[Consumer]:
         """Return at most ``count`` consumers with credit. Successive calls rotate through all of them."""
-        found, is_partial = [], len(self.ready) > count
+        must_rotate = len(self.ready) > count
+        found = []
         for consumer in list(islice(self.ready, count)):
             if not consumer.wants:
                 del self.ready[consumer]
                 continue
+
             found.append(consumer)
-            if is_partial:
+            if must_rotate:
                 self.ready.move_to_end(consumer)
         return found

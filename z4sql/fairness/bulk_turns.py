@@ -32,6 +32,8 @@ class BulkTurns:
 
     def _grant(self) -> None:
         while self._holder is None and self._waiting:
-            if not (turn := self._waiting.pop()).cancelled():
+            turn = self._waiting.pop()
+            # A call that was canceled while it waited has left its future in the queue.
+            if not turn.cancelled():
                 self._holder = turn
                 turn.set_result(None)

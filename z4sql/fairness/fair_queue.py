@@ -42,6 +42,7 @@ class FairQueue(Generic[T]):
             keys = self._tenants[tenant] = OrderedDict()
         if (items := keys.get(key)) is None:
             items = keys[key] = deque()
+
         items.append(item)
         self._count += 1
 
@@ -50,9 +51,12 @@ class FairQueue(Generic[T]):
         tenant, keys = self._tenants.popitem(last=False)
         key, items = keys.popitem(last=False)
         item = items.popleft()
+
+        # Reinserting the key and the tenant moves them to the end of their rotations.
         if items:
             keys[key] = items
         if keys:
             self._tenants[tenant] = keys
+
         self._count -= 1
         return item

@@ -18,10 +18,13 @@ class Shares:
 
     def acquire(self, tenant: str, limit: int, amount: int = 1, *, is_exempt: bool = False) -> bool:
         """Take `amount` of the `limit` units for `tenant`. Return False if that would exceed its share."""
+        # A tenant may take a unit while it holds fewer than `HELD_PER_FREE` for each free one. If that holds
+        # for the last unit of `amount`, it holds for all the units before it.
         before_last = amount - 1
         free = limit - self._total - before_last
         if not is_exempt and self._held[tenant] + before_last >= HELD_PER_FREE * free:
             return False
+
         self._held[tenant] += amount
         self._total += amount
         return True

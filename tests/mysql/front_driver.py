@@ -19,7 +19,7 @@ from z4sql.mysql.result import Ok, Result, ResultSet
 from z4sql.mysql.statements.frontend import Front
 from z4sql.mysql.statements.prepared import Parameter
 from z4sql.mysql.statements.process_list import ConnectionInfo
-from z4sql.mysql.statements.runner import SystemRows
+from z4sql.mysql.statements.runner import CacheMiss, SystemRows
 from z4sql.mysql.statements.session import Session
 from z4sql.mysql.values.types import Kind, ResultColumn, SqlType
 from z4sql.mysql.wire.connections import ConnectionRegistry
@@ -112,8 +112,8 @@ class RecordingRunner:
     def find_cached(self, text: str, modes: Set[str]) -> CachedShape | None:
         return None
 
-    async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | None:
-        return None
+    async def run_cached(self, known: CachedShape, context: StatementContext) -> ResultSet | CacheMiss:
+        return CacheMiss.NOT_COMPILED
 
     async def describe(
         self, query: exp.Expression, text: str, context: StatementContext

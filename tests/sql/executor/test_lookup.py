@@ -36,6 +36,7 @@ from z4sql.mysql.context import ResourceLimits, StatementContext
 from z4sql.mysql.engine.engine import Engine
 from z4sql.mysql.errors import SqlError
 from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.result import ResultSet
 from z4sql.mysql.statements.frontend import Front
 from z4sql.mysql.values.types import Collation
 from z4sql.mysql.wire.connections import ConnectionRegistry
@@ -137,7 +138,8 @@ async def respond(
     """Return all that a client receives. If ``seen`` is given, use the cache and count the kinds of runs."""
     try:
         shape = service.find_cached(sql, frozenset())
-        cached = shape and await service.run_cached(shape, context)
+        outcome = shape and await service.run_cached(shape, context)
+        cached = outcome if isinstance(outcome, ResultSet) else None
         result = cached or await service.run(parse(sql), sql, context, cache=seen is not None)
         rows = [batch.slice(at, 1) async for batch in result.batches for at in range(batch.num_rows)]
     except SqlError as error:
@@ -331,7 +333,7 @@ async def test_engine_takes_over_for_many_or_large_tasks_and_is_cached_too(world
         assert len((await world.compare(sql)).rows) == len(payloads)
         shape = world.service.find_cached(sql, frozenset())
         result = shape and await world.service.run_cached(shape, StatementContext(0))
-        assert result and isinstance(result.batches, QueryRun)
+        assert isinstance(result, ResultSet) and isinstance(result.batches, QueryRun)
         assert len(await rows_of(result)) == len(payloads)
         assert (AccessPath.DIRECT_LOOKUP in result.batches.limits.used_paths) == (name == "few"), name
 

@@ -16,6 +16,7 @@ from tests.tasks.task_log import TaskLog, opened
 from z4sql.access.users import Grant
 from z4sql.mysql.context import Consistency, StatementContext
 from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.result import ResultSet
 from z4sql.sql.executor import constants
 from z4sql.sql.executor.executor import QueryService
 from z4sql.tasks.formats.model import NewTask
@@ -42,7 +43,7 @@ async def compile_statement(service: QueryService, sql: str, context: StatementC
 async def repeat_statement(service: QueryService, sql: str, context: StatementContext) -> list[str]:
     shape = service.find_cached(sql, frozenset())
     result = shape and await service.run_cached(shape, context)
-    assert result is not None, "the statement must come from the cache"
+    assert isinstance(result, ResultSet), "the statement must come from the cache"
     return sorted(str(name) for (name,) in await rows_of(result))
 
 

@@ -15,6 +15,7 @@ from tests.tasks.search_index import catch_up
 from tests.tasks.task_log import TaskLog
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.parser.grammar import parse
+from z4sql.mysql.result import ResultSet
 from z4sql.sql.executor.executor import QuerySettings
 from z4sql.sql.executor.query_run import QueryRun
 from z4sql.sql.planner.requests import AccessPath
@@ -61,7 +62,8 @@ class World:
         context = context or StatementContext(self.log.now_us)
         known = self.service.find_cached(sql, frozenset())
         result = None if known is None else await self.service.run_cached(known, context)
-        result = result or await self.service.run(parse(sql), sql, context, cache=True)
+        if not isinstance(result, ResultSet):
+            result = await self.service.run(parse(sql), sql, context, cache=True)
         batches = [[column.to_pylist() for column in batch.columns] async for batch in result.batches]
         rows = [row for columns in batches for row in zip(*columns, strict=True)]
         assert rows == await run_query(self.plain, sql, context), sql

@@ -50,7 +50,7 @@ from z4sql.mysql.statements.prepared import (
     read_prepare,
 )
 from z4sql.mysql.statements.process_list import ProcessList
-from z4sql.mysql.statements.runner import QueryRunner, run_off_loop_if_long
+from z4sql.mysql.statements.runner import CacheMiss, QueryRunner, run_off_loop_if_long
 from z4sql.mysql.statements.session import (
     NO_ACCOUNTS,
     NO_DIAGNOSTICS,
@@ -324,8 +324,10 @@ class Front:
         context = self._context(session)
         session.diagnostics = NO_DIAGNOSTICS
         result = await self._runner.run_cached(known, context)
-        if result is not None:
-            result.batches = self._track_result(session, result)
+        if isinstance(result, CacheMiss):
+            return None
+
+        result.batches = self._track_result(session, result)
         return result
 
     async def _query(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Set
+from enum import Enum, auto
 from typing import Any, Final, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
@@ -28,6 +29,15 @@ SystemRows = Callable[[TableDefinition], pa.Table]
 """A callback that returns the rows of a system table, such as a table in information_schema."""
 
 
+class CacheMiss(Enum):
+    """The reason why the statement cache cannot serve a query, whose text must then be parsed."""
+
+    NOT_COMPILED = auto()
+    """No query was compiled for these session settings and the literals that are not parameters."""
+    NOT_REUSABLE = auto()
+    """The compiled query cannot be planned or run with the current values and data."""
+
+
 class QueryRunner(Protocol):
     """The application's service that plans and executes parsed queries. Each method may raise `SqlError`."""
 
@@ -39,8 +49,8 @@ class QueryRunner(Protocol):
     def find_cached(self, text: str, modes: Set[str]) -> object | None:
         """Return a value for `run_cached` if a query like ``text`` is cached, or None otherwise."""
 
-    async def run_cached(self, shape: Any, context: StatementContext) -> ResultSet | None:
-        """Start a cached query, or return None if its text must be parsed after all."""
+    async def run_cached(self, shape: Any, context: StatementContext) -> ResultSet | CacheMiss:
+        """Start a cached query, or return why its text must be parsed after all."""
 
     async def describe(
         self, query: exp.Expression, text: str, context: StatementContext

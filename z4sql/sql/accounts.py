@@ -66,15 +66,20 @@ class SqlAccounts:
             if not isinstance(error, Throttled):
                 raise
             raise LoginThrottled(name, host) from None
+
         user = self._users(name)
         is_known = user is not None
         if user is None or not user.passwords or not user.can_read:
             user = _DUMMY_USER
+
+        # Check every password, even after a match and for the dummy user.
         matches = [proof.matches(password.sha2, password.native) for password in user.passwords]
         if user is _DUMMY_USER or not any(matches):
             self._throttle.record_failure(name, host, is_known=is_known)
             self._log.record_failure(name, host, "WRONG_PASSWORD", is_known=is_known)
-            raise AccessDenied(name, host, "YES" if proof.response else "NO")
+            used_password = "YES" if proof.response else "NO"
+            raise AccessDenied(name, host, used_password)
+
         self._log.record_login(name, host)
 
     def require_slot(self, name: str, held: int, free: int) -> None:

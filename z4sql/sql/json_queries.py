@@ -42,9 +42,12 @@ from z4sql.sql.catalog.z4_tables import DATABASE
 from z4sql.sql.options import MAX_TIMEOUT_MS
 
 MAX_ROWS: Final = 10_000
-_ROWS: Final = 1_000
+_DEFAULT_ROWS: Final = 1_000
 _MAX_RESPONSE_BYTES: Final = 16 << 20
 _MAX_INLINE_BYTES: Final = 64 << 10
+"""The size of the largest batch that is converted on the event loop."""
+_MAX_INLINE_CELLS: Final = 1_000
+"""The number of values from which a response is encoded in a thread."""
 _MAX_SESSIONS: Final = 64
 _MAX_AGE_MS: Final = 60_000
 _MAX_CACHED_RESPONSES: Final = 256
@@ -65,7 +68,7 @@ _CONSISTENCIES: Final = ("local", "linearizable")
 class _Request:
     query: str = ""
     params: Sequence[str | int | float | None] = ()
-    max_rows: int = _ROWS
+    max_rows: int = _DEFAULT_ROWS
     timeout_ms: int = MAX_TIMEOUT_MS
     consistency: str = "local"
     max_age_ms: int = 0
@@ -79,35 +82,48 @@ def _invalid_field(field: str, problem: str) -> SqlError:
     return SqlError(f"{field}: {problem}", code=ErrorCode.WRONG_ARGUMENTS)
 
 
-def _read(body: bytes) -> _Request:
+def _parse_request(body: bytes) -> _Request:
     """Parse and validate the JSON body of a request.
 
     Raises:
         SqlError: If the request is invalid. The message starts with the name of the invalid field.
     """
     try:
-        fields = json.loads(body)
+        document = json.loads(body)
     except (ValueError, RecursionError):
-        fields = None
-    if not isinstance(fields, dict):
+        document = None
+    if not isinstance(document, dict):
         raise _invalid_field("body", 'must be a JSON object, such as {"query": "SELECT 1"}')
-    unknown = next((name for name in fields if name not in _FIELDS), None)
-    if unknown is not None:
-        raise _invalid_field(unknown[:64], f"is unknown; known: {', '.join(_FIELDS)}")
-    request = _Request(**{**fields, "params": fields.get("params") or []})
+
+    for name in document:
+        if name not in _FIELDS:
+            raise _invalid_field(name[:64], f"is unknown; known: {', '.join(_FIELDS)}")
+
+    document["params"] = document.get("params") or []
+    request = _Request(**document)
+    _validate_request(request)
+    return request
+
+
+def _validate_request(request: _Request) -> None:
+    """Check the types and ranges of the fields, which may still hold any JSON value."""
     if not isinstance(request.query, str) or not request.query.strip():
         raise _invalid_field("query", "is required and must be a string with one SQL statement")
-    if not isinstance(request.params, list) or not all(
-        one is None or isinstance(one, str | int | float) for one in request.params
-    ):
+
+    has_valid_params = isinstance(request.params, list) and all(
+        value is None or isinstance(value, str | int | float) for value in request.params
+    )
+    if not has_valid_params:
         raise _invalid_field("params", "must be a list with one string, number, boolean or null for each `?`")
+
     if request.consistency not in _CONSISTENCIES:
         raise _invalid_field("consistency", f"must be one of {', '.join(_CONSISTENCIES)}")
+
     for name, (smallest, largest) in _BOUNDS.items():
         value = getattr(request, name)
-        if not isinstance(value, int) or isinstance(value, bool) or not smallest <= value <= largest:
+        is_integer = isinstance(value, int) and not isinstance(value, bool)
+        if not is_integer or not smallest <= value <= largest:
             raise _invalid_field(name, f"must be an integer from {smallest} to {largest}")
-    return request
 
 
 class _CachedResponse(NamedTuple):
@@ -156,16 +172,16 @@ class JsonQueries:
         front: Front,
         connections: ConnectionRegistry,
         position: ReplicaPosition,
-        book: UserStore | None = None,
+        users: UserStore | None = None,
     ) -> None:
         """Create the server.
 
         Args:
             connections: The registry that assigns session IDs and lists running queries.
             position: The source of the replication lag that each response reports.
-            book: The user accounts, or None if authentication is disabled.
+            users: The user accounts, or None if authentication is disabled.
         """
-        self._book = book
+        self._users = users
         self._access_log = AccessLog("service")
         self._front = front
         self._connections = connections
@@ -189,19 +205,24 @@ class JsonQueries:
         """Stop listening, cancel all running queries and wait for them to exit."""
         if self._server is not None:
             self._server.close()
+
         running = [*self._running, *(cached.response for cached in self._cache.values())]
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+
         self._access_log.flush()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
         self._running.add(task)
+
         try:
             user, host, size = json.loads(await reader.readline())
             body = await reader.readexactly(size)
+
+            # The peer sends nothing after the body, so another read returns only when it disconnects.
             response_task = asyncio.create_task(self._respond(user, host, body))
             disconnect_task = asyncio.create_task(reader.read(1))
             try:
@@ -228,12 +249,12 @@ class JsonQueries:
         """Run the request `body` as `user`, and return the HTTP status and the JSON response."""
         connection_id = self._connections.new_id()
         try:
-            request = _read(body)
+            request = _parse_request(body)
             if request.max_age_ms:
                 return 200, await self._run_shared((user, body), request, connection_id, host)
             return 200, await self._run(user, host, connection_id, request)
         except SqlError as error:
-            if error.is_permission_denial and self._book is not None:
+            if error.is_permission_denial and self._users is not None:
                 self._access_log.record_denial(user, host, "/v1/sql")
             return 400, _error_body(error)
         except Exception as error:
@@ -247,29 +268,40 @@ class JsonQueries:
         A query that started at most `max_age_ms` ago is reused. It keeps running if one of its callers
         disconnects.
         """
+        user, _ = key
         now_s = time.monotonic()
         cached = self._cache.get(key)
         if cached is None or (now_s - cached.started_s) * 1000 > request.max_age_ms:
+            # Remove the old entry first, so that the new one is at the end of the dictionary.
             self._cache.pop(key, None)
-            response = asyncio.create_task(self._run(key[0], host, connection_id, request))
-            cached = self._cache[key] = _CachedResponse(now_s, response)
+            response = asyncio.create_task(self._run(user, host, connection_id, request))
+            cached = _CachedResponse(now_s, response)
+            self._cache[key] = cached
             response.add_done_callback(partial(self._on_query_done, key))
+
             while len(self._cache) > _MAX_CACHED_RESPONSES:
-                del self._cache[next(iter(self._cache))]
+                oldest_key = next(iter(self._cache))
+                del self._cache[oldest_key]
+
         return await asyncio.shield(cached.response)
 
     def _on_query_done(self, key: tuple[str, bytes], response: asyncio.Task[bytes]) -> None:
         """Evict a finished query from the cache if it failed or its response is too large."""
-        failed = response.cancelled() or response.exception() is not None
+        # Retrieve the error in any case, because asyncio would log it if all callers have disconnected.
+        has_failed = response.cancelled() or response.exception() is not None
+
         cached = self._cache.get(key)
-        if cached and cached.response is response and (failed or len(response.result()) > _MAX_CACHED_BYTES):
+        if cached is None or cached.response is not response:
+            return
+        if has_failed or len(response.result()) > _MAX_CACHED_BYTES:
             del self._cache[key]
 
     async def _run(self, user: str, host: str, connection_id: int, request: _Request) -> bytes:
-        free = _MAX_SESSIONS - self._sessions.total()
-        account = None if self._book is None else self._book.by_name(user)
-        if free <= 0 or not is_within_share(account, self._sessions[user], free):
+        free_sessions = _MAX_SESSIONS - self._sessions.total()
+        account = None if self._users is None else self._users.by_name(user)
+        if free_sessions <= 0 or not is_within_share(account, self._sessions[user], free_sessions):
             raise mysql_error(ErrorCode.CON_COUNT_ERROR, "connections")
+
         session = self._front.open_session(connection_id, user, host, DATABASE, {})
         self._sessions[user] += 1
         query = _Query(connection_id, user, host, request.query)
@@ -277,6 +309,7 @@ class JsonQueries:
             with self._connections.listed(query):
                 return await self._execute(session, request)
         except asyncio.CancelledError:
+            # After a KILL, the caller still waits for a response, so convert the cancellation to an error.
             task = asyncio.current_task()
             if not query.killed or task is None:
                 raise
@@ -288,11 +321,13 @@ class JsonQueries:
 
     async def _execute(self, session: Session, request: _Request) -> bytes:
         started_s = time.perf_counter()
+        # The additional row shows whether the result is truncated.
         await self._front.execute(
             session,
             f"SET max_execution_time = {request.timeout_ms}, sql_select_limit = {request.max_rows + 1}, "
             f"z4_consistency = '{request.consistency}'",
         )
+
         if request.params:
             statement = await self._front.prepare(session, request.query)
             if statement.parameter_count != len(request.params):
@@ -303,7 +338,8 @@ class JsonQueries:
             result = await self._front.execute_prepared(session, statement, request.params)
         else:
             result = await self._front.execute(session, request.query)
-        rows, truncated = await _rows(result, request.max_rows)
+
+        rows, truncated = await _read_rows(result, request.max_rows)
         columns = () if isinstance(result, Ok) else result.columns
         warnings = () if isinstance(result, Ok) else result.warnings.conditions
         response = {
@@ -312,73 +348,75 @@ class JsonQueries:
             "truncated": truncated,
             "elapsed_ms": round((time.perf_counter() - started_s) * 1e3, 1),
             "lag_ms": self._position.lag_ms,
-            "warnings": [{"code": one.code, "message": one.message} for one in warnings],
+            "warnings": [{"code": warning.code, "message": warning.message} for warning in warnings],
         }
-        if len(rows) * len(columns) < _ROWS:
+
+        if len(rows) * len(columns) < _MAX_INLINE_CELLS:
             return json.dumps(response).encode()
         return await asyncio.to_thread(lambda: json.dumps(response).encode())
 
 
-async def _rows(result: Result, max_rows: int) -> tuple[list[list[object]], bool]:
+async def _read_rows(result: Result, max_rows: int) -> tuple[list[list[object]], bool]:
     """Return up to `max_rows` rows as JSON values, and whether the row or size limit truncated them."""
+    if not isinstance(result, ResultSet):
+        return [], False
+
     rows: list[list[object]] = []
-    if isinstance(result, ResultSet):
-        types = [column.type for column in result.columns]
-        left_bytes = _MAX_RESPONSE_BYTES
-        async with aclosing(result.batches):
-            async for batch in result.batches:
-                batch_bytes = size_bytes(batch)
-                fitting = batch.num_rows
-                if batch_bytes > left_bytes:
-                    fitting = fitting * left_bytes // batch_bytes
-                fitting = min(fitting, max_rows - len(rows))
-                fitting_rows = batch.slice(0, fitting)
-                if batch_bytes <= _MAX_INLINE_BYTES:
-                    rows += _batch_rows(fitting_rows, types)
-                else:
-                    rows += await asyncio.to_thread(_batch_rows, fitting_rows, types)
-                if fitting < batch.num_rows:
-                    return rows, True
-                left_bytes -= batch_bytes
+    types = [column.type for column in result.columns]
+    remaining_bytes = _MAX_RESPONSE_BYTES
+    async with aclosing(result.batches):
+        async for batch in result.batches:
+            batch_bytes = size_bytes(batch)
+            row_count = batch.num_rows
+            if batch_bytes > remaining_bytes:
+                # Estimate the rows that fit, as if all had the same size.
+                row_count = row_count * remaining_bytes // batch_bytes
+            row_count = min(row_count, max_rows - len(rows))
+
+            accepted = batch.slice(0, row_count)
+            if batch_bytes <= _MAX_INLINE_BYTES:
+                rows += _convert_batch(accepted, types)
+            else:
+                rows += await asyncio.to_thread(_convert_batch, accepted, types)
+
+            if row_count < batch.num_rows:
+                return rows, True
+            remaining_bytes -= batch_bytes
     return rows, False
 
 
-def _batch_rows(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[object]]:
-    columns = [_cells(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
+def _convert_batch(batch: pa.RecordBatch, types: Sequence[SqlType]) -> list[list[object]]:
+    columns = [_convert_column(column, type_) for column, type_ in zip(batch.columns, types, strict=True)]
     return [list(row) for row in zip(*columns, strict=True)]
 
 
-def _cells(column: pa.Array, sql_type: SqlType) -> list[object]:
+def _convert_column(column: pa.Array, sql_type: SqlType) -> list[object]:
     """Convert a column to JSON values.
 
     Dates and times use MySQL's text format, and binary values use base64. Numbers that a double cannot
     represent exactly become strings.
     """
-    match sql_type.kind:
-        case Kind.BOOL | Kind.INT | Kind.UINT | Kind.DOUBLE:
-            return [_json_value(value) for value in column.to_pylist()]
-        case Kind.BINARY:
-            return [
-                None if text is None else b64encode(text).decode()
-                for text in encode_short_column(column, sql_type)
-            ]
-        case Kind.DECIMAL:
-            texts = encode_short_column(column, sql_type)
-            return [None if text is None else _json_value(Decimal(text.decode())) for text in texts]
-        case _:
-            return [
-                None if text is None else text.decode(errors="replace")
-                for text in encode_short_column(column, sql_type)
-            ]
+    if sql_type.kind in (Kind.BOOL, Kind.INT, Kind.UINT, Kind.DOUBLE):
+        return [_convert_number(value) for value in column.to_pylist()]
+
+    texts = encode_short_column(column, sql_type)
+    if sql_type.kind is Kind.BINARY:
+        return [None if text is None else b64encode(text).decode() for text in texts]
+    if sql_type.kind is Kind.DECIMAL:
+        return [None if text is None else _convert_number(Decimal(text.decode())) for text in texts]
+    return [None if text is None else text.decode(errors="replace") for text in texts]
 
 
-def _json_value(value: float | Decimal | None) -> object:
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Decimal) and value != value.to_integral_value():
-        return float(value) if len(value.as_tuple().digits) <= _EXACT_DIGITS else str(value)
+def _convert_number(value: float | Decimal | None) -> object:
     if value is None:
         return None
+    if isinstance(value, float):
+        # JSON has no notation for infinity and NaN.
+        return value if math.isfinite(value) else None
+
+    if isinstance(value, Decimal) and value != value.to_integral_value():
+        digit_count = len(value.as_tuple().digits)
+        return float(value) if digit_count <= _EXACT_DIGITS else str(value)
     return int(value) if abs(value) <= _MAX_EXACT else str(int(value))
 
 

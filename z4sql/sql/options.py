@@ -65,10 +65,15 @@ class ProcessOptions:
     @classmethod
     def decode(cls, text: str) -> Self:
         values = json.loads(text)
-        tls, access_file = values["tls"], values["access_file"]
+
+        # Restore the types that JSON does not have.
         values["feed_socket"] = Path(values["feed_socket"])
         values["listener_fds"] = tuple(values["listener_fds"])
         values["caches"] = CacheSizes(**values["caches"])
-        values["access_file"] = access_file and Path(access_file)
-        values["tls"] = tls and TlsFiles(**{name: Path(path) for name, path in tls.items() if path})
+        if values["access_file"]:
+            values["access_file"] = Path(values["access_file"])
+        if values["tls"]:
+            paths = {name: Path(path) for name, path in values["tls"].items() if path}
+            values["tls"] = TlsFiles(**paths)
+
         return cls(**values)

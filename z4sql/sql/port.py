@@ -38,7 +38,8 @@ class SqlPort:
             CannotListen: If the address cannot be bound.
         """
         self._listeners = listening_sockets(self._host, self.number)
-        self.number = self._listeners[0].getsockname()[1]
+        address = self._listeners[0].getsockname()
+        self.number = address[1]
 
     def close(self) -> None:
         """Close this process's copies of the sockets."""
@@ -50,9 +51,11 @@ class SqlPort:
         """Send error 3168 with ``reason`` to all waiting and future clients, until `stop_rejecting`."""
         code = ErrorCode.SERVER_ISNT_AVAILABLE
         message = f"{code.template}: {reason}. Read the peer's log, or use another peer"
+
         # This ERR packet replaces the greeting, so it has the sequence number 0 and no SQLSTATE.
         payload = struct.pack("<BH", 0xFF, code) + message.encode()
         packet = struct.pack("<I", len(payload)) + payload
+
         for listener in self._listeners:
             asyncio.get_running_loop().add_reader(listener.fileno(), _reject_client, listener, packet)
 

@@ -116,9 +116,11 @@ class SqlSupervisor:
             await asyncio.gather(self._task, return_exceptions=True)
         self._ready.clear()
         self._port.close()
+
         process = self._process
         if process is None or process.returncode is not None:
             return
+
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
         try:
@@ -128,13 +130,14 @@ class SqlSupervisor:
             await process.wait()
 
     async def _run(self) -> None:
-        pause_s = _INITIAL_BACKOFF_S
-        loop = asyncio.get_running_loop()
         # After a crash of the peer, its SQL process holds the port for a moment.
         while not self._port.fds:
             await asyncio.sleep(_LISTEN_RETRY_S)
             with contextlib.suppress(CannotListen):
                 self._port.open()
+
+        loop = asyncio.get_running_loop()
+        backoff_s = _INITIAL_BACKOFF_S
         while True:
             started_s = loop.time()
             timer = loop.call_later(_START_TIMEOUT_S, self._on_start_timeout)
@@ -144,16 +147,19 @@ class SqlSupervisor:
                 code = str(error)
             finally:
                 timer.cancel()
+
+            # `running` is still true if the process became ready. Its clients then wait for the next one.
             if not self.running:
                 self._port.reject_clients("the SQL process failed to start")
             self._ready.clear()
             if self._on_counts is not None:
                 self._on_counts({"connections": 0, "memory": {}})
+
             if loop.time() - started_s > _STABLE_S:
-                pause_s = _INITIAL_BACKOFF_S
-            _log.warning("sql_process_exited", code=code, restart_in_s=pause_s)
-            await asyncio.sleep(pause_s)
-            pause_s = min(pause_s * 2, _MAX_BACKOFF_S)
+                backoff_s = _INITIAL_BACKOFF_S
+            _log.warning("sql_process_exited", code=code, restart_in_s=backoff_s)
+            await asyncio.sleep(backoff_s)
+            backoff_s = min(backoff_s * 2, _MAX_BACKOFF_S)
             self.restarts += 1
 
     def _on_start_timeout(self) -> None:
@@ -162,16 +168,19 @@ class SqlSupervisor:
             self._port.reject_clients(f"the SQL process has not started within {_START_TIMEOUT_S:g} s")
 
     async def _run_once(self) -> int:
+        """Start the process, handle its events until it exits, and return its exit code."""
         options = replace(self.options, listener_fds=self._port.fds)
         # The child exits when its standard input closes, so it cannot outlive this process.
-        process = self._process = await asyncio.create_subprocess_exec(
+        process = await asyncio.create_subprocess_exec(
             *self._command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             env=os.environ | ALLOCATOR_ENVIRONMENT | {OPTIONS_VARIABLE: options.encode()},
             pass_fds=options.listener_fds,
         )
+        self._process = process
         assert process.stdout is not None
+
         watchdog = Watchdog()
         watching = asyncio.create_task(_kill_when_stuck(process, watchdog))
         try:
@@ -189,6 +198,7 @@ class SqlSupervisor:
         except (ValueError, TypeError, KeyError):
             _log.info("sql_process_output", line=line.decode(errors="replace").rstrip())
             return
+
         watchdog.on_event(message)
         if event == "sql_ready":
             self._port.stop_rejecting()

@@ -36,6 +36,7 @@ class Watchdog:
             await asyncio.sleep(_TICK_S)
             # Counting ticks excludes the time in which a suspended or busy machine did not run the peer.
             self._since_event_s += _TICK_S
+
             if self._since_event_s > self._timeout_s:
                 return f"the process has not responded for {self._timeout_s:g} s"
             if self._cancellation_delay_s > _CANCELLATION_TIMEOUT_S:

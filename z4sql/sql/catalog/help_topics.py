@@ -90,37 +90,54 @@ def find_topics(definitions: Sequence[TableDefinition], search: str) -> list[Hel
 
     Every table name and column name is a topic too, although the table of contents omits it.
     """
-    tables = "".join(f"{table.name:18} {table.comment}\n" for table in definitions)
-    topics = [BOUNDS, RECIPES, SEARCHING, HelpTopic("tables", tables, "HELP 'tasks';\nHELP 'explanation';\n")]
+    table_list = "".join(f"{table.name:18} {table.comment}\n" for table in definitions)
+    tables_topic = HelpTopic("tables", table_list, "HELP 'tasks';\nHELP 'explanation';\n")
+    topics = [BOUNDS, RECIPES, SEARCHING, tables_topic]
+
     search = search.lower()
     if search == "contents":
         return topics
+
+    # The table `search` already has a topic.
     topics += (topic for topic in _describe_names(definitions) if topic.name != SEARCHING.name)
+
     pattern = LikePattern(search, "\\")
-    return [topic for topic in topics if pattern.matches(topic.name)] or [
-        topic for topic in topics if f" {search}" in f" {topic.name} {topic.description}".lower()
-    ]
+    matches_by_name = [topic for topic in topics if pattern.matches(topic.name)]
+    if matches_by_name:
+        return matches_by_name
+
+    # The leading spaces restrict a match to the start of a word.
+    return [topic for topic in topics if f" {search}" in f" {topic.name} {topic.description}".lower()]
 
 
 def _describe_names(definitions: Sequence[TableDefinition]) -> Iterator[HelpTopic]:
     """Yield one topic for each name. A name such as ``dead`` belongs to both a table and a column."""
-    tables: dict[str, str] = {}
+    table_texts: dict[str, str] = {}
+    # For each column name, the names of the tables that have it, grouped by the column's comment.
     meanings: dict[str, dict[str, list[str]]] = {}
     for table in definitions:
-        unlisted = (table.base if isinstance(table, View) and table.view else table).unlisted
-        listed = (*table.columns, *table.computed, *unlisted)
-        tables[table.name] = f"{table.comment}\n{_describe_columns(listed)}"
-        for column in listed:
-            meanings.setdefault(column.name, {}).setdefault(column.comment, []).append(table.name)
-    for name in sorted({*tables, *meanings}):
-        columns = (
-            f"Column of {', '.join(owners)}:\n  {comment}\n"
-            for comment, owners in meanings.get(name, {}).items()
-        )
-        # The first recipe is the search, which selects its columns without naming them.
-        search, *others = RECIPES.example.split("\n\n")
-        queries = (
-            [search] if SEARCH.column(name) else [one for one in others if name in re.findall(r"\w+", one)]
-        )
-        example = f"{queries[0].strip()}\n" if queries else ""
-        yield HelpTopic(name, tables.get(name, "") + "".join(columns), example)
+        base = table.base if isinstance(table, View) and table.view else table
+        columns = (*table.columns, *table.computed, *base.unlisted)
+        table_texts[table.name] = f"{table.comment}\n{_describe_columns(columns)}"
+        for column in columns:
+            tables_by_comment = meanings.setdefault(column.name, {})
+            tables_by_comment.setdefault(column.comment, []).append(table.name)
+
+    for name in sorted({*table_texts, *meanings}):
+        description = table_texts.get(name, "")
+        for comment, table_names in meanings.get(name, {}).items():
+            description += f"Column of {', '.join(table_names)}:\n  {comment}\n"
+        yield HelpTopic(name, description, _find_example(name))
+
+
+def _find_example(name: str) -> str:
+    """Return the first recipe that uses the table or column ``name``, or an empty string."""
+    # The first recipe is the search, which selects its columns without naming them.
+    search_recipe, *other_recipes = RECIPES.example.split("\n\n")
+    if SEARCH.column(name):
+        return f"{search_recipe.strip()}\n"
+
+    for recipe in other_recipes:
+        if name in re.findall(r"\w+", recipe):
+            return f"{recipe.strip()}\n"
+    return ""

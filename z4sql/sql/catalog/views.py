@@ -52,27 +52,32 @@ class View(ViewDefinition):
     def select(self) -> str:
         """The view's defining query, in the format in which MySQL displays view definitions."""
         table = f"`{DATABASE}`.`{self.base.name}`"
-        columns = ",".join(f"{table}.`{one.name}` AS `{one.name}`" for one in self.columns)
+        columns = ",".join(f"{table}.`{column.name}` AS `{column.name}`" for column in self.columns)
         select = f"select {columns} from {table}"  # noqa: S608 - displayed
+
         is_recent = f"(`finished_at` is null or `finished_at` >= (now() - interval {self.window_hours} hour))"
         if self.base is TASK_FAILURES:
-            terms = [f"`task_id` in (select `id` from `z4`.`all_tasks` where {is_recent})"]  # noqa: S608
-        elif not self.states:
+            recent_ids = f"select `id` from `z4`.`all_tasks` where {is_recent}"  # noqa: S608
+            return f"{select} where ({table}.`task_id` in ({recent_ids}))"
+        if not self.states:
             return f"{select} where {is_recent}" if self.window_hours else select
-        else:
-            names = ",".join(map(repr, self.names))
-            terms = [f"`state` in ({names})" if len(self.names) > 1 else f"`state` = {names}"]
-            if self.failed:
-                terms.append("`attempts` > 0")
-        condition = " and ".join(f"({table}.{term})" for term in terms)
-        return f"{select} where {f'({condition})' if terms[1:] else condition}"
+
+        names = ",".join(map(repr, self.names))
+        comparison = f"in ({names})" if len(self.names) > 1 else f"= {names}"
+        has_state = f"({table}.`state` {comparison})"
+        if self.failed:
+            return f"{select} where ({has_state} and ({table}.`attempts` > 0))"
+        return f"{select} where {has_state}"
 
 
 def _define(name: str, comment: str, base: TableDefinition = TASKS) -> View:
     """Return a view with the stored and computed columns of ``base``, starting with the most readable."""
+    # A view has no indexes.
     columns = {column.name: replace(column, key="") for column in (*base.columns, *base.computed)}
-    others = (name for name in columns if name not in _FIRST_COLUMNS + _LAST_COLUMNS)
-    ordered = tuple(columns[name] for name in (*_FIRST_COLUMNS, *others, *_LAST_COLUMNS) if name in columns)
+
+    middle_names = [name for name in columns if name not in _FIRST_COLUMNS + _LAST_COLUMNS]
+    ordered_names = (*_FIRST_COLUMNS, *middle_names, *_LAST_COLUMNS)
+    ordered = tuple(columns[name] for name in ordered_names if name in columns)
     return View(DATABASE, name, ordered, view=True, comment=comment, base=base)
 
 
@@ -98,8 +103,13 @@ _SEARCH_COLUMNS: Final = (
 
 def _define_search() -> View:
     base = replace(TASKS, unlisted=(*TASKS.unlisted, *SEARCH_ADDITIONS.columns))
-    columns = tuple(replace(column, key="") for name in _SEARCH_COLUMNS if (column := base.column(name)))
-    view = View(DATABASE, SEARCH_ADDITIONS.name, columns, comment=SEARCH_ADDITIONS.comment, base=base)
+    columns = []
+    for name in _SEARCH_COLUMNS:
+        if column := base.column(name):
+            columns.append(replace(column, key=""))
+    view = View(DATABASE, SEARCH_ADDITIONS.name, tuple(columns), comment=SEARCH_ADDITIONS.comment, base=base)
+
+    # This is ORDER BY state = 'done', deliver_at, id, so completed tasks come last.
     order = (("state", "done"), ("deliver_at", None), ("id", None))
     return replace(view, invisible=frozenset({VALUE}), default_order=order)
 
@@ -114,8 +124,6 @@ Clients see it as a table, because MySQL's views have neither a comment nor invi
 def build_views(recent_hours: int = 0) -> list[View]:
     """Return all listed views. ``recent_failures`` covers ``recent_hours``, or a default if that is 0."""
     hours = recent_hours or DEFAULT_RECENT_HOURS
-    condition = f"that are unfinished, or finished in the last {hours} hours"
-    failures = _define(
-        BROWSING_VIEWS[TASK_FAILURES.name], f"Failures of the tasks {condition}", TASK_FAILURES
-    )
+    comment = f"Failures of the tasks that are unfinished, or finished in the last {hours} hours"
+    failures = _define(BROWSING_VIEWS[TASK_FAILURES.name], comment, TASK_FAILURES)
     return [ALL_TASKS, replace(failures, window_hours=hours), *STATE_VIEWS.values()]

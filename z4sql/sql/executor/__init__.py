@@ -3,8 +3,9 @@
 `executor.QueryService` is the entry point and implements the front end's `QueryRunner`. `compiled_query`
 binds, plans and lowers a query, and `task_lowering` translates z4's own views and columns for it.
 `access_paths` chooses how it reads its tables, and `statement_cache` reuses that work.
-`query_run.QueryRun` produces the batches in a thread. Queries that only select columns bypass the engine
-(`projection`), as do those that find a few tasks through an index (`lookup`).
+`run_builder` opens the sources of an admitted query, and `query_run.QueryRun` produces its batches in a
+thread. Queries that only select columns bypass the engine (`projection`), as do those that find a few tasks
+through an index (`lookup`).
 
 `extensions` registers z4's functions and error advice with the front end.
 

@@ -32,29 +32,31 @@ def compute_column(name: str, read: Callable[[str], Node]) -> Node:
     match name:
         case "task_name":
             # The column cache can serve this form of the extraction without parsing the metadata.
-            named = call("json_extract_string", read("metadata"), Constant("/task"))
-            return sql("coalesce(nullif({}::varchar, ''), {}::varchar)", named, read("namespace"))
+            name_in_metadata = call("json_extract_string", read("metadata"), Constant("/task"))
+            return sql("coalesce(nullif({}::varchar, ''), {}::varchar)", name_in_metadata, read("namespace"))
         case "duration_ms":
             # A canceled or expired task may have finished long after its last attempt.
             elapsed_us = sql("epoch_us({}) - epoch_us({})", read("finished_at"), read("last_attempt_at"))
             pattern = "case when {0} in ('done', 'dead') and {1} is not null then greatest({1}, 0) / 1e3 end"
             return sql(pattern, read("state"), elapsed_us)
         case "explanation":
-            return fetch_deferred(sql("{}::varchar || {}::varchar", read("id"), read("namespace")))
+            # The peer supplies the text while the query runs. See `QueryExplanations.explain`.
+            key = sql("{}::varchar || {}::varchar", read("id"), read("namespace"))
+            return fetch_deferred(key)
         case "keywords":
             # The engine converts the case, so that the result always agrees with LOWER().
             return sql("lower({})::json", _call_payload_function(name, read))
         case "arguments":
             return _call_payload_function(name, read)
         case "input":
-            return sql(
-                "coalesce(nullif({}, ''), {}::varchar)", compute_column("arguments", read), read("metadata")
-            )
+            arguments = compute_column("arguments", read)
+            return sql("coalesce(nullif({}, ''), {}::varchar)", arguments, read("metadata"))
         case "result_json":
             # Most tasks have no result, and need no call of Python.
             return sql("case when {0} is not null then my_payload_json({0})::json end", read("result"))
         case "value_json":
-            return sql("{}::json", call("my_payload_json", sql("encode({}::varchar)", read("value"))))
+            value_bytes = sql("encode({}::varchar)", read("value"))
+            return sql("{}::json", call("my_payload_json", value_bytes))
         case "argument_values" | "payload_json":
             return sql("{}::json", _call_payload_function(name, read))
     raise NotImplementedError(f"the computed column {name} has no expression")
@@ -93,6 +95,7 @@ def compare_value(constants: Sequence[Typed], *, is_pattern: bool) -> Node:
     # Most values are ASCII, and need no call of Python.
     value = "(case when strlen(value_) = length(value_) then value_ else my_normalized_value(value_) end)"
     texts = list(map(_normalize_constant, constants))
+
     if is_pattern:
         return sql("({0} like my_pattern({1}, {2}) escape {2})", sql(value), *texts, Constant("\\"))
     return sql("({} in ({}))", sql(value), comma_list(texts))
@@ -101,7 +104,9 @@ def compare_value(constants: Sequence[Typed], *, is_pattern: bool) -> Node:
 def _normalize_constant(constant: Typed) -> Node:
     text = constant_text(constant)
     lowercase = sql("lower({}::varchar)", as_text(constant))
-    return lowercase if text is not None and text.isascii() else call("my_normalized_value", lowercase)
+    if text is not None and text.isascii():
+        return lowercase
+    return call("my_normalized_value", lowercase)
 
 
 def _list_next_times(timing: str) -> str:

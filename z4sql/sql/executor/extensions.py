@@ -25,8 +25,10 @@ def register_extensions() -> None:
     for name, read in _SESSION_FUNCTIONS.items():
         SIGNATURES[name] = Signature(name, "row", 0, 0, is_counted=True)
         register_session_function(name, read)
+
     for name, function in PYTHON_FUNCTIONS.items():
         in_python(name)(function)
+
     JSON_ALTERNATIVES["payload"] = "payload_json"
     REMEDIES[ReadOnly] = ": to modify tasks, use z4t or the gRPC API"
     REMEDIES[TimedOut] = (

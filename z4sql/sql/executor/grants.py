@@ -24,9 +24,10 @@ def require_granted(ranges: Iterable[TimeRange], context: StatementContext) -> N
     """
     if context.grant.everything:
         return
-    for one in ranges:
-        if not context.grant.allows(one.namespace):
-            denied = f"'tasks': namespace '{one.namespace}' is not granted"
+
+    for time_range in ranges:
+        if not context.grant.allows(time_range.namespace):
+            denied = f"'tasks': namespace '{time_range.namespace}' is not granted"
             raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, context.user, context.host, denied)
 
 
@@ -34,6 +35,7 @@ def select_patterns(names: Iterable[str] | None, context: StatementContext) -> t
     """Return the valid ``names`` that the user may read, or all of the user's patterns if it is None."""
     if names is None:
         return context.grant.patterns
+
     valid = (name for name in names if len(name.encode()) <= MAX_NAMESPACE_BYTES)
     return tuple(sorted(filter(context.grant.allows, valid)))
 
@@ -52,6 +54,8 @@ def filter_granted_rows(table: TableDefinition, rows: pa.Table, context: Stateme
             "it requires the role 'read' in all namespaces",
             code=ErrorCode.TABLEACCESS_DENIED_ERROR,
         )
+
+    # A row without a namespace is visible to every user.
     namespaces = rows.column(table.grant_column).to_pylist()
     granted = [not namespace or context.grant.allows(namespace) for namespace in namespaces]
     return rows.filter(pc.equal(pa.array(granted, pa.bool_()), True))

@@ -83,23 +83,29 @@ class DirectLookup:
     ) -> Iterator[pa.RecordBatch]:
         """Yield the result as at most one batch, or raise `LookupAbandoned`."""
         limits.used_paths.add(AccessPath.DIRECT_LOOKUP)
-        found = list(LookupSource(view, limits).scan(self.request))
-        if not found:
+        scanned = list(LookupSource(view, limits).scan(self.request))
+        if not scanned:
             return
-        tasks = found[0] if len(found) == 1 else pa.concat_batches(found)
+
+        tasks = scanned[0] if len(scanned) == 1 else pa.concat_batches(scanned)
         tasks = take_rows(tasks, self._select_rows(tasks, limits))
         if not tasks.num_rows:
             return
+
+        # A column that the query selects several times is computed once.
         arrays = {}
         for name, type_ in dict(self.columns).items():
             if name == _EXPLANATION:
-                keys = zip(tasks["id"].to_pylist(), tasks["namespace"].to_pylist(), strict=True)
-                arrays[name] = pa.array(explanations.explain(list(map("".join, keys))), type_)
+                ids = tasks["id"].to_pylist()
+                namespaces = tasks["namespace"].to_pylist()
+                keys = [task_id + namespace for task_id, namespace in zip(ids, namespaces, strict=True)]
+                arrays[name] = pa.array(explanations.explain(keys), type_)
             elif name in COMPUTED_COLUMNS:
                 arrays[name] = pa.array(list(self._compute_column(tasks, name, limits)), type_)
             else:
                 arrays[name] = tasks[name]
-        yield pa.record_batch({str(at): arrays[name] for at, (name, _) in enumerate(self.columns)})
+
+        yield pa.record_batch({str(index): arrays[name] for index, (name, _) in enumerate(self.columns)})
 
     def _select_rows(self, tasks: pa.RecordBatch, limits: QueryLimits) -> list[int]:
         """Return the indexes of the result's tasks, in its order."""
@@ -107,24 +113,32 @@ class DirectLookup:
         for condition in self.filters:
             accepted = list(map(condition.accepts, read_column(tasks, condition.column, limits)))
             rows = [row for row in rows if accepted[row]]
+
+        # Python's sort is stable, so sorting by the last key first orders the rows by all keys.
         for key in reversed(self.order):
             cells = list(read_column(tasks, key.column, limits))
             if key.condition is not None:
                 cells = list(map(key.condition.accepts, cells))
             rows.sort(key=cells.__getitem__, reverse=key.is_descending)
+
         return rows[self.window]
 
     def _compute_column(self, tasks: pa.RecordBatch, name: str, limits: QueryLimits) -> Iterator[object]:
-        cells, characters = read_column(tasks, name, limits), 0
-        for cell in map(self._find_matching_value, cells) if name == VALUE else cells:
-            # The values of a compressed payload can be far larger than the task.
-            characters += len(str(cell))
-            if characters > MAX_LOOKUP_BYTES:
+        cells = read_column(tasks, name, limits)
+        if name == VALUE:
+            cells = map(self._find_matching_value, cells)
+
+        # The values of a compressed payload can be far larger than the task.
+        character_count = 0
+        for cell in cells:
+            character_count += len(str(cell))
+            if character_count > MAX_LOOKUP_BYTES:
                 raise LookupAbandoned
             yield cell
 
     def _find_matching_value(self, values: Sequence[str]) -> str:
-        matches = [one for one in self.filters if one.column == VALUE]
+        """Return the first of a task's values that satisfies a filter on the column ``value``."""
+        matches = [condition for condition in self.filters if condition.column == VALUE]
         return next(value for value in values if any(match.accepts([value]) for match in matches))
 
 
@@ -136,8 +150,12 @@ def find_filters(
     is_by_state = isinstance(table.view, View) and table.view.states
     if plan.table.name != TASKS.name or is_by_state or not may_be_few:
         return None
-    filters = [parse_filter(node, table) for at, node in enumerate(conditions) if at not in plan.implied]
-    return None if None in filters else tuple(filter(None, filters))
+
+    remaining = [condition for index, condition in enumerate(conditions) if index not in plan.implied]
+    filters = [parse_filter(condition, table) for condition in remaining]
+    if None in filters:
+        return None
+    return tuple(filter(None, filters))
 
 
 def plan_lookup(
@@ -147,24 +165,37 @@ def plan_lookup(
     is_plain_session = fixed_offset_us(context.time_zone) == 0 and context.collation is not Collation.BINARY
     if not is_plain_session or not lists_one_table(query, plan, lowered):
         return None
+
     block = get_block(query)
-    (table,), (use,) = block.tables, lowered.sources.values()
+    (table,) = block.tables
+    (use,) = lowered.sources.values()
     names = [get_column_name(item, table) for item in block.items]
-    order = None if plan.sorted else query.args.get("order")
-    keys = [] if order is None else [_parse_sort_key(key, table) for key in order.expressions]
-    if None in keys or not {*use.columns, *COMPUTED_COLUMNS, _EXPLANATION}.issuperset(names):
+
+    sort_keys: list[_SortKey | None] = []
+    order = query.args.get("order")
+    if order is not None and not plan.sorted:
+        sort_keys = [_parse_sort_key(key, table) for key in order.expressions]
+
+    # An item that is not a plain column has the name "", which is not available.
+    available = {*use.columns, *COMPUTED_COLUMNS, _EXPLANATION}
+    if None in sort_keys or not available.issuperset(names):
         return None
+
     types = [arrow_type(column.type) for column in lowered.columns]
+    start, stop = find_window(query)
     return DirectLookup(
-        ScanRequest((), use.columns),
-        filters,
-        tuple(filter(None, keys)),
-        slice(*find_window(query)),
-        tuple(zip(names, types, strict=True)),
+        request=ScanRequest((), use.columns),
+        filters=filters,
+        order=tuple(filter(None, sort_keys)),
+        window=slice(start, stop),
+        columns=tuple(zip(names, types, strict=True)),
     )
 
 
 def _parse_sort_key(key: exp.Expression, table: TableReference) -> _SortKey | None:
+    """Parse an item of ORDER BY, such as ``id DESC`` or ``state = 'done'``, if a lookup can sort by it."""
     condition = parse_filter(key.this, table)
     column = get_column_name(key.this, table) if condition is None else condition.column
-    return _SortKey(column, condition, bool(key.args.get("desc"))) if column in _SORTABLE_COLUMNS else None
+    if column not in _SORTABLE_COLUMNS:
+        return None
+    return _SortKey(column, condition, is_descending=bool(key.args.get("desc")))

@@ -44,14 +44,14 @@ class ColumnFilter:
 
 @dataclass(slots=True, frozen=True)
 class _MetadataFilter(ColumnFilter):
-    """The condition that the metadata member ``key``, without trailing ``padding``, is one of ``texts``."""
+    """The condition that the metadata value of ``key``, without trailing ``padding``, is one of ``texts``."""
 
     key: str
     padding: str
 
     def accepts(self, cell: str) -> bool:
-        member = json.loads(cell).get(self.key)
-        return member is not None and member.rstrip(self.padding) in self.texts
+        value = json.loads(cell).get(self.key)
+        return value is not None and value.rstrip(self.padding) in self.texts
 
 
 @dataclass(slots=True, frozen=True)
@@ -67,22 +67,36 @@ def parse_filter(condition: exp.Expression, table: TableReference) -> ColumnFilt
     condition = strip_parentheses(condition)
     if match := parse_match(condition):
         return _build_value_filter(match)
-    if (equality := parse_equality(condition)) is None:
+
+    equality = parse_equality(condition)
+    if equality is None:
         return None
-    column, texts = get_column_name(equality.operand, table), frozenset(equality.texts)
+
+    # A state qualifies only if it is spelled as it is stored, because its collation ignores case.
+    column = get_column_name(equality.operand, table)
+    texts = frozenset(equality.texts)
     if column in _EXACT_COLUMNS or (column == "state" and texts.issubset(STATE_NAMES)):
         return ColumnFilter(column, texts)
+
     key, is_unquoted = parse_member(equality.operand, table)
-    if key is None or not (is_unquoted or isinstance(condition, exp.EQ)):
+    if key is None:
         return None
+    if not is_unquoted and not isinstance(condition, exp.EQ):
+        return None
+
     padding = " " if is_unquoted else ""  # The collation of JSON_UNQUOTE is PAD SPACE.
-    return _MetadataFilter(METADATA, frozenset(text.rstrip(padding) for text in texts), key, padding)
+    trimmed = frozenset(text.rstrip(padding) for text in texts)
+    return _MetadataFilter(METADATA, trimmed, key, padding)
 
 
 def _build_value_filter(match: ValueMatch) -> ColumnFilter | None:
-    if match.is_pattern or not all(one.is_string and has_known_case(one.name) for one in match.constants):
+    if match.is_pattern:
         return None
-    return _ValueFilter(VALUE, frozenset(normalize_value(lower_text(one.name)) for one in match.constants))
+    if not all(constant.is_string and has_known_case(constant.name) for constant in match.constants):
+        return None
+
+    texts = frozenset(normalize_value(lower_text(constant.name)) for constant in match.constants)
+    return _ValueFilter(VALUE, texts)
 
 
 def get_column_name(node: exp.Expression, table: TableReference) -> str:
@@ -94,8 +108,13 @@ def get_column_name(node: exp.Expression, table: TableReference) -> str:
 
 def has_known_case(text: str) -> bool:
     """Return whether ``text`` has the same lowercase in the Unicode versions of Python and the engine."""
-    recent = (one for one in set(text) if unicodedata.ucd_3_2_0.category(one) == "Cn")
-    return all(one == one.lower() and unicodedata.category(one) != "Cn" for one in recent)
+    for character in set(text):
+        # The category "Cn" means unassigned. Only characters that are newer than Unicode 3.2 are in doubt.
+        if unicodedata.ucd_3_2_0.category(character) != "Cn":
+            continue
+        if character != character.lower() or unicodedata.category(character) == "Cn":
+            return False
+    return True
 
 
 def lower_text(text: str) -> str:
@@ -104,7 +123,9 @@ def lower_text(text: str) -> str:
         return text.lower()
     if not has_known_case(text):
         raise LookupAbandoned
-    return text.translate({ord(one): one.lower()[0] for one in set(text)})
+
+    # `str.lower` on the whole text would give two characters for U+0130, and a special form of a final sigma.
+    return text.translate({ord(character): character.lower()[0] for character in set(text)})
 
 
 def _find_task_name(metadata: str, namespace: str) -> str:
@@ -130,7 +151,9 @@ def _format_result(result: bytes | None) -> str | None:
 
 
 def _list_values(payload: bytes, metadata: str, *keys: str | None) -> list[str]:
-    return [*json.loads(_format_keywords(payload, metadata)), *map(lower_text, filter(None, keys))]
+    keywords = json.loads(_format_keywords(payload, metadata))
+    lowercase_keys = [lower_text(key) for key in keys if key]
+    return [*keywords, *lowercase_keys]
 
 
 COMPUTED_COLUMNS: Final[dict[str, tuple[Callable[..., object], tuple[str, ...]]]] = {
@@ -151,9 +174,13 @@ def read_column(tasks: pa.RecordBatch, name: str, limits: QueryLimits) -> Iterat
     """Yield a stored or computed column of ``tasks``. Timestamps are integers, in microseconds."""
     if name not in COMPUTED_COLUMNS:
         stored = tasks.column(name)
-        yield from (stored.view(pa.int64()) if pa.types.is_timestamp(stored.type) else stored).to_pylist()
+        if pa.types.is_timestamp(stored.type):
+            stored = stored.view(pa.int64())
+        yield from stored.to_pylist()
         return
-    compute, inputs = COMPUTED_COLUMNS[name]
-    for cells in zip(*[read_column(tasks, one, limits) for one in inputs], strict=True):
+
+    compute, input_names = COMPUTED_COLUMNS[name]
+    inputs = [read_column(tasks, input_name, limits) for input_name in input_names]
+    for cells in zip(*inputs, strict=True):
         limits.check(0)
         yield compute(*cells)

@@ -30,13 +30,16 @@ from z4sql.sql.planner.requests import (
 )
 
 _NUMERIC: Final = re.compile(r"(?:%[YmdHMSf]|[-0-9 :/.T])+")
+"""Pattern for strftime formats that consist of numbers and separators."""
 _BY_QUARTER_HOUR: Final = re.compile(r"(?:%[YmdH]|[-0-9 :/.T])+")
+"""Pattern for strftime formats whose output is constant within an hour, and so within a quarter hour."""
 _BY_MINUTE: Final = re.compile(r"(?:%[YmdHM]|[-0-9 :/.T])+")
 """Pattern for strftime formats whose output is constant within a minute."""
 _GROUPABLE_COLUMNS: Final = frozenset({"namespace", "state", "attempts", MINUTE, QUARTER_HOUR})
 _COUNTING: Final = frozenset({"COUNT", "SUM", "AVG", "MIN", "MAX"})
 """Aggregates that can be computed from the distinct values and the number of times each occurs."""
-_LEG: Final = re.compile(r"/([^'\"/]+)")
+_TOP_LEVEL_POINTER: Final = re.compile(r"/([^'\"/]+)")
+"""Pattern for a JSON Pointer with a single segment that has no quotes, such as ``/customer``."""
 
 
 def remove_redundant_folding(query: Node) -> Node:
@@ -78,13 +81,17 @@ def _counts_rows(query: exp.Expression) -> bool:
     - It uses no aggregate functions other than COUNT, SUM, AVG, MIN and MAX.
     - It has no window functions or variables.
     """
-    if not isinstance(query, exp.Select) or not (aggregates(query) or query.args.get("distinct")):
+    if not isinstance(query, exp.Select):
         return False
-    return not any(
-        isinstance(node, (exp.Window, exp.Parameter))
-        or (isinstance(node, exp.AggFunc) and node.name.upper() not in _COUNTING)
-        for node in query.walk()
-    )
+    if not aggregates(query) and not query.args.get("distinct"):
+        return False
+
+    for node in query.walk():
+        if isinstance(node, (exp.Window, exp.Parameter)):
+            return False
+        if isinstance(node, exp.AggFunc) and node.name.upper() not in _COUNTING:
+            return False
+    return True
 
 
 def rewrite_for_counted_rows(
@@ -103,42 +110,60 @@ def rewrite_for_counted_rows(
     """
     if not _counts_rows(query):
         return None
-    at = next((one for one in lowered.walk() if isinstance(one, Column) and one.name == "deliver_at"), None)
-    changed = lowered if at is None else lowered.rewritten(_by_units(at, zone))
-    changed = changed.rewritten(_of_many)
-    named = {each.name for each in changed.walk() if isinstance(each, Column)}
-    if {MINUTE, QUARTER_HOUR} <= named:
-        changed = changed.rewritten(_by_minute)
-        named.remove(QUARTER_HOUR)
-    read = [name for name in columns if name != "deliver_at" or name in named]
-    read += named & {MINUTE, QUARTER_HOUR}
-    known = all(name in _GROUPABLE_COLUMNS or is_member(name) for name in read)
-    adds = any(each.is_from_pattern(pattern) for each in changed.walk() for pattern in (SUM, AVERAGE))
-    # Python functions may raise warnings, which must be counted once for each original row.
-    if adds or not known or changed.weight.calls_python:
+
+    rewritten = lowered
+    for node in lowered.walk():
+        if isinstance(node, Column) and node.name == "deliver_at":
+            rewritten = lowered.rewritten(_make_coarse_time_rule(node, zone))
+            break
+    rewritten = rewritten.rewritten(_weight_aggregate)
+
+    # The minute also determines the quarter hour, so one column is enough.
+    used_names = {node.name for node in rewritten.walk() if isinstance(node, Column)}
+    if MINUTE in used_names and QUARTER_HOUR in used_names:
+        rewritten = rewritten.rewritten(_replace_quarter_hour)
+        used_names.remove(QUARTER_HOUR)
+
+    new_columns = [name for name in columns if name != "deliver_at" or name in used_names]
+    new_columns += used_names & {MINUTE, QUARTER_HOUR}
+    if not all(name in _GROUPABLE_COLUMNS or is_member(name) for name in new_columns):
         return None
-    return changed, (*read, ROWS)
+
+    # A sum or an average that `_weight_aggregate` did not replace would count each group only once.
+    if any(node.is_from_pattern(SUM) or node.is_from_pattern(AVERAGE) for node in rewritten.walk()):
+        return None
+    # Python functions may raise warnings, which must be counted once for each original row.
+    if rewritten.weight.calls_python:
+        return None
+    return rewritten, (*new_columns, ROWS)
 
 
-def _by_units(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
+def _make_coarse_time_rule(deliver_at: Column, zone: tzinfo) -> Callable[[Node], Node]:
     """Return a rewrite rule that reads ``deliver_at`` with a precision of 1 or 15 minutes.
 
     The rule applies only to expressions that do not need a finer resolution. Many rows then have equal
     values, so the scan can return counts instead of individual rows.
     """
-    clocks = {deliver_at: (QUARTER_HOUR, MINUTE), to_local(deliver_at, zone): _aligned_units(zone)}
+    units_by_operand = {
+        deliver_at: (QUARTER_HOUR, MINUTE),
+        to_local(deliver_at, zone): _aligned_units(zone),
+    }
 
     def rule(node: Node) -> Node:
         truncation = _truncation_unit(node)
         if truncation is None:
             return node
-        moment, unit = truncation
-        units = clocks.get(moment, ())
-        if not units:
+
+        operand, unit = truncation
+        usable_units = units_by_operand.get(operand, ())
+        if not usable_units:
             return node
-        by_unit = Column(deliver_at.relation, unit if unit in units else MINUTE)
-        known = by_unit if moment == deliver_at else to_local(by_unit, zone)
-        return node.rewritten(lambda each: known if each == moment else each)
+        if unit not in usable_units:
+            unit = MINUTE
+
+        coarse_time = Column(deliver_at.relation, unit)
+        replacement = coarse_time if operand == deliver_at else to_local(coarse_time, zone)
+        return node.rewritten(lambda part: replacement if part == operand else part)
 
     return rule
 
@@ -149,13 +174,17 @@ def _aligned_units(zone: tzinfo) -> tuple[str, ...]:
     The per-minute or per-quarter-hour column qualifies if all of the zone's UTC offsets and offset changes
     are multiples of that interval.
     """
-    offset_us = fixed_offset_us(zone)
-    steps = transitions(zone) if offset_us is None else ((0, offset_us),)
-    return tuple(
-        unit
-        for unit, unit_us in UNITS_US.items()
-        if not any(max(start_us, 0) % unit_us or offset_us % unit_us for start_us, offset_us in steps)
-    )
+    constant_offset_us = fixed_offset_us(zone)
+    changes = transitions(zone) if constant_offset_us is None else ((0, constant_offset_us),)
+
+    units = []
+    for unit, unit_us in UNITS_US.items():
+        # The first item of `transitions` starts in the distant past, so only its offset matters.
+        if all(
+            max(start_us, 0) % unit_us == 0 and offset_us % unit_us == 0 for start_us, offset_us in changes
+        ):
+            units.append(unit)
+    return tuple(units)
 
 
 def _truncation_unit(node: Node) -> tuple[Node, str] | None:
@@ -165,31 +194,50 @@ def _truncation_unit(node: Node) -> tuple[Node, str] | None:
     `QUARTER_HOUR`. Return None if ``node`` is not such an expression.
     """
     match node:
+        # DATE_FORMAT(moment, '%Y-%m-%d %H')
         case Call(name="strftime", operands=(Node() as moment, Constant(value=str(form)))):
-            for coarse, unit in ((_BY_QUARTER_HOUR, QUARTER_HOUR), (_BY_MINUTE, MINUTE)):
-                if coarse.fullmatch(form):
-                    return moment, unit
+            if _BY_QUARTER_HOUR.fullmatch(form):
+                return moment, QUARTER_HOUR
+            if _BY_MINUTE.fullmatch(form):
+                return moment, MINUTE
+
+        # DATE(moment)
         case Template(operands=(Node() as moment,)) if node.is_from_pattern("{}::date"):
             return moment, QUARTER_HOUR
-        case Template(operands=(Template(operands=(Node() as moment,)) as clock,)):
-            if node.is_from_pattern("(abs({})//3600000000)") and clock.is_from_pattern(
-                "(epoch_us({})%86400000000)"
-            ):
+
+        # HOUR(moment)
+        case Template(operands=(Template(operands=(Node() as moment,)) as time_of_day,)):
+            is_hours = node.is_from_pattern("(abs({})//3600000000)")
+            if is_hours and time_of_day.is_from_pattern("(epoch_us({})%86400000000)"):
                 return moment, QUARTER_HOUR
-        case Template(operands=(Template(operands=(Call(name="epoch_us") as epoch,)) as seconds, by)):
-            is_quotient = node.is_from_pattern("({} // {})") and seconds.is_from_pattern("({} // 1000000)")
-            if is_quotient and isinstance(by, Constant) and isinstance(by.value, int) and by.value > 0:
-                (at,), by_us = epoch.operands, by.value * 1_000_000
-                for unit, unit_us in UNITS_US.items():
-                    if not by_us % unit_us and isinstance(at, Node):
-                        return at, unit
+
+        # An integer division of UNIX_TIMESTAMP(moment) by a constant
+        case Template(operands=(Template(operands=(Call(name="epoch_us") as epoch,)) as seconds, divisor)):
+            if node.is_from_pattern("({} // {})") and seconds.is_from_pattern("({} // 1000000)"):
+                return _find_bucket_unit(epoch, divisor)
     return None
 
 
-def _of_many(node: Node) -> Node:
+def _find_bucket_unit(epoch: Call, divisor: object) -> tuple[Node, str] | None:
+    """Return the timestamp in ``epoch``, and the largest unit that divides ``divisor`` seconds."""
+    if not isinstance(divisor, Constant) or not isinstance(divisor.value, int) or divisor.value <= 0:
+        return None
+
+    (moment,) = epoch.operands
+    bucket_us = divisor.value * 1_000_000
+    for unit, unit_us in UNITS_US.items():
+        if bucket_us % unit_us == 0 and isinstance(moment, Node):
+            return moment, unit
+    return None
+
+
+def _weight_aggregate(node: Node) -> Node:
+    """Make a COUNT, or a SUM of whole numbers, count each row as often as its `ROWS` column specifies."""
     rows = Column("", ROWS)
     if node.is_from_pattern(COUNT_ROWS):
         return sql("coalesce(sum({}), 0)::bigint", rows)
+
+    # The empty operands exclude an aggregate that has DISTINCT or a window.
     match node.operands:
         case ("", value, "") if node.is_from_pattern(COUNT_VALUES):
             return sql("coalesce(sum({}) filter (where {} is not null), 0)::bigint", rows, value)
@@ -198,8 +246,10 @@ def _of_many(node: Node) -> Node:
     return node
 
 
-def _by_minute(node: Node) -> Node:
-    return Column(node.relation, MINUTE) if isinstance(node, Column) and node.name == QUARTER_HOUR else node
+def _replace_quarter_hour(node: Node) -> Node:
+    if isinstance(node, Column) and node.name == QUARTER_HOUR:
+        return Column(node.relation, MINUTE)
+    return node
 
 
 def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
@@ -211,28 +261,35 @@ def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
     Returns:
         The rewritten query, the names of the new columns, and whether the query still reads ``metadata``.
     """
-    changed = query.rewritten(_as_column)
-    columns = dict.fromkeys(each.name for each in changed.walk() if isinstance(each, Column))
-    members = tuple(name for name in columns if is_member(name))
-    if len({name.lower() for name in members}) < len(members):
-        # DuckDB's column names are case-insensitive, so these members would collide.
+    rewritten = query.rewritten(_read_key_column)
+    columns = dict.fromkeys(node.name for node in rewritten.walk() if isinstance(node, Column))
+    key_columns = tuple(name for name in columns if is_member(name))
+
+    # DuckDB's column names are case-insensitive, so keys that differ only in case would collide.
+    if len({name.lower() for name in key_columns}) < len(key_columns):
         return query, (), True
-    return changed, members, "metadata" in columns
+    return rewritten, key_columns, "metadata" in columns
 
 
-def _as_column(node: Node) -> Node:
+def _read_key_column(node: Node) -> Node:
+    """Replace an expression on the value of one metadata key with that key's virtual column."""
     match node:
+        # metadata->'$.key' and metadata->>'$.key'
         case Call(
             name="json_extract" | "json_extract_string" as function,
             operands=(Column(name="metadata", relation=table), Constant(value=str(pointer))),
-        ) if found := _LEG.fullmatch(pointer):
-            member = Column(table, member_column(found[1]))
-            return member if function == "json_extract_string" else call("to_json", member)
+        ) if segment := _TOP_LEVEL_POINTER.fullmatch(pointer):
+            key_column = Column(table, member_column(segment[1]))
+            return key_column if function == "json_extract_string" else call("to_json", key_column)
+
+        # Unquoting reverses the `to_json` that the first case has added.
         case Call(
             name="json_extract_string",
-            operands=(Call(name="to_json", operands=(Column() as member,)), Constant(value="$")),
-        ) if is_member(member.name):
-            return member
+            operands=(Call(name="to_json", operands=(Column() as key_column,)), Constant(value="$")),
+        ) if is_member(key_column.name):
+            return key_column
+
+        # The scan can also provide the value without its trailing spaces.
         case Call(name="rtrim", operands=(Column(name=name, relation=table), Constant(value=" "))):
             if name.startswith(MEMBER_PREFIX):
                 return Column(table, TRIMMED_PREFIX + name.removeprefix(MEMBER_PREFIX))

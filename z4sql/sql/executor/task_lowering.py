@@ -36,26 +36,36 @@ class TaskLowering(Lowering):
     def lower_special(self, node: exp.Expression) -> Node | None:
         """Translate ``node`` if it is a match on the table ``search``, and return None otherwise."""
         match = parse_match(node)
-        # After grouping, `value` is the key of the group.
-        if match is None or (self.scopes[-1].aggregated and not self.in_aggregate):
+        if match is None:
             return None
+        # After grouping, `value` is the key of the group.
+        if self.scopes[-1].aggregated and not self.in_aggregate:
+            return None
+
+        # A task matches if any of its values does.
         values = list_values(partial(self.read_stored, match.table))
-        return sql("list_bool_or(list_transform({}, lambda value_: {}))", values, self._compare_value(match))
+        condition = self._compare_value(match)
+        return sql("list_bool_or(list_transform({}, lambda value_: {}))", values, condition)
 
     def lower_column(self, column: BoundColumn) -> Node:
         if column.table.view is SEARCH and column.name == VALUE:
             return self._find_matching_value(column.table)
+
         if column in column.table.computed:
             node = compute_column(column.name, partial(self.read_stored, column.table))
             self.reads_deferred |= has_deferred(node)
             return node
+
+        # The scan of `schedules` puts the encoded timing into this column, from which the times are computed.
         node = super().lower_column(column)
-        is_timing = column.table.definition is SCHEDULES and column.name == "next_times"
-        return call("my_next_times", node) if is_timing else node
+        if column.table.definition is SCHEDULES and column.name == "next_times":
+            return call("my_next_times", node)
+        return node
 
     def lower_view_condition(self, table: TableReference) -> Node | None:
         if not isinstance(table.view, View) or not table.view.states:
             return None
+
         states = comma_list(map(Constant, table.view.names))
         condition = sql("{}::varchar in ({})", self.read_stored(table, "state"), states)
         if table.view.failed:
@@ -68,6 +78,7 @@ class TaskLowering(Lowering):
         is_search = any(table.view is SEARCH for table in block.tables)
         if not (is_search and wants_few_rows and block.select is self.outermost):
             return None
+
         error = UdfError(
             ErrorCode.TOO_BIG_SELECT,
             f"The search matches more than {_MAX_SORTED_MATCHES} rows, which are too many to sort. Add "
@@ -98,9 +109,11 @@ class TaskLowering(Lowering):
 
     def _find_matching_value(self, table: TableReference) -> Node:
         """Return the first of a task's values that satisfies a match on ``table``."""
-        condition = join_operands(" or ", ["false", *map(self._compare_value, find_matches(table))])
+        comparisons = [self._compare_value(match) for match in find_matches(table)]
+        condition = join_operands(" or ", ["false", *comparisons])
         values = list_values(partial(self.read_stored, table))
         return sql("list_extract(list_filter({}, lambda value_: {}), 1)", values, condition)
 
     def _compare_value(self, match: ValueMatch) -> Node:
-        return compare_value(list(map(self.expression, match.constants)), is_pattern=match.is_pattern)
+        constants = [self.expression(constant) for constant in match.constants]
+        return compare_value(constants, is_pattern=match.is_pattern)

@@ -1,0 +1,330 @@
+"""Turns an admitted query into a `QueryRun`, by opening the sources of its access paths."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import pyarrow as pa
+
+from z4sql.mysql.context import StatementContext
+from z4sql.mysql.engine.engine import Engine
+from z4sql.mysql.errors import LimitExceeded, SqlError
+from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.lowering.statement import Lowered
+from z4sql.mysql.result import build_batch
+from z4sql.mysql.statements.runner import CacheMiss, SystemRows
+from z4sql.mysql.values.temporal import from_utc_us
+from z4sql.mysql.values.types import TableDefinition
+from z4sql.sql.catalog.z4_tables import DATABASE, NAMESPACES, SCHEDULES
+from z4sql.sql.executor.access_paths import RunnableQuery, remove_paths
+from z4sql.sql.executor.compiled_query import CompiledQuery, PlannedRun
+from z4sql.sql.executor.explanations import LiveRows, QueryExplanations
+from z4sql.sql.executor.grants import filter_granted_rows, select_patterns
+from z4sql.sql.executor.query_run import QueryRun, ScannedRelation
+from z4sql.sql.executor.row_estimates import add_estimates
+from z4sql.sql.planner.plan import KeyAggregate, Plan, Shortcut, TablePlan
+from z4sql.sql.planner.requests import AccessPath, ScanRequest, TableSource
+from z4sql.sql.scan.cache.column_cache import ReplicaView
+from z4sql.sql.scan.limits import QueryLimits
+from z4sql.sql.scan.replication.replica import SqlReplica
+from z4sql.sql.scan.sources.archive_scan import ArchiveSource
+from z4sql.sql.scan.sources.cached_scan import CachedSource
+from z4sql.sql.scan.sources.event_scan import EventSource
+from z4sql.sql.scan.sources.list_scan import FailureSource, StepSource
+from z4sql.sql.scan.sources.schedule_scan import ScheduleSource
+from z4sql.sql.scan.sources.search_scan import SearchSource
+from z4sql.sql.scan.sources.small_tables import READERS, TableRequest, build_table
+from z4sql.sql.scan.sources.state_scan import StateFilterSource, StateSource
+from z4sql.sql.scan.sources.store_scan import TaskSource
+from z4sql.sql.scan.sources.summary_scan import SummarySource
+
+if TYPE_CHECKING:
+    from z4sql.archive.reader import ArchiveReader
+
+_UNCONDITIONAL_PATHS: Final = frozenset(
+    {
+        AccessPath.ARCHIVE_SCAN,
+        AccessPath.STATE_INDEX,
+        AccessPath.KEY_AGGREGATE,
+        AccessPath.METADATA_FILTER,
+        AccessPath.KEY_ORDER,
+        AccessPath.PROJECTION,
+    }
+)
+"""The access paths that are used whenever they are chosen. The scans report their use of the others."""
+_EXPANSIONS: Final[dict[str, type[EventSource | FailureSource | StepSource]]] = {
+    "task_events": EventSource,
+    "task_failures": FailureSource,
+    "task_steps": StepSource,
+}
+"""The sources of the tables that have several rows for each task."""
+_TRUNCATED_MESSAGE: Final = (
+    "The result may be incomplete, because the table '{}' has reached its row limit. Restrict the query to "
+    "fewer namespaces"
+)
+
+
+@dataclass(slots=True, frozen=True)
+class QueryRequest:
+    """The state of one in-flight query: its compiled form, its plan for this run, and its limits."""
+
+    compiled: CompiledQuery
+    planned: PlannedRun
+    context: StatementContext
+    limits: QueryLimits
+    system_rows: SystemRows | None = None
+    live_rows: Mapping[str, LiveRows] = field(default_factory=dict)
+    """The rows fetched from the peer for tables that are not in the store, keyed by source name."""
+    row_estimates: Mapping[str, int] = field(default_factory=dict)
+    may_look_up: bool = True
+    """False after the query has abandoned its direct lookup."""
+
+
+class RunBuilder:
+    """Creates the `QueryRun` for a request, unless the query must be recompiled.
+
+    All methods are synchronous, so that no write is applied while the query's scans are being opened.
+    """
+
+    def __init__(self, replica: SqlReplica, engine: Engine, archive: ArchiveReader | None) -> None:
+        self._replica = replica
+        self._engine = engine
+        self._archive = archive
+
+    def build_without_store(self, request: QueryRequest) -> QueryRun | CacheMiss:
+        """Prepare a query that reads no stored table. It works even while the store is unavailable."""
+        context = request.context
+        query = request.compiled.runnable(request.planned.plan, context)
+        if query is None:
+            return CacheMiss.NOT_REUSABLE
+
+        lowered = query.lowered
+        if lowered.row is not None:
+            # Lowering has already computed the only row.
+            batch = build_batch(lowered.columns, [lowered.row])
+            return QueryRun(lowered.columns, request.limits, context, lambda: iter([batch]), is_small=True)
+
+        relations: dict[str, pa.Table] = {}
+        for name, use in lowered.sources.items():
+            if use.table.live:
+                rows, _ = request.live_rows[name]
+                relations[name] = filter_granted_rows(use.table, build_table(use.table, rows), context)
+            else:
+                relations[name] = _read_system_table(use.table, request)
+
+        running = self._engine.run(lowered.sql, relations)
+        return QueryRun(lowered.columns, request.limits, context, running.batches, running=running)
+
+    def build(self, request: QueryRequest, view: ReplicaView, held: ExitStack) -> QueryRun | CacheMiss:
+        """Prepare a query that reads the store, and add the release of its scans to ``held``."""
+        plan = request.planned.plan
+        # A rescheduled task retains its ID but has a new key, so key order may differ from ID order.
+        if plan.sorted_by_id and _has_rescheduled_tasks(TaskSource(view.store), plan):
+            plan = remove_paths(plan, {AccessPath.KEY_ORDER})
+
+        query = request.compiled.runnable(plan, request.context)
+        if query is None:
+            return CacheMiss.NOT_REUSABLE
+
+        paths: set[AccessPath] = set()
+        for scan in query.scans.values():
+            paths |= scan.paths
+        request.limits.used_paths |= paths & _UNCONDITIONAL_PATHS
+
+        if query.lookup is not None:
+            if request.may_look_up:
+                return self._build_lookup_run(request, plan, query, view)
+            if query.lookup.filters != request.planned.filters:
+                # The SQL for the engine has the values of another run.
+                return CacheMiss.NOT_REUSABLE
+
+        if AccessPath.KEY_AGGREGATE in paths:
+            return self._build_key_aggregate_run(request, plan, query, view)
+        if query.projection is not None:
+            return self._build_projection_run(request, plan, query, view)
+        return self._build_engine_run(request, plan, query, view, held)
+
+    def _build_lookup_run(
+        self, request: QueryRequest, plan: Plan, query: RunnableQuery, view: ReplicaView
+    ) -> QueryRun:
+        filters = request.planned.filters
+        assert query.lookup is not None
+        assert filters is not None
+        (table,) = plan.references.values()
+
+        explanations = QueryExplanations(self._replica, request.context, request.limits)
+        lookup = query.lookup.over(table, filters)
+        batches = partial(lookup.batches, view, request.limits, explanations)
+        return QueryRun(query.lowered.columns, request.limits, request.context, batches)
+
+    def _build_key_aggregate_run(
+        self, request: QueryRequest, plan: Plan, query: RunnableQuery, view: ReplicaView
+    ) -> QueryRun:
+        assert plan.shortcut is not None
+        scan = replace(query.scans[plan.shortcut.source], ranges=plan.ranges)
+        source = self._open_tasks(scan, view, request.limits)
+
+        batches = partial(_compute_from_keys, scan, plan.shortcut, source, query.lowered, request.context)
+        return QueryRun(query.lowered.columns, request.limits, request.context, batches)
+
+    def _build_projection_run(
+        self, request: QueryRequest, plan: Plan, query: RunnableQuery, view: ReplicaView
+    ) -> QueryRun | CacheMiss:
+        assert query.projection is not None
+        (table,) = plan.references.values()
+        projection = query.projection.over(table)
+        if projection is None:
+            return CacheMiss.NOT_REUSABLE
+
+        source = self._open_tasks(projection.request, view, request.limits)
+        batches = partial(projection.batches, source)
+        columns = query.lowered.columns
+        return QueryRun(columns, request.limits, request.context, batches, is_small=projection.is_small)
+
+    def _build_engine_run(
+        self, request: QueryRequest, plan: Plan, query: RunnableQuery, view: ReplicaView, held: ExitStack
+    ) -> QueryRun:
+        context = request.context
+        limits = request.limits
+
+        # The engine gets schedules and tasks as streams, and all other tables as complete Arrow tables.
+        relations: dict[str, object] = {}
+        truncated_tables: list[str] = []
+        for name, use in query.lowered.sources.items():
+            source: TableSource
+            if use.table is SCHEDULES:
+                patterns = select_patterns(plan.namespace_filters.get(name), context)
+                scan = ScanRequest((), use.columns or ("name",), ids=plan.name_filters[name])
+                source = ScheduleSource(view.store, limits, patterns)
+            elif name in query.scans:
+                table = plan.references[name]
+                scan = replace(
+                    query.scans[name],
+                    ranges=table.ranges,
+                    ids=table.ids,
+                    min_finished_us=table.min_finished_us,
+                )
+                source = self._open_table(table, scan, view, request)
+            else:
+                rows, is_truncated = _read_whole_table(name, use.table, view, request)
+                relations[name] = filter_granted_rows(use.table, rows, context)
+                if is_truncated and name in plan.searched:
+                    raise LimitExceeded(
+                        f"Cannot search the table '{use.table.name}', because it has reached its row limit. "
+                        "Restrict the query to fewer namespaces, or remove its other conditions"
+                    )
+                if is_truncated:
+                    truncated_tables.append(use.table.name)
+                continue
+
+            relation = ScannedRelation(source, scan, limits)
+            relations[name] = relation
+            held.callback(relation.close)
+
+        has_payloads = any("payload" in scan.columns for scan in query.scans.values())
+        running = self._engine.run(query.sql, relations, has_long_rows=has_payloads)
+        explanations = QueryExplanations(self._replica, context, limits)
+        batches = partial(explanations.read_batches, running)
+        run = QueryRun(query.lowered.columns, limits, context, batches, running=running)
+
+        for table_name in truncated_tables:
+            run.warnings.add_once(ErrorCode.WARN_DATA_TRUNCATED, _TRUNCATED_MESSAGE.format(table_name))
+        return run
+
+    def _open_table(
+        self, table: TablePlan, scan: ScanRequest, view: ReplicaView, request: QueryRequest
+    ) -> TableSource:
+        """Return the source that implements the access paths of ``scan``."""
+        limits = request.limits
+        if AccessPath.ARCHIVE_SCAN in scan.paths:
+            assert self._archive is not None
+            return ArchiveSource(self._archive, limits)
+        if AccessPath.FAILURE_SUMMARIES in scan.paths:
+            return SummarySource(view, limits)
+
+        if AccessPath.STATE_INDEX not in scan.paths:
+            tasks = self._open_tasks(scan, view, limits)
+        elif table.state_view is not None:
+            tasks = StateSource(table.state_view, view, limits, request.context.now_us)
+        else:
+            by_state = StateFilterSource(table.states, view, limits)
+            # The column cache is the fallback, for states whose tasks cannot be read through an index.
+            if AccessPath.COLUMN_CACHE in scan.paths and by_state.needs_scan(scan):
+                limits.used_paths.discard(AccessPath.STATE_INDEX)
+                tasks = self._open_tasks(scan, view, limits)
+            else:
+                tasks = by_state
+
+        if table.table.name == "tasks":
+            return tasks
+        return _EXPANSIONS[table.table.name](tasks)
+
+    def _open_tasks(self, scan: ScanRequest, view: ReplicaView, limits: QueryLimits) -> TaskSource:
+        """Return the source that reads tasks through the search index, the column cache or the store."""
+        cached = None
+        if AccessPath.COLUMN_CACHE in scan.paths:
+            cached = CachedSource(view.store, limits, view.segments, self._engine)
+
+        if AccessPath.SEARCH_INDEX in scan.paths:
+            return SearchSource(view, limits, self._engine, cached)
+        if cached is not None:
+            return cached
+        return TaskSource(view.store, limits, view.segments)
+
+
+def _read_whole_table(
+    source: str, table: TableDefinition, view: ReplicaView, request: QueryRequest
+) -> tuple[pa.Table, bool]:
+    """Return the rows of a table that is not scanned by key range, and whether its row limit omitted any."""
+    if table.bounded:
+        raise SqlError(f"Internal error: table '{table.name}' is missing from the query plan")
+    if table.database != DATABASE:
+        return _read_system_table(table, request), False
+    if table.live:
+        rows, is_truncated = request.live_rows[source]
+        return build_table(table, rows), is_truncated
+    if table.name == NAMESPACES.name and request.compiled.namespaces is not None:
+        return request.compiled.namespaces, False
+
+    plan = request.planned.plan
+    patterns = select_patterns(plan.namespace_filters.get(source), request.context)
+    kinds = plan.name_filters.get(source)
+    read_table = READERS[table.name]
+    return read_table(TableRequest(view.store, request.context.now_us, patterns, kinds))
+
+
+def _read_system_table(table: TableDefinition, request: QueryRequest) -> pa.Table:
+    if request.system_rows is None:
+        raise SqlError(f"Table '{table.database}.{table.name}' cannot be read by this server")
+    return add_estimates(request.system_rows(table), request.row_estimates)
+
+
+def _has_rescheduled_tasks(source: TaskSource, plan: Plan) -> bool:
+    return any(source.has_rescheduled_tasks(table.request(())) for table in plan.references.values())
+
+
+def _compute_from_keys(
+    request: ScanRequest, shortcut: Shortcut, source: TaskSource, lowered: Lowered, context: StatementContext
+) -> Iterator[pa.RecordBatch]:
+    """Return the single row of a query that only counts tasks, or finds their first or last deliver_at."""
+    first_us = last_us = None
+    if KeyAggregate.FIRST in shortcut.facts or KeyAggregate.LAST in shortcut.facts:
+        ends = source.first_and_last(request)
+        if ends is not None:
+            first_us, last_us = ends
+
+    arrays = []
+    for fact in shortcut.facts:
+        if fact is KeyAggregate.COUNT:
+            arrays.append(pa.array([source.count(request)], pa.int64()))
+        else:
+            utc_us = first_us if fact is KeyAggregate.FIRST else last_us
+            local_time = None if utc_us is None else from_utc_us(utc_us, context.time_zone)
+            arrays.append(pa.array([local_time], pa.timestamp("us")))
+
+    names = [column.name for column in lowered.columns]
+    return iter([pa.RecordBatch.from_arrays(arrays, names=names)])

@@ -38,6 +38,24 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
     run(play())
 
 
+def test_idle_consumers_alternate_when_one_has_also_served_another_namespace(tmp_path: Path) -> None:
+    async def play() -> None:
+        world = World(tmp_path / "state", 1)
+        consumers = [SteadyConsumer(world, ["busy", "shared"], 1), SteadyConsumer(world, ["shared"], 1)]
+        workers = [asyncio.create_task(consumer.wait_for_tasks(BACKLOG)) for consumer in consumers]
+
+        # Each task is acknowledged before the next one is created, so both consumers are always idle.
+        for namespace in ["busy"] * 20 + ["shared"] * 10:
+            await world.create([NewTask(namespace)])
+            await asyncio.sleep(5)
+
+        for worker in workers:
+            worker.cancel()
+        assert [consumer.received_tasks.count("shared") for consumer in consumers] == [5, 5]
+
+    run(play())
+
+
 async def leased_by_call(world: World, namespace: str) -> str:
     """Lease one task in the way that the `Lease` RPC does.
 

@@ -27,9 +27,9 @@ import asyncio
 import time
 import uuid
 from collections.abc import Callable
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from datetime import UTC, date, timedelta
-from typing import Final
+from typing import Final, NamedTuple
 
 from z4sql.archive.destination import AFTER_KEY, CLUSTER_KEY, ArchiveError, Destination
 from z4sql.archive.parquet import ParquetWriter
@@ -47,6 +47,18 @@ MAX_BYTES: Final = 512 << 20
 TIME_SLICE_S: Final = 60.0
 """How long the archiver works on one namespace before it moves to the next, in seconds."""
 _TIMEOUT_S: Final = 30.0
+
+
+class _Part(NamedTuple):
+    """A temporary file that is complete, but not recorded in the cluster yet."""
+
+    path: str
+    """The path of the file, or "" if there were no tasks to write."""
+    rows: int
+    after: bytes
+    """The position at which archiving continues."""
+    is_end: bool
+    """Whether all finished tasks have been read."""
 
 
 class Archiver:
@@ -76,19 +88,25 @@ class Archiver:
         archive = await self._prepare_archive(namespace)
         deadline_s = time.monotonic() + TIME_SLICE_S
         while True:
-            part, rows, after, is_end = await self._write(archive, deadline_s)
-            if not rows:
+            part = await self._write(archive, deadline_s)
+            if not part.rows:
                 break
-            archive.after, archive.file = after, part
+
+            # Record the file before publishing it, so that the next archiver can finish the job.
+            archive.after = part.after
+            archive.file = part.path
             archive = await self._set(archive)
-            on_file(await asyncio.to_thread(self.destination.publish, archive), rows)
-            if is_end or time.monotonic() >= deadline_s:
+
+            published_path = await asyncio.to_thread(self.destination.publish, archive)
+            on_file(published_path, part.rows)
+            if part.is_end or time.monotonic() >= deadline_s:
                 break
+
         if archive.file:
             # The file is published, so other tools may now merge, move or delete it.
             archive.file = ""
             await self._set(archive)
-        return is_end
+        return part.is_end
 
     async def namespaces(self) -> list[str]:
         """Return the names of all namespaces in the cluster."""
@@ -121,15 +139,18 @@ class Archiver:
                 f"namespace {namespace!r} is archived to another location and was not changed; to stop "
                 f"that archive, pass --to {archive.location!r}"
             )
+
         if archive.file:
             # The directory may no longer exist, which may be the reason for stopping.
             with suppress(ArchiveError, OSError):
                 await asyncio.to_thread(self.destination.publish, archive)
+
         archive.location = ""
         await self._set(archive)
         return True
 
     async def _prepare_archive(self, namespace: str) -> pb.Archive:
+        """Register the archive of a namespace, or take it over from the previous archiver, and return it."""
         archive = await self._get(namespace)
         if archive.revision and archive.location != self.destination.location:
             raise ArchiveError(
@@ -139,24 +160,34 @@ class Archiver:
         if not archive.revision:
             # Check before registering the archive, because retention then waits until tasks are written.
             await asyncio.to_thread(self.destination.check)
+
         cluster_id = await self._cluster_id()
         is_same_cluster = archive.cluster_id == cluster_id
         if archive.file:
-            # After a restore, the file named in the backup may since have been merged with others.
-            with nullcontext() if is_same_cluster else suppress(ArchiveError):
+            try:
                 await asyncio.to_thread(self.destination.publish, archive)
+            except ArchiveError:
+                # After a restore, the file named in the backup may since have been merged with others.
+                if is_same_cluster:
+                    raise
+
         # The update below prevents other archivers from recording these temporary files, so they can then be
         # deleted. List them before the update, because a file that appears afterward may belong to an
         # archiver that has taken over from this one.
         abandoned = await self._find_parts(namespace)
+
         if not is_same_cluster:
-            archive.after = max(
-                archive.after, await self._find_archived_position(archive, archive.cluster_id or cluster_id)
-            )
-        archive.location, archive.file, archive.cluster_id = self.destination.location, "", cluster_id
+            # The record is new or was restored, so the files may be ahead of it.
+            archived_position = await self._find_archived_position(archive, archive.cluster_id or cluster_id)
+            archive.after = max(archive.after, archived_position)
+
         # This update prevents other archivers from committing a file. It also ensures that tasks that finish
         # later have a later timestamp than all tasks read below.
+        archive.location = self.destination.location
+        archive.file = ""
+        archive.cluster_id = cluster_id
         archive = await self._set(archive)
+
         await asyncio.to_thread(self.destination.delete_parts, abandoned)
         return archive
 
@@ -175,28 +206,39 @@ class Archiver:
         backup. Tasks are archived in the order in which they finished. Return the position of the last task
         that is already in a file. Return b"" if the namespace has no files or no tasks left to archive.
         """
-        page = await self._read(archive.namespace, archive.after)
+        namespace = archive.namespace
+        page = await self._read(namespace, archive.after)
         if not page.tasks:
             return b""
-        destination, namespace = self.destination, archive.namespace
-        recorded = await asyncio.to_thread(destination.archived, namespace, cluster_id, _day(page))
+
+        recorded = await asyncio.to_thread(self.destination.archived, namespace, cluster_id, _day(page))
         if recorded is None:
             return b""
+
         # Files merged by other tools record no position, so compare the tasks that they contain.
-        after = cursor = max(recorded, archive.after)
-        day, known = None, set[tuple[str, int]]()
+        after = max(recorded, archive.after)
+        cursor = after
+        day: date | None = None
+        archived_finishes: set[tuple[str, int]] = set()
         while True:
-            page = await self._read(archive.namespace, cursor)
+            page = await self._read(namespace, cursor)
             if page.tasks and _day(page) != day:
                 day = _day(page)
-                known = await asyncio.to_thread(destination.finishes, namespace, day)
-            finishes = [(task.id, task.finished_at.ToMicroseconds()) for task in page.tasks]
-            count = max((at for at, finish in enumerate(finishes, 1) if finish in known), default=0)
+                archived_finishes = await asyncio.to_thread(self.destination.finishes, namespace, day)
+
+            # The number of tasks up to the last one of the page that is in a file.
+            count = 0
+            for number, task in enumerate(page.tasks, 1):
+                if (task.id, task.finished_at.ToMicroseconds()) in archived_finishes:
+                    count = number
+
             if count:
-                matched_page = await self._read(archive.namespace, cursor, count)
+                # A page has only the position of its last task, so read a page that ends with that task.
+                matched_page = await self._read(namespace, cursor, count)
                 if len(matched_page.tasks) != count or matched_page.tasks[-1].id != page.tasks[count - 1].id:
                     continue  # A task was removed between the two reads.
                 after = matched_page.after
+
             if page.is_end:
                 return after
             cursor = page.after
@@ -206,31 +248,39 @@ class Archiver:
         info = await self._connection.call(Rpc.GET_CLUSTER_INFO, request, pb.ClusterInfo, _TIMEOUT_S)
         return info.cluster_id
 
-    async def _write(self, archive: pb.Archive, deadline_s: float) -> tuple[str, int, bytes, bool]:
-        """Write the next finished tasks to a temporary file, and sync it. A file covers at most one day.
-
-        Returns:
-            The file's path, its number of tasks, the position at which archiving continues, and whether all
-            finished tasks have been read. The path is "" if there were no tasks.
-        """
+    async def _write(self, archive: pb.Archive, deadline_s: float) -> _Part:
+        """Write the next finished tasks to a temporary file, and sync it. A file covers at most one day."""
         page = await self._read(archive.namespace, archive.after)
         if not page.tasks:
-            return "", 0, archive.after, True
-        day, part = _day(page), self._part(archive.namespace, page.tasks[0])
-        rows, after, is_end = 0, archive.after, False
-        with closing(self.destination.write(part)) as file:
+            return _Part(path="", rows=0, after=archive.after, is_end=True)
+
+        day = _day(page)
+        path = self._part(archive.namespace, page.tasks[0])
+        rows = 0
+        after = archive.after
+        is_end = False
+        with closing(self.destination.write(path)) as file:
             writer = ParquetWriter(file, self.destination.schema)
-            while rows < MAX_ROWS and file.tell() < MAX_BYTES and (not page.tasks or _day(page) == day):
-                await asyncio.to_thread(writer.write, [Task._from_message(task) for task in page.tasks])
-                rows, after, is_end = rows + len(page.tasks), page.after, page.is_end
+            while rows < MAX_ROWS and file.tell() < MAX_BYTES:
+                if page.tasks and _day(page) != day:
+                    break
+
+                tasks = [Task._from_message(task) for task in page.tasks]
+                await asyncio.to_thread(writer.write, tasks)
+                rows += len(tasks)
+                after = page.after
+                is_end = page.is_end
+
                 if is_end or time.monotonic() >= deadline_s:
                     break
                 page = await self._read(archive.namespace, after)
+
             cluster = await self._cluster_id()
             writer.describe({CLUSTER_KEY: cluster.encode(), AFTER_KEY: after.hex().encode()})
             await asyncio.to_thread(writer.close)
-        await asyncio.to_thread(self.destination.sync, part)
-        return part, rows, after, is_end
+
+        await asyncio.to_thread(self.destination.sync, path)
+        return _Part(path, rows, after, is_end)
 
     def _part(self, namespace: str, first: pb.Task) -> str:
         """Return the temporary path for a new archive file that starts with the task `first`.
@@ -245,6 +295,7 @@ class Archiver:
     async def _get(self, namespace: str) -> pb.Archive:
         request = pb.GetArchiveRequest(namespace=namespace)
         archive = await self._connection.call(Rpc.GET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
+
         # A stored record is untrusted, so it must not name a file outside the namespace's folder.
         archive.location = strip_credentials(archive.location)
         if not is_partial_file(namespace, archive.file):
@@ -254,6 +305,7 @@ class Archiver:
     async def _set(self, archive: pb.Archive) -> pb.Archive:
         request = pb.SetArchiveRequest(archive=archive)
         stored = await self._connection.call(Rpc.SET_ARCHIVE, request, pb.Archive, _TIMEOUT_S)
+
         # The response shows the current record, which another caller may already have replaced.
         archive.revision = stored.revision
         if archive.location and archive != stored:

@@ -46,17 +46,23 @@ class RowCondition:
     def __init__(self, database: duckdb.DuckDBPyConnection, text: str, schema: pa.Schema) -> None:
         self._database = database
         self._text = _MYSQL_SYNTAX.sub(_translate, text)
-        database.execute("SET TimeZone = 'UTC'").execute(_MEMBER_OF)
-        blob, string = duckdb.sqltype("BLOB"), duckdb.sqltype("VARCHAR")
+        database.execute("SET TimeZone = 'UTC'")
+        database.execute(_MEMBER_OF)
+
+        blob = duckdb.sqltype("BLOB")
+        string = duckdb.sqltype("VARCHAR")
         for function in (format_arguments, format_argument_values):
             database.create_function(
                 function.__name__, function, [blob], string, null_handling=FunctionNullHandling.SPECIAL
             )
         database.create_function(format_keywords.__name__, format_keywords, [blob, string], string)
+
+        # Bind the condition to an empty table, so that a mistake is reported before any row is erased.
         try:
             types = database.from_arrow(schema.empty_table()).project(_COLUMNS).project(self._text).types
         except duckdb.Error as error:
             raise ArchiveError(f"invalid condition: {error}") from None
+
         # DuckDB would treat a number, such as a user ID on its own, as true for every row.
         if [str(kind) for kind in types] != ["BOOLEAN"]:
             raise ArchiveError(
@@ -69,7 +75,10 @@ class RowCondition:
 
 
 def _translate(found: re.Match[str]) -> str:
+    """Return DuckDB's form of a match: ``'a' MEMBER OF (`` becomes ``member_of('a', ``."""
     literal, member_of = found.groups()
     if literal is None:
         return "COLLATE NOCASE.NOACCENT"
-    return f"member_of({literal}, " if member_of else literal
+    if member_of:
+        return f"member_of({literal}, "
+    return literal

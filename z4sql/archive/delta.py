@@ -80,7 +80,9 @@ def open_table(location: str) -> DeltaTable:
 def _translate_location(location: str) -> tuple[str, dict[str, str]]:
     """Convert a path or an Arrow file system URL to a URL and storage options for ``deltalake``."""
     url = urlsplit(to_url(location))
-    query, options = dict(parse_qsl(url.query)), {}
+    query = dict(parse_qsl(url.query))
+
+    options = {}
     if url.scheme == "s3":
         if url.username:
             options["aws_access_key_id"] = unquote(url.username)
@@ -88,10 +90,14 @@ def _translate_location(location: str) -> tuple[str, dict[str, str]]:
         if "region" in query:
             options["aws_region"] = query["region"]
         if endpoint := query.get("endpoint_override"):
-            scheme = "" if "://" in endpoint else f"{query.get('scheme', 'https')}://"
-            options["aws_endpoint_url"] = scheme + endpoint
-            options["allow_http"] = str((scheme + endpoint).startswith("http://")).lower()
-    return strip_credentials(to_url(location)).partition("?")[0], options
+            if "://" not in endpoint:
+                scheme = query.get("scheme", "https")
+                endpoint = f"{scheme}://{endpoint}"
+            options["aws_endpoint_url"] = endpoint
+            options["allow_http"] = str(endpoint.startswith("http://")).lower()
+
+    plain_url, _, _ = strip_credentials(to_url(location)).partition("?")
+    return plain_url, options
 
 
 class DeltaDestination(Destination):
@@ -112,6 +118,7 @@ class DeltaDestination(Destination):
             raise ArchiveError(
                 f"invalid location {self.location}: the path of a Delta Lake table must not contain '%'"
             )
+
         self._secret_location = location
         self._table: DeltaTable | None = None
 
@@ -160,7 +167,8 @@ class DeltaDestination(Destination):
             ArchiveError: If the table cannot be read.
         """
         with self._translate_errors():
-            return collect_finishes(_scan(self._load(), day, [namespace], ["id", "finished_at"]).read_all())
+            rows = _scan(self._load(), day, [namespace], ["id", "finished_at"]).read_all()
+            return collect_finishes(rows)
 
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.
@@ -172,15 +180,19 @@ class DeltaDestination(Destination):
         """
         if not self.is_delta_table():
             return []
+
         with self._translate_errors():
             files = _list_data_files(self._load())
+            # The cluster's clock may be ahead of this machine's, so the newest day counts as today.
             today = max([datetime.now(UTC).date(), *(file.day for file in files)])
+
             # Count only files below half the target size. Compaction leaves at most one of them per day, so a
             # compacted day is not selected again.
-            small = Counter(file.day for file in files if file.size_bytes < _TARGET_FILE_BYTES // 2)
-            days = sorted(day for day, count in small.items() if count > 1 and day < today)
+            small_files = Counter(file.day for file in files if file.size_bytes < _TARGET_FILE_BYTES // 2)
+            days = sorted(day for day, count in small_files.items() if count > 1 and day < today)
             for day in days:
                 self._commit(partial(_merge_files, day))
+
             if days:
                 self._load().vacuum(
                     _REPLACED_FILE_RETENTION_HOURS, dry_run=False, enforce_retention_duration=False
@@ -220,7 +232,10 @@ class DeltaDestination(Destination):
             count = sum(self._commit(partial(erase_day, day)) for day in days)
             if dry_run:
                 return count
+
             self._delete_unused_files()
+
+            # A temporary file that existed throughout the erasure has not been searched.
             if left := staged & self._list_staged_files():
                 raise ArchiveError(
                     f"the erasure may be incomplete. Rows erased from the table: {count}. The temporary file "
@@ -237,12 +252,14 @@ class DeltaDestination(Destination):
         position = archive.after.ljust(_POSITION.size, b"\0")
         if position <= _read_position(table, archive.namespace, archive.cluster_id):
             return
+
         path = self._resolve(archive.file)
         if not self.files.get_file_info(str(path)).is_file:
             raise ArchiveError(
                 f"archive file {path} not found, although the cluster has recorded its tasks as "
                 "archived. Restore the file to continue archiving"
             )
+
         day = date.fromisoformat(path.parent.name.removeprefix(DAY_PREFIX))
         file = self._open(str(path))
         batches = (
@@ -250,9 +267,11 @@ class DeltaDestination(Destination):
             for group in range(file.num_row_groups)
             for batch in file.read_row_group(group).to_batches()
         )
+
         # Two commits with the same transaction ID conflict, so only one of two concurrent archivers succeeds.
         ids = _name_transactions(archive.namespace, archive.cluster_id)
-        transactions = [Transaction(*pair) for pair in zip(ids, _POSITION.unpack(position), strict=True)]
+        versions = _POSITION.unpack(position)
+        transactions = [Transaction(name, version) for name, version in zip(ids, versions, strict=True)]
         write_deltalake(
             table,
             pa.RecordBatchReader.from_batches(file.schema_arrow.append(_DAY), batches),
@@ -271,10 +290,12 @@ class DeltaDestination(Destination):
             for entry, day in self._list_files(self.root, date.min)
             if day and ".parquet" in entry.base_name
         ]
+
         # Another process may be about to commit one of these files. Changing a table property makes every
         # write in progress fail with a conflict, so the other process writes new files instead.
         change = {"z4.lastErasure": uuid.uuid4().hex}
         self._commit(lambda table: table.alter.set_table_properties(change, raise_if_not_exists=False))
+
         used = {PurePosixPath(file.path).name for file in _list_data_files(self._load())}
         for entry in stored:
             if entry.base_name not in used:
@@ -294,21 +315,27 @@ class DeltaDestination(Destination):
         """
         for _ in range(_COMMIT_ATTEMPTS):
             table = self._load()
-            version, known = table.version(), set(_list_data_files(table))
+            old_version = table.version()
+            old_files = set(_list_data_files(table))
             with suppress(CommitFailedError):
                 result = change(table)
-                # The deltalake library does not sync local files to disk.
-                for file in set(_list_data_files(table)) - known:
-                    self._sync_file(self.root / file.path)
-                for number in range(version, table.version() + 1):
-                    for name in (f"{number:020}.json", f"{number:020}.checkpoint.parquet"):
-                        with suppress(FileNotFoundError):
-                            self._sync_file(self.root / DELTA_LOG / name)
+                self._sync_changes(table, old_version, old_files)
                 return result
+
         raise ArchiveError(
             f"cannot commit to the Delta Lake table at {self.location}: every attempt conflicted with a "
             "change by another process. It is safe to retry"
         )
+
+    def _sync_changes(self, table: DeltaTable, old_version: int, old_files: set[_DataFile]) -> None:
+        """Sync the data files and log files that `table` has gained. The deltalake library does not."""
+        for file in set(_list_data_files(table)) - old_files:
+            self._sync_file(self.root / file.path)
+
+        for number in range(old_version, table.version() + 1):
+            for name in (f"{number:020}.json", f"{number:020}.checkpoint.parquet"):
+                with suppress(FileNotFoundError):  # Most versions have no checkpoint.
+                    self._sync_file(self.root / DELTA_LOG / name)
 
     def _load(self) -> DeltaTable:
         """Return the current version of the table, and create the table if it does not exist.
@@ -319,15 +346,18 @@ class DeltaDestination(Destination):
         if self._table is not None:
             self._table.update_incremental()
             return self._table
+
         if self.is_delta_table():
             with suppress(TableNotFoundError):  # The process that was creating the table was killed.
                 self._table = open_table(self._secret_location)
                 return self._table
+
         if any("=" in entry.base_name for entry in self._list(self.root)):
             raise ArchiveError(
                 f"cannot create a Delta Lake table in {self.location}: it already holds Parquet files; "
                 "use an empty location"
             )
+
         url, options = _translate_location(self._secret_location)
         self._table = DeltaTable.create(
             url,
@@ -363,9 +393,13 @@ def _scan(
 
     If `namespaces` is empty, all namespaces are included. A column that the table lacks is NULL.
     """
-    names = ", ".join("'{}'".format(name.replace("'", "''")) for name in namespaces)
+    condition = f"day = '{day}'"
+    if namespaces:
+        literals = ", ".join("'{}'".format(name.replace("'", "''")) for name in namespaces)
+        condition += f" AND namespace IN ({literals})"
+
     stored = [field.name for field in table.schema().fields if field.name in columns]
-    rows = table.scan(stored, f"day = '{day}'" + (f" AND namespace IN ({names})" if names else ""))
+    rows = table.scan(stored, condition)
     schema = pa.schema(map(_TABLE_SCHEMA.field, columns))
 
     def complete(batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -396,6 +430,9 @@ def _merge_files(day: date, table: DeltaTable) -> None:
 def _delete_rows(table: DeltaTable, day: date, keys: pa.Table) -> None:
     """Rewrite the files of `day`, omitting each row that matches a row of `keys` on all key columns."""
     # DeltaTable.delete() has no JSON functions, and it would write the condition to the log.
-    matches = " AND ".join([f"t.day = '{day}'", *(f"t.{name} = s.{name}" for name in keys.column_names)])
-    merge = table.merge(keys, matches, source_alias="s", target_alias="t", writer_properties=_WRITER)
+    conditions = [f"t.day = '{day}'"]
+    conditions += [f"t.{name} = s.{name}" for name in keys.column_names]
+    predicate = " AND ".join(conditions)
+
+    merge = table.merge(keys, predicate, source_alias="s", target_alias="t", writer_properties=_WRITER)
     merge.when_matched_delete().execute()

@@ -61,12 +61,13 @@ class Destination:
                 "invalid URL: cannot determine where the credentials end. Percent-encode the characters "
                 "/ ? # @ in the user name and password. In the path and query string, write @ as %40"
             )
+
         try:
             self.files, root = pyarrow.fs.FileSystem.from_uri(location)
         except (pa.ArrowException, OSError, ValueError) as error:
-            raise ArchiveError(
-                f"cannot open archive {self.location}: {Redactor([location]).redact(str(error))}"
-            ) from None
+            problem = Redactor([location]).redact(str(error))
+            raise ArchiveError(f"cannot open archive {self.location}: {problem}") from None
+
         self.root = PurePosixPath(root)
         self._is_local = isinstance(self.files, pyarrow.fs.LocalFileSystem)
 
@@ -99,6 +100,7 @@ class Destination:
         """Sync a local file and its parent directories. Object stores need no sync."""
         if not self._is_local:
             return
+
         for name in (full_path, *full_path.parents):
             descriptor = os.open(name, os.O_RDONLY)
             try:
@@ -119,21 +121,25 @@ class Destination:
         Raises:
             ArchiveError: If the file exists under neither name or is not a regular file.
         """
-        part = archive.file
-        source, target = str(self._resolve(part)), str(self._resolve(get_final_name(part)))
-        found, published = self.files.get_file_info([source, target])
-        if found.type is pyarrow.fs.FileType.NotFound:
-            if published.type is pyarrow.fs.FileType.NotFound:
+        final_name = get_final_name(archive.file)
+        source = str(self._resolve(archive.file))
+        target = str(self._resolve(final_name))
+        source_info, target_info = self.files.get_file_info([source, target])
+
+        if source_info.type is pyarrow.fs.FileType.NotFound:
+            if target_info.type is pyarrow.fs.FileType.NotFound:
                 raise ArchiveError(
                     f"archive file {target} not found, although the cluster has recorded its tasks as "
                     "archived. Restore the file to continue archiving"
                 )
-            return get_final_name(part)
-        if not found.is_file:
+            return final_name
+
+        if not source_info.is_file:
             raise ArchiveError(f"cannot rename {source}: it is not a regular file")
+
         self.files.move(source, target)
-        self.sync(get_final_name(part))
-        return get_final_name(part)
+        self.sync(final_name)
+        return final_name
 
     def compact(self) -> list[date]:
         """Merge the small files of each past day, and return the days whose files were merged.
@@ -183,11 +189,15 @@ class Destination:
         """
         after = None
         for entry, _ in self._list_files(self.root / format_folder_name(namespace), since):
-            if entry.extension == "parquet":
-                after = after or b""
-                metadata = self._open(entry.path).metadata.metadata or {}
-                if metadata.get(CLUSTER_KEY) == cluster.encode():
-                    after = max(after, bytes.fromhex(metadata[AFTER_KEY].decode()))
+            if entry.extension != "parquet":
+                continue
+            if after is None:
+                after = b""
+
+            metadata = self._open(entry.path).metadata.metadata or {}
+            if metadata.get(CLUSTER_KEY) == cluster.encode():
+                position = bytes.fromhex(metadata[AFTER_KEY].decode())
+                after = max(after, position)
         return after
 
     def finishes(self, namespace: str, day: date) -> set[tuple[str, int]]:
@@ -211,11 +221,19 @@ class Destination:
         The subfolders for days before `since` are not listed.
         """
         for child in self._list(folder):
-            day = child.base_name.removeprefix(DAY_PREFIX) if child.base_name.startswith(DAY_PREFIX) else ""
             if child.is_file:
                 yield child, ""
-            elif not day or day >= str(since):
-                yield from ((entry, day) for entry in self._list(child.path, recursive=True) if entry.is_file)
+                continue
+
+            day = ""
+            if child.base_name.startswith(DAY_PREFIX):
+                day = child.base_name.removeprefix(DAY_PREFIX)
+            if day and day < str(since):  # ISO dates sort like strings.
+                continue
+
+            for entry in self._list(child.path, recursive=True):
+                if entry.is_file:
+                    yield entry, day
 
     def _list(self, folder: PurePosixPath | str, *, recursive: bool = False) -> list[pyarrow.fs.FileInfo]:
         selector = pyarrow.fs.FileSelector(str(folder), allow_not_found=True, recursive=recursive)

@@ -41,27 +41,32 @@ ROW_GROUP_BYTES: Final = 64 << 20
 
 def to_record_batch(tasks: Sequence[Task], schema: pa.Schema = SCHEMA) -> pa.RecordBatch:
     """Convert tasks to an Arrow record batch with `schema`. Metadata is encoded as a JSON object."""
-    columns = []
-    for field in schema:
-        match field.name:
-            case "metadata":
-                values: list[Any] = [format_json_object(task.metadata) for task in tasks]
-            case "namespace_name":
-                values = [task.namespace for task in tasks]
-            case "failures" | "steps":
-                values = [format_json_list(map(asdict, getattr(task, field.name))) for task in tasks]
-            case "batch_result":
-                values = [
-                    task.batch_result and format_json_object(asdict(task.batch_result)) for task in tasks
-                ]
-            case name if name in _OPTIONAL and _OPTIONAL[name].unit:
-                values = [_OPTIONAL[name].read(task) or 0 for task in tasks]
-            case name:
-                values = list(map(attrgetter(_OPTIONAL[name].name if name in _OPTIONAL else name), tasks))
-                if field.nullable and pa.types.is_string(field.type):
-                    values = [value or None for value in values]
-        columns.append(pa.array(values, field.type))
+    columns = [pa.array(_read_column(tasks, field), field.type) for field in schema]
     return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _read_column(tasks: Sequence[Task], field: pa.Field) -> list[Any]:
+    """Return the value of each task for the column `field`."""
+    match field.name:
+        case "metadata":
+            return [format_json_object(task.metadata) for task in tasks]
+        case "namespace_name":
+            return [task.namespace for task in tasks]
+        case "failures" | "steps":
+            return [format_json_list(map(asdict, getattr(task, field.name))) for task in tasks]
+        case "batch_result":
+            return [task.batch_result and format_json_object(asdict(task.batch_result)) for task in tasks]
+
+    optional = _OPTIONAL.get(field.name)
+    if optional is not None and optional.unit:
+        # A duration is stored as an integer in its unit.
+        return [optional.read(task) or 0 for task in tasks]
+
+    attribute = field.name if optional is None else optional.name
+    values = list(map(attrgetter(attribute), tasks))
+    if field.nullable and pa.types.is_string(field.type):
+        return [value or None for value in values]
+    return values
 
 
 class ParquetWriter:
@@ -77,10 +82,10 @@ class ParquetWriter:
         if not tasks:
             return
         self._waiting.append(to_record_batch(tasks, self._schema))
-        if (
-            sum(batch.num_rows for batch in self._waiting) >= ROW_GROUP_ROWS
-            or sum(batch.nbytes for batch in self._waiting) >= ROW_GROUP_BYTES
-        ):
+
+        rows = sum(batch.num_rows for batch in self._waiting)
+        size_bytes = sum(batch.nbytes for batch in self._waiting)
+        if rows >= ROW_GROUP_ROWS or size_bytes >= ROW_GROUP_BYTES:
             self._flush()
 
     def describe(self, metadata: Mapping[bytes, bytes]) -> None:

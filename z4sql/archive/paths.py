@@ -24,17 +24,23 @@ def format_folder_name(namespace: str) -> str:
     ASCII characters that are not safe in a URL are percent-encoded, and non-ASCII characters are left as they
     are. A name that is too long for a folder is truncated, and a hash of the full name is appended.
     """
-    name = [char if char > "\x7f" else quote(char, safe="") for char in namespace[:_MAX_NAME_BYTES]]
-    end = ""
-    while len(folder := f"{NAMESPACE_PREFIX}{''.join(name)}{end}".encode()) > _MAX_NAME_BYTES:
-        end = f"~{blake2b(namespace.encode(), digest_size=8).hexdigest()}"
-        name.pop()
-    return folder.decode()
+    # Each item encodes one character, so truncation never divides a character or its escape sequence.
+    encoded = [char if char > "\x7f" else quote(char, safe="") for char in namespace[:_MAX_NAME_BYTES]]
+    suffix = ""
+    while True:
+        folder = NAMESPACE_PREFIX + "".join(encoded) + suffix
+        if len(folder.encode()) <= _MAX_NAME_BYTES:
+            return folder
+
+        suffix = "~" + blake2b(namespace.encode(), digest_size=8).hexdigest()
+        encoded.pop()
 
 
 def parse_folder_name(folder: str) -> str | None:
     """Return the namespace of a folder named ``namespace=NAME``, or None if NAME may have been truncated."""
-    return None if re.search(r"~[0-9a-f]{16}\Z", folder) else unquote(folder.removeprefix(NAMESPACE_PREFIX))
+    if re.search(r"~[0-9a-f]{16}\Z", folder):
+        return None
+    return unquote(folder.removeprefix(NAMESPACE_PREFIX))
 
 
 def is_partial_file(namespace: str, path: str) -> bool:
@@ -49,4 +55,5 @@ def is_partial_file(namespace: str, path: str) -> bool:
 def get_final_name(part: str) -> str:
     """Return the final name of a temporary archive file: ``a/_b.part`` becomes ``a/b.parquet``."""
     path = PurePosixPath(part)
-    return str(path.with_name(f"{path.name.removeprefix('_').removesuffix(PART_SUFFIX)}.parquet"))
+    stem = path.name.removeprefix("_").removesuffix(PART_SUFFIX)
+    return str(path.with_name(f"{stem}.parquet"))

@@ -44,8 +44,9 @@ class ArchiveFile(NamedTuple):
     @property
     def day(self) -> date | None:
         """The UTC date on which the file's tasks finished, or None if the file is not in a day's folder."""
+        _, _, text = PurePosixPath(self.path).parent.name.partition(DAY_PREFIX)
         with suppress(ValueError):
-            return date.fromisoformat(PurePosixPath(self.path).parent.name.partition(DAY_PREFIX)[2])
+            return date.fromisoformat(text)
         return None
 
     def open(self) -> pyarrow.parquet.ParquetFile:
@@ -60,8 +61,11 @@ class ArchiveFile(NamedTuple):
             columns = sorted({"namespace", "namespace_name"}.intersection(parquet.schema_arrow.names))
             if not columns:
                 return frozenset({self.namespace})
-            batches = parquet.iter_batches(columns=columns[:1], use_threads=False)
-            return frozenset(name for batch in batches for name in batch[0].unique().to_pylist() if name)
+
+            names: set[str] = set()
+            for batch in parquet.iter_batches(columns=columns[:1], use_threads=False):
+                names.update(filter(None, batch.column(0).unique().to_pylist()))
+            return frozenset(names)
 
 
 class ArchiveReader:
@@ -94,16 +98,19 @@ class ArchiveReader:
             for entry in archive.files.get_file_info(pyarrow.fs.FileSelector(str(archive.root))):
                 if entry.is_file or not entry.base_name.startswith(NAMESPACE_PREFIX):
                     continue
-                if (name := parse_folder_name(entry.base_name)) is not None:
+                name = parse_folder_name(entry.base_name)
+                if name is not None:
                     yield frozenset({name})
                 else:
+                    # The folder's name may be truncated, so only its files have the exact name.
                     literal_name = unquote(entry.base_name.removeprefix(NAMESPACE_PREFIX))
                     files += _list_folder(archive, entry.path, literal_name)
+
         # Evict the entries of files that compaction or erasure has removed.
         known = self._namespaces_by_path.copy()
-        cache = self._namespaces_by_path = {
-            file.path: known[file.path] for file in files if file.path in known
-        }
+        cache = {file.path: known[file.path] for file in files if file.path in known}
+        self._namespaces_by_path = cache
+
         for file in files:
             if file.path not in cache:
                 cache[file.path] = file.read_namespaces()
@@ -123,6 +130,7 @@ class ArchiveReader:
         if archive.is_delta_table():
             yield from self._list_delta_files(archive)
             return
+
         if archive.files.get_file_info(str(archive.root)).type is not pyarrow.fs.FileType.Directory:
             raise ArchiveError(f"archive {archive.location} not found")
         for namespace in namespaces:
@@ -138,17 +146,22 @@ class ArchiveReader:
                 "cannot read the Delta Lake table: it requires a feature that z4 does not support, "
                 "such as deletion vectors or column mapping"
             )
+
         actions = pa.table(table.get_add_actions(flatten=True))
-        earliest, latest = (
-            actions[name].cast(pa.int64()).to_pylist()
-            if name in actions.column_names
-            else [None] * len(actions)
-            for name in ("min.deliver_at", "max.deliver_at")
-        )
+        earliest = _read_statistic_us(actions, "min.deliver_at")
+        latest = _read_statistic_us(actions, "max.deliver_at")
         for path, min_us, max_us in zip(actions["path"].to_pylist(), earliest, latest, strict=True):
-            is_known = None not in (min_us, max_us)
-            bounds = (min_us - _LOG_PRECISION_US, max_us + _LOG_PRECISION_US) if is_known else None
+            bounds = None
+            if min_us is not None and max_us is not None:
+                bounds = (min_us - _LOG_PRECISION_US, max_us + _LOG_PRECISION_US)
             yield ArchiveFile(archive.files, str(archive.root / unquote(path)), deliver_at_us=bounds)
+
+
+def _read_statistic_us(actions: pa.Table, name: str) -> list[int | None]:
+    """Return the timestamp `name` of each file in a Delta log, or None if the log does not have it."""
+    if name not in actions.column_names:
+        return [None] * len(actions)
+    return list(actions[name].cast(pa.int64()).to_pylist())
 
 
 def _list_folder(archive: Destination, folder: str, namespace: str) -> Iterator[ArchiveFile]:

@@ -30,6 +30,7 @@ class Clock:
         # `advance` calls `on_advance` after each change, in the caller's thread.
         self._lock = threading.Lock()
         self._on_advance = on_advance
+
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             if os.fstat(file).st_size < _OFFSET.size:
@@ -79,9 +80,11 @@ class Clock:
         by += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=milliseconds)
         if by < timedelta(0):
             raise ValueError(f"cannot move the clock backward (by {-by})")
+
         with self._lock:
             (offset_us,) = _OFFSET.unpack_from(self._memory)
             _OFFSET.pack_into(self._memory, 0, offset_us + by // timedelta(microseconds=1))
+
         self._on_advance()
         return self.now()
 

@@ -12,7 +12,7 @@ import time
 from datetime import timedelta
 from pathlib import Path
 from types import TracebackType
-from typing import IO, Final, NoReturn, Self
+from typing import IO, Final, NamedTuple, NoReturn, Self
 
 from z4sql.client import AsyncClient, Client
 from z4sql.proto.rpcs import Rpc
@@ -23,6 +23,15 @@ from z4sql.testing.ports import free_ports
 _MAX_START_ATTEMPTS: Final = 3
 _READY_TIMEOUT_S: Final = 60.0
 _STOP_TIMEOUT_S: Final = 10.0
+
+
+class _Ports(NamedTuple):
+    """The ports of the peer, in the order in which `z4sql.testing.peer` takes them."""
+
+    service: int = 0
+    peer: int = 0
+    sql: int = 0
+    metrics: int = 0
 
 
 class ClusterFailed(Exception):
@@ -61,7 +70,7 @@ class TestCluster:
         self._process: subprocess.Popen[bytes] | None = None
         self._log: IO[bytes] | None = None
         self._client: Client | None = None
-        self._ports = [0, 0, 0, 0]
+        self._ports = _Ports()
         self.clock = Clock(self._directory / "clock", self._on_advance)
         """The cluster's adjustable clock. Network timeouts and elections still use real time."""
 
@@ -80,7 +89,7 @@ class TestCluster:
     @property
     def address(self) -> str:
         """The ``HOST:PORT`` address to which clients connect."""
-        return f"127.0.0.1:{self._ports[0]}"
+        return f"127.0.0.1:{self._ports.service}"
 
     @property
     def sql_port(self) -> int:
@@ -91,7 +100,7 @@ class TestCluster:
         """
         if not self._sql:
             raise ClusterFailed("this cluster has no SQL port; create it without sql=False")
-        return self._ports[2]
+        return self._ports.sql
 
     @property
     def client(self) -> Client:
@@ -112,7 +121,7 @@ class TestCluster:
         """
         # Another program can take a free port before the peer binds it.
         for _ in range(_MAX_START_ATTEMPTS):
-            self._ports = free_ports(len(self._ports))
+            self._ports = _Ports(*free_ports(len(self._ports)))
             if self._start_once():
                 return
         self._raise_start_error()
@@ -133,9 +142,11 @@ class TestCluster:
 
     def stop(self) -> None:
         """Close `client`, stop the peer and delete its directory."""
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is not None:
             client.close()
+
         self._stop_process()
         shutil.rmtree(self._directory, ignore_errors=True)
 
@@ -152,7 +163,9 @@ class TestCluster:
         )
         if self._wait_ready():
             return True
+
         if self._process.poll() is None:
+            # The peer is running but not ready, so other ports would not help.
             self._raise_start_error()
         self._stop_process()
         return False
@@ -167,14 +180,13 @@ class TestCluster:
 
         process = self._process
         deadline = time.monotonic() + _READY_TIMEOUT_S
-        with grpc.insecure_channel(
-            self.address,
-            options=[
-                ("grpc.enable_http_proxy", 0),
-                ("grpc.initial_reconnect_backoff_ms", 50),
-                ("grpc.max_reconnect_backoff_ms", 50),
-            ],
-        ) as channel:
+        options = [
+            ("grpc.enable_http_proxy", 0),
+            ("grpc.initial_reconnect_backoff_ms", 50),
+            ("grpc.max_reconnect_backoff_ms", 50),
+        ]
+
+        with grpc.insecure_channel(self.address, options=options) as channel:
             check = channel.unary_unary(Rpc.CHECK_HEALTH)
             while process is not None and process.poll() is None and time.monotonic() < deadline:
                 try:
@@ -186,7 +198,8 @@ class TestCluster:
         return False
 
     def _stop_process(self, *, crash: bool = False) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             process.send_signal(signal.SIGKILL if crash else signal.SIGTERM)
             try:
@@ -196,6 +209,7 @@ class TestCluster:
                 process.wait()
             if process.stdin is not None:
                 process.stdin.close()
+
         if self._log is not None:
             self._log.close()
             self._log = None

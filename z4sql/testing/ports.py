@@ -50,10 +50,12 @@ def free_ports(count: int) -> list[int]:
     for _ in range(_MAX_ATTEMPTS):
         if len(found) == count:
             return found
+
         port = secrets.choice(candidates)
         if port not in _reserved and lock_port(port) and _is_free(port):
             _reserved.add(port)
             found.append(port)
+
     raise NoFreePort(f"cannot find {count} free ports between {candidates.start} and {candidates.stop - 1}")
 
 
@@ -70,10 +72,15 @@ def _choose_candidates(ephemeral: range) -> range:
     The ports below the ephemeral range are preferred to those above it. If neither range is large enough, the
     result includes the ephemeral ports.
     """
-    below, above = range(_MIN_PORT, ephemeral.start), range(max(_MIN_PORT, ephemeral.stop), 1 << 16)
-    return next(
-        (ports for ports in (below, above) if len(ports) >= _MIN_CANDIDATES), range(_MIN_PORT, 1 << 16)
-    )
+    below = range(_MIN_PORT, ephemeral.start)
+    if len(below) >= _MIN_CANDIDATES:
+        return below
+
+    above = range(max(_MIN_PORT, ephemeral.stop), 1 << 16)
+    if len(above) >= _MIN_CANDIDATES:
+        return above
+
+    return range(_MIN_PORT, 1 << 16)
 
 
 @cache

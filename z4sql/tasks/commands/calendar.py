@@ -58,26 +58,37 @@ class Calendar:
         """
         if len(plan.cron) > MAX_CRON_LENGTH:
             raise InvalidTask("cron", f"has {len(plan.cron)} characters; the limit is {MAX_CRON_LENGTH}")
+
         self._every_us = plan.every_ms * 1_000
         self._anchor_us = plan.anchor_us
         self._zone = parse_zone(plan.time_zone)
-        first, last = _day("first_day", plan.first_day), _day("last_day", plan.last_day)
-        if first is not None and last is not None and last < first:
+
+        first_day = _parse_day("first_day", plan.first_day)
+        last_day = _parse_day("last_day", plan.last_day)
+        if first_day is not None and last_day is not None and last_day < first_day:
             raise InvalidTask("last_day", "must not be before first_day")
-        if first is not None and first.year > _MAX_YEAR:
+        if first_day is not None and first_day.year > _MAX_YEAR:
             raise InvalidTask("first_day", f"must not be after the year {_MAX_YEAR}")
-        self._first_us = None if first is None else self._start_us(first)
-        if last is not None and last.year > _MAX_YEAR:
-            last = None
-        self._end_us = None if last is None else self._start_us(last + timedelta(days=1))
+
+        # All run times are in the range [_first_us, _end_us). None means that there is no bound.
+        self._first_us = None if first_day is None else self._start_us(first_day)
+        self._end_us: int | None = None
+        if last_day is not None and last_day.year <= _MAX_YEAR:
+            self._end_us = self._start_us(last_day + timedelta(days=1))
+
         self._cron = _parse_cron(plan.cron, self._zone) if plan.cron else None
 
     def after(self, at_us: int) -> int | None:
         """Return the schedule's first run time after ``at_us``, or None if there is none."""
         if self._first_us is not None:
             at_us = max(at_us, self._first_us - 1)
-        found = self._next_interval(at_us) if self._every_us else self._next_cron(at_us)
-        return None if found is None or (self._end_us is not None and found >= self._end_us) else found
+
+        found_us = self._next_interval(at_us) if self._every_us else self._next_cron(at_us)
+        if found_us is None:
+            return None
+        if self._end_us is not None and found_us >= self._end_us:
+            return None
+        return found_us
 
     def last(self, from_us: int, until_us: int) -> int:
         """Return the schedule's latest run time at or before ``until_us``.
@@ -88,17 +99,22 @@ class Calendar:
             until_us = min(until_us, self._end_us - 1)
         if self._every_us:
             return max(from_us, self._next_interval(until_us) - self._every_us)
-        # Bisect, because a long outage can contain millions of occurrences. None lies after until_us.
+
+        # Bisect, because a long outage can contain millions of occurrences. `last_us` is always a run time,
+        # and the result is always between it and `until_us`.
         last_us = from_us
-        while (found := self.after(last_us)) is not None and found <= until_us:
-            last_us = found
+        while True:
+            next_us = self.after(last_us)
+            if next_us is None or next_us > until_us:
+                return last_us
+
+            last_us = next_us
             middle_us = (last_us + until_us) // 2
-            found = self.after(middle_us)
-            if found is not None and found <= until_us:
-                last_us = found
+            later_us = self.after(middle_us)
+            if later_us is not None and later_us <= until_us:
+                last_us = later_us
             else:
                 until_us = middle_us
-        return last_us
 
     def count(self, from_us: int, before_us: int) -> int:
         """Count the schedule's run times in ``[from_us, before_us)``. ``from_us`` must be a run time.
@@ -106,6 +122,7 @@ class Calendar:
         For a cron expression, a result above `_MAX_COUNTED` is an estimate.
         """
         before_us = min(before_us, self._end_us or before_us)
+
         at_us: int | None = from_us
         for count in range(_MAX_COUNTED):
             if at_us is None or at_us >= before_us:
@@ -113,23 +130,34 @@ class Calendar:
             at_us = self.after(at_us)
         if at_us is None or at_us >= before_us:
             return _MAX_COUNTED
-        return -((from_us - before_us) * _MAX_COUNTED // (at_us - from_us))
+
+        # Assume that the other runs are as frequent as the counted ones, and round up.
+        counted_us = at_us - from_us
+        whole_us = before_us - from_us
+        return (whole_us * _MAX_COUNTED + counted_us - 1) // counted_us
 
     def _next_interval(self, at_us: int) -> int:
         first_us = self._anchor_us if self._first_us is None else self._first_us
+
         # The anchor may be in the future if the schedule was created while the clock was ahead.
-        return first_us + ((at_us - first_us) // self._every_us + 1) * self._every_us
+        elapsed_intervals = (at_us - first_us) // self._every_us
+        return first_us + (elapsed_intervals + 1) * self._every_us
 
     def _next_cron(self, at_us: int) -> int | None:
         at = to_datetime(at_us)
         assert self._cron is not None
+
         # Copying the parsed expression is much cheaper than parsing it for every occurrence.
         times = copy(self._cron)
+
+        # With `fixup_tz`, cronsim iterates over naive local times and adds the zone to each result.
         local = at.astimezone(self._zone).replace(microsecond=0)
         times.dt = local.replace(tzinfo=None) if times.fixup_tz else local
+
         for found in times:
             # If an hour repeats, the match may be in its first pass, which is already over.
-            if (found_us := to_epoch_us(found)) > at_us:
+            found_us = to_epoch_us(found)
+            if found_us > at_us:
                 return found_us
         return None
 
@@ -158,16 +186,22 @@ class _Cron(CronSim):
         year, month = self.dt.year, self.dt.month
         end_year = min(year + _SEARCH_YEARS + 1, MAXYEAR)
         while month not in self.months or not self._has_matching_day(year, month):
-            year, month = (year, month + 1) if month < 12 else (year + 1, 1)
+            if month < 12:
+                month += 1
+            else:
+                year += 1
+                month = 1
             if year >= end_year:
                 raise StopIteration
+
         if (year, month) != (self.dt.year, self.dt.month):
             self.dt = datetime(year, month, 1, tzinfo=self.dt.tzinfo)
 
     def _has_matching_day(self, year: int, month: int) -> bool:
         shape = monthrange(year, month)
         if shape not in self._has_match:
-            days = (date(year, month, day) for day in range(1, shape[1] + 1))
+            _, day_count = shape
+            days = (date(year, month, day) for day in range(1, day_count + 1))
             self._has_match[shape] = any(map(self.match_day, days))
         return self._has_match[shape]
 
@@ -181,6 +215,7 @@ def _parse_cron(expression: str, zone: tzinfo) -> CronSim:
     expression = _NAMED.get(expression.strip().lower(), expression)
     if len(expression.split()) != 5:
         raise InvalidTask("cron", f"must have five fields ({_FIELDS}), as in 0 9 * * MON")
+
     try:
         return _Cron(expression, EPOCH.astimezone(zone))
     except CronSimError as problem:
@@ -216,21 +251,31 @@ def _list_zones() -> list[str]:
 def parse_zone(name: str) -> tzinfo:
     if name in ("", "UTC"):
         return UTC
+
     try:
         if name in _MACHINE_SPECIFIC_ZONES:
             raise ValueError(name)
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
-        known = _list_zones()
-        # A high cutoff lets difflib reject most names without comparing them in full.
-        near = get_close_matches(name, known, n=1, cutoff=0.8)
-        near = near or [zone_name for zone_name in known if zone_name.endswith(f"/{name}")]
-        hint = f"did you mean {near[0]}?" if near else "use an IANA name such as Europe/Berlin"
-        raise InvalidTask("time_zone", f"unknown time zone {name!r}; {hint}") from None
+        raise InvalidTask("time_zone", f"unknown time zone {name!r}; {_suggest_zone(name)}") from None
 
 
-def _day(name: str, text: str) -> date | None:
+def _suggest_zone(name: str) -> str:
+    """Return advice for an unknown time zone, which may be misspelled or lack its region."""
+    known = _list_zones()
+
+    # A high cutoff lets difflib reject most names without comparing them in full.
+    similar = get_close_matches(name, known, n=1, cutoff=0.8)
+    if not similar:
+        similar = [zone_name for zone_name in known if zone_name.endswith(f"/{name}")]
+
+    if similar:
+        return f"did you mean {similar[0]}?"
+    return "use an IANA name such as Europe/Berlin"
+
+
+def _parse_day(field_name: str, text: str) -> date | None:
     try:
         return date.fromisoformat(text) if text else None
     except ValueError:
-        raise InvalidTask(name, f"invalid date {text!r}; use the format YYYY-MM-DD") from None
+        raise InvalidTask(field_name, f"invalid date {text!r}; use the format YYYY-MM-DD") from None

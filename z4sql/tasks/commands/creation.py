@@ -9,15 +9,8 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
-from z4sql.tasks.formats.keys import (
-    ID_CHARACTERS,
-    decode_suffix,
-    format_id,
-    format_ids,
-)
-from z4sql.tasks.formats.model import (
-    NewTask,
-)
+from z4sql.tasks.formats.keys import ID_CHARACTERS, decode_suffix, format_id, format_ids
+from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.results import CREATED, ITEM_BYTES, OVER_QUOTA_ITEM, CreateOutcome, ItemOutcome
 
 _KNOWN = int(ItemOutcome.KNOWN)
@@ -94,17 +87,21 @@ class CreateCommand:
         problems: dict[int, CreateError] = dict(self.invalid)
         if result is None:
             return CreateResult(ids, problems)
-        outcome, first, clock_us = CREATED.unpack_from(result)
+
+        outcome, first_sequence, clock_us = CREATED.unpack_from(result)
         if outcome == CreateOutcome.CONFLICT:
             problems |= {position: Conflict("") for position in self._accepted}
         elif outcome == CreateOutcome.MIXED:
             self._read_items(result, ids, problems)
-        elif self.invalid:
-            new_ids = _format_new_ids(self._list_delivery_times(clock_us), first)
-            for position, task_id in zip(self._accepted, new_ids, strict=True):
-                ids[position] = task_id
         else:
-            ids = _format_new_ids(self._list_delivery_times(clock_us), first)
+            # All valid tasks were created. Their IDs are not in the result, but follow from it.
+            new_ids = _format_new_ids(self._list_delivery_times(clock_us), first_sequence)
+            if self.invalid:
+                for position, task_id in zip(self._accepted, new_ids, strict=True):
+                    ids[position] = task_id
+            else:
+                ids = new_ids
+
         return CreateResult(ids, problems, self._compute_etags(outcome, clock_us, result))
 
     def _list_delivery_times(self, clock_us: int) -> Sequence[int]:
@@ -118,9 +115,12 @@ class CreateCommand:
         """
         if not self._etags:
             return []
+
+        # A result with another time belongs to an earlier attempt of the request, which created the tasks.
         etags = [""] * (len(self._accepted) + len(self.invalid))
         if outcome == CreateOutcome.CONFLICT or clock_us != self._clock_us:
             return etags
+
         all_created = outcome == CreateOutcome.DONE
         for ordinal, position in enumerate(self._accepted):
             if all_created or result[CREATED.size + ITEM_BYTES * ordinal] == ItemOutcome.CREATED:
@@ -128,25 +128,30 @@ class CreateCommand:
         return etags
 
     def _read_items(self, result: bytes, ids: list[str], problems: dict[int, CreateError]) -> None:
-        at = CREATED.size
-        trailer = result[at + ITEM_BYTES * len(self._accepted) :]
+        """Store the ID or the error of each accepted task, given a result of `CreateOutcome.MIXED`."""
+        # The entries of the tasks are followed by the list of `ExceededLimits`, if there are any.
+        trailer = result[CREATED.size + ITEM_BYTES * len(self._accepted) :]
         limits = json.loads(trailer) if trailer else []
+
+        item_at = CREATED.size
         for position in self._accepted:
-            outcome, task_key = result[at], result[at + 1 : at + 17]
-            task_id = format_id(*decode_suffix(task_key))
-            if outcome <= _KNOWN:
+            outcome = result[item_at]
+            detail = result[item_at + 1 : item_at + ITEM_BYTES]
+            item_at += ITEM_BYTES
+
+            task_id = format_id(*decode_suffix(detail))
+            if outcome <= _KNOWN:  # CREATED or KNOWN
                 ids[position] = task_id
             elif outcome == ItemOutcome.CONFLICT:
                 problems[position] = Conflict(task_id)
             elif outcome == ItemOutcome.HELD:
                 problems[position] = UniqueKeyHeld(task_id)
             elif outcome == ItemOutcome.OVER_QUOTA:
-                index, added, used = OVER_QUOTA_ITEM.unpack(task_key)
+                index, added, used = OVER_QUOTA_ITEM.unpack(detail)
                 quota, limit_field, limit = limits[index]
                 problems[position] = QuotaExceeded(quota, limit_field, limit, used, added)
-            else:
+            else:  # BATCH_CONFLICT
                 problems[position] = Conflict("")
-            at += ITEM_BYTES
 
 
 def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
@@ -157,6 +162,8 @@ def _format_new_ids(delivery_times_us: Sequence[int], first: int) -> list[str]:
     count = len(delivery_times_us)
     if count < 64:  # Vectorizing has a fixed cost of about 64 IDs that are formatted in Python.
         return list(map(format_id, delivery_times_us, range(first, first + count)))
+
     sequences = np.uint64(first) + np.arange(count, dtype=np.uint64)
-    text = format_ids(np.array(delivery_times_us, np.int64), sequences).tobytes().decode()
+    characters = format_ids(np.array(delivery_times_us, np.int64), sequences)
+    text = characters.tobytes().decode()
     return [text[at : at + ID_CHARACTERS] for at in range(0, len(text), ID_CHARACTERS)]

@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 
 from raftcore import require
 from z4sql.tasks._pb import command_pb2 as pb
-from z4sql.tasks.formats.keys import (
-    namespace_of_new_task,
-)
-from z4sql.tasks.formats.model import (
-    NewTask,
-)
-from z4sql.tasks.formats.record import (
-    REQUEST_FIELDS_OFFSET,
-)
+from z4sql.tasks.formats.keys import namespace_of_new_task
+from z4sql.tasks.formats.model import NewTask
+from z4sql.tasks.formats.record import REQUEST_FIELDS_OFFSET
 
 FINGERPRINT_BYTES = 16
 _DELAY = struct.Struct(">Q")
@@ -39,15 +33,24 @@ def add_batches(
     """
     require(not envelope.request_id, "these batches cannot be merged")
     command = envelope.create_tasks
+
+    # The parts of each task have the same order as in `fingerprint_batch`.
     contents = [record[REQUEST_FIELDS_OFFSET:] for record in records]
     for position, payload in command.payloads.items():
         contents[position] += payload
     for position, unique in command.unique_tasks.items():
         contents[position] += unique.SerializeToString()
-    scopes, fingerprints = [], []
+
+    scopes = []
+    fingerprints = []
     for request_id, task_key, timing, content in zip(request_ids, task_keys, timings, contents, strict=True):
-        scopes.append(_namespace_scope(namespace_of_new_task(task_key)) if request_id else b"")
-        fingerprints.append(digest(_ONE_TASK + timing + content) if request_id else b"")
+        if request_id:
+            scopes.append(_namespace_scope(namespace_of_new_task(task_key)))
+            fingerprints.append(digest(_ONE_TASK + timing + content))
+        else:
+            scopes.append(b"")
+            fingerprints.append(b"")
+
     command.batches.request_ids.extend(request_ids)
     command.batches.scopes.extend(scopes)
     command.batches.fingerprints.extend(fingerprints)
@@ -61,7 +64,9 @@ def digest(data: bytes) -> bytes:
 def identify(command: pb.Command, request_id: str, content: bytes, scope: bytes) -> pb.Command:
     """Return ``command`` with the fields that identify a retry, if ``request_id`` is given."""
     if request_id:
-        command.request_id, command.fingerprint, command.request_scope = request_id, digest(content), scope
+        command.request_id = request_id
+        command.fingerprint = digest(content)
+        command.request_scope = scope
     return command
 
 
@@ -88,21 +93,18 @@ def encode_delay(task: NewTask) -> bytes:
     return _DELAY.pack(task.tts_seconds * 1_000 + task.tts_ms)
 
 
-def fingerprint_batch(
-    command: pb.CreateTasks, task_keys: Sequence[bytes], records: Sequence[bytes], delays: Mapping[int, bytes]
-) -> bytes:
+def fingerprint_batch(command: pb.CreateTasks, timings: Sequence[bytes], records: Sequence[bytes]) -> bytes:
     """Return a hash of all tasks in a request, which is used to recognize a retry of the request.
 
-    The hash does not depend on how the client serialized the request.
+    ``timings`` holds the key or the delay of each task. The hash does not depend on how the client serialized
+    the request.
     """
-    times = list(task_keys)
-    for position, delay in delays.items():
-        times[position] = delay
     # `add_batches` must compute the same hash for a batch of one task.
-    payloads = [command.payloads[position] for position in sorted(command.payloads)]
-    unique = [command.unique_tasks[at].SerializeToString() for at in sorted(command.unique_tasks)]
+    task_count = len(timings).to_bytes(4, "big")
     requested = [record[REQUEST_FIELDS_OFFSET:] for record in records]
-    return digest(b"".join((len(times).to_bytes(4, "big"), *times, *requested, *payloads, *unique)))
+    payloads = [command.payloads[position] for position in sorted(command.payloads)]
+    unique = [command.unique_tasks[position].SerializeToString() for position in sorted(command.unique_tasks)]
+    return digest(b"".join((task_count, *timings, *requested, *payloads, *unique)))
 
 
 def fingerprint_task(task: NewTask, metadata_text: bytes, extras: bytes) -> bytes:
@@ -112,9 +114,12 @@ def fingerprint_task(task: NewTask, metadata_text: bytes, extras: bytes) -> byte
     has the same hash.
     """
     delay_ms = task.tts_seconds * 1_000 + task.tts_ms
-    time = f"+{delay_ms}" if delay_ms else str(task.deliver_at_us)
-    times = f"{time}|{task.expire_at_us}|"
+    timing = f"+{delay_ms}" if delay_ms else str(task.deliver_at_us)
+    options = f"{timing}|{task.expire_at_us}|"
     if task.unique_key:
-        times += f"{task.unique_for_ms}|{task.on_existing}|"
-    requested = extras + f"{times}{len(task.namespace)}|{task.namespace}|".encode()
-    return digest(requested + len(metadata_text).to_bytes(4, "big") + metadata_text + task.payload)
+        options += f"{task.unique_for_ms}|{task.on_existing}|"
+
+    # The namespace and the metadata follow their lengths, so that the boundaries between fields are unique.
+    requested = extras + f"{options}{len(task.namespace)}|{task.namespace}|".encode()
+    metadata_length = len(metadata_text).to_bytes(4, "big")
+    return digest(requested + metadata_length + metadata_text + task.payload)

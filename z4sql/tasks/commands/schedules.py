@@ -83,46 +83,70 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
     """
     plan = pb.Schedule()
     plan.CopyFrom(requested)
+    _check_durations(plan)
+    _complete_policies(plan)
+
+    if previous is None:
+        plan.anchor_us = now_us
+        plan.paused = False
+        plan.created_at_us = now_us
+    else:
+        plan.anchor_us = previous.anchor_us if previous.every_ms == plan.every_ms else now_us
+        plan.paused = previous.paused
+        plan.created_at_us = previous.created_at_us
+
+    # The calendar also validates the cron expression, the time zone and the days.
+    is_unchanged = previous is not None and has_same_times(plan, previous)
+    if Calendar(plan).after(now_us) is None and not is_unchanged:
+        problem = "the schedule has no future occurrences"
+        if plan.last_day:
+            raise InvalidTask("last_day", f"{problem}; choose a later last_day")
+        raise InvalidTask("cron", f"{problem}; choose a day that occurs in the given months")
+
+    return plan
+
+
+def _check_durations(plan: pb.Schedule) -> None:
+    """Check that a plan has either a cron expression or an interval, and that its durations are in range."""
     if bool(plan.cron) == bool(plan.every_ms):
         raise InvalidTask("cron", "specify exactly one of cron and every_ms")
     if plan.every_ms and not MIN_EVERY_MS <= plan.every_ms <= MAX_EVERY_MS:
         raise InvalidTask(
             "every_ms",
-            (f"must be between {MIN_EVERY_MS} (1 second) and {MAX_EVERY_MS} (366 days), got {plan.every_ms}"),
+            f"must be between {MIN_EVERY_MS} (1 second) and {MAX_EVERY_MS} (366 days), got {plan.every_ms}",
         )
+
     for name, max_ms in (("jitter_ms", MAX_JITTER_MS), ("expire_after_ms", MAX_EXPIRE_AFTER_MS)):
-        if (value_ms := getattr(plan, name)) > max_ms:
+        value_ms = getattr(plan, name)
+        if value_ms > max_ms:
             limit = format_duration(timedelta(milliseconds=max_ms))
             raise InvalidTask(name, f"must not exceed {max_ms} ({limit}), got {value_ms}")
-    plan.catch_up = plan.catch_up or CATCH_UPS[0]
+
+
+def _complete_policies(plan: pb.Schedule) -> None:
+    """Fill in the defaults of ``catch_up`` and ``overlap``, and check that both fit the other fields."""
+    has_lane = bool(plan.group or plan.limit_key)
+    if not plan.catch_up:
+        plan.catch_up = CATCH_UPS[0]
     if not plan.overlap:
-        # With catch_up = all, missed occurrences must not be skipped while the first one runs.
-        backlog_overlap = "all" if plan.group or plan.limit_key else "queue"
-        plan.overlap = backlog_overlap if plan.catch_up == "all" else OVERLAPS[0]
+        if plan.catch_up == "all":
+            # Missed occurrences must not be skipped while the first one runs.
+            plan.overlap = "all" if has_lane else "queue"
+        else:
+            plan.overlap = OVERLAPS[0]
+
     for name, value, known in (("overlap", plan.overlap, OVERLAPS), ("catch_up", plan.catch_up, CATCH_UPS)):
         if value not in known:
             raise InvalidTask(name, f"must be one of {', '.join(known)}, got {value!r}")
+
     if plan.catch_up_within_ms and plan.catch_up != "all":
         raise InvalidTask("catch_up_within_ms", "requires catch_up = all")
-    if plan.overlap == "queue" and (plan.group or plan.limit_key):
+    if plan.overlap == "queue" and has_lane:
         raise InvalidTask(
             "overlap",
-            (
-                "queue cannot be combined with group or limit_key, because it puts the schedule's tasks "
-                "in a dedicated group"
-            ),
+            "queue cannot be combined with group or limit_key, because it puts the schedule's tasks "
+            "in a dedicated group",
         )
-    same_interval = previous is not None and previous.every_ms == plan.every_ms
-    plan.anchor_us = previous.anchor_us if previous is not None and same_interval else now_us
-    plan.paused = previous is not None and previous.paused
-    plan.created_at_us = now_us if previous is None else previous.created_at_us
-    is_unchanged = previous is not None and has_same_times(plan, previous)
-    if Calendar(plan).after(now_us) is None and not is_unchanged:
-        hint = "choose a later last_day" if plan.last_day else "choose a day that occurs in the given months"
-        raise InvalidTask(
-            "last_day" if plan.last_day else "cron", f"the schedule has no future occurrences; {hint}"
-        )
-    return plan
 
 
 class DueOccurrences(NamedTuple):
@@ -140,22 +164,39 @@ def find_due_occurrences(
     The schedule's catch_up setting determines which missed runs are included. If the schedule is not due, the
     result has no due times. The next run time may still change if the clock has been set back.
     """
-    due_us, plan = schedule.next_us, schedule.plan
+    plan = schedule.plan
+    due_us = schedule.next_us
     if due_us is None:
         return DueOccurrences((), None)
+
     calendar = Calendar(plan)
     if due_us > now_us:
-        is_retained = now_us < (schedule.last_us or 0) <= now_us + SET_BACK_US
-        return DueOccurrences((), due_us if is_retained else min(due_us, calendar.after(now_us) or due_us))
-    within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
-    since_us = now_us - (max(within_us, ON_TIME_US) if plan.catch_up == "all" else ON_TIME_US)
+        # If the last run is in the near future, the clock was set back a little, and no run is repeated.
+        last_us = schedule.last_us or 0
+        if now_us < last_us <= now_us + SET_BACK_US:
+            return DueOccurrences((), due_us)
+
+        # After a larger change, the calendar may have a run before the stored one.
+        upcoming_us = calendar.after(now_us) or due_us
+        return DueOccurrences((), min(due_us, upcoming_us))
+
+    # Skip the runs that are too old.
+    max_age_us = ON_TIME_US
+    if plan.catch_up == "all":
+        within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
+        max_age_us = max(within_us, ON_TIME_US)
+    since_us = now_us - max_age_us
     next_us = due_us if due_us > since_us else calendar.after(since_us)
+
     times: list[int] = []
     while next_us is not None and next_us <= now_us and len(times) < max_tasks:
         times.append(next_us)
         next_us = calendar.after(next_us)
+
+    # If all runs are too old, the latest is executed anyway, unless the plan has an explicit maximum age.
     if not times and plan.catch_up in ("last", "all") and not plan.catch_up_within_ms:
         times.append(calendar.last(due_us, now_us))
+
     return DueOccurrences(times, next_us)
 
 
@@ -193,15 +234,23 @@ class ScheduleCommands:
         validate_new_namespace(namespace)
         if len(validate_name("name", name)) > MAX_NAME_BYTES:
             raise InvalidTask("name", f"must not exceed {MAX_NAME_BYTES} bytes")
+
         command = pb.SetSchedule(namespace=namespace, name=name, keep_next=keep_next)
-        if plan is not None:
-            for problem in self._builder.create_tasks([_task(namespace, name, plan, None)]).invalid.values():
-                raise problem
-            if not plan.paused:
-                command.next_us = (
-                    Calendar(plan).after(self.clock_us() if now_us is None else now_us) or NO_RUN
-                )
-            command.plan = plan.SerializeToString()
+        if plan is None:
+            return self._encode(command)
+
+        # Validate the plan's tasks by building a command for one of them, which is never proposed.
+        trial = self._builder.create_tasks([_build_task(namespace, name, plan, None)])
+        for problem in trial.invalid.values():
+            raise problem
+
+        if not plan.paused:
+            calendar = Calendar(plan)
+            if now_us is None:
+                now_us = self.clock_us()
+            command.next_us = calendar.after(now_us) or NO_RUN
+
+        command.plan = plan.SerializeToString()
         return self._encode(command)
 
     def pause(self, schedule: Schedule) -> bytes:
@@ -213,9 +262,11 @@ class ScheduleCommands:
         plan = pb.Schedule()
         plan.CopyFrom(schedule.plan)
         plan.paused = True
-        return self._encode(
-            pb.SetSchedule(namespace=schedule.namespace, name=schedule.name, plan=plan.SerializeToString())
+
+        command = pb.SetSchedule(
+            namespace=schedule.namespace, name=schedule.name, plan=plan.SerializeToString()
         )
+        return self._encode(command)
 
     def _encode(self, command: pb.SetSchedule) -> bytes:
         return self._builder.encode(pb.Command(set_schedule=command))
@@ -233,14 +284,18 @@ class ScheduleCommands:
             InvalidTask: If the stored plan is invalid on this peer.
             QuotaExceeded: If a task is due and does not fit into a quota.
         """
+        # Find a number of tasks that fits into one command and into the quotas.
         size_bytes = _task_size(schedule)
         max_tasks = max(1, min(MAX_TASKS_PER_COMMAND, MAX_BACKLOG_COMMAND_BYTES // size_bytes))
         while max_tasks > 1 and find_violation(quotas, max_tasks, max_tasks * size_bytes):
             max_tasks //= 2
+
         now_us = self.clock_us()
         times, next_us = find_due_occurrences(schedule, now_us, max_tasks)
-        if times and (violation := find_violation(quotas, 1, size_bytes)):
-            raise violation
+        if times:
+            if violation := find_violation(quotas, 1, size_bytes):
+                raise violation
+
         occurrence = pb.Occurrence(
             namespace=schedule.namespace,
             name=schedule.name,
@@ -249,12 +304,18 @@ class ScheduleCommands:
             last_us=times[-1] if times else NO_RUN,
         )
         if schedule.is_due(now_us):
+            # The runs before the first one that creates a task were missed.
             before_us = times[0] if times else now_us + 1
             occurrence.missed = Calendar(schedule.plan).count(occurrence.due_us, before_us)
-        tasks = [_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
-        if times and (schedule.last_us or 0) > times[0] and tasks[0].unique_key:
-            # The previous task may be waiting for a future time that came from a wrong clock.
-            tasks[0].on_existing = "replace"
+
+        tasks = [_build_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
+        if tasks:
+            first_task = tasks[0]
+            precedes_last_run = times[0] < (schedule.last_us or 0)
+            if precedes_last_run and first_task.unique_key:
+                # The previous task may be waiting for a future time that came from a wrong clock.
+                first_task.on_existing = "replace"
+
         command = self._builder.create_tasks(tasks, occurrence=occurrence, creators=[schedule.name])
         for problem in command.invalid.values():
             raise problem
@@ -273,12 +334,15 @@ def find_error(
         Calendar(schedule.plan)
     except InvalidTask as problem:
         return problem
-    return find_violation(quotas, 1, _task_size(schedule)) if schedule.is_due(now_us) else None
+
+    if not schedule.is_due(now_us):
+        return None
+    return find_violation(quotas, 1, _task_size(schedule))
 
 
 def _task_size(schedule: Schedule) -> int:
     """Return the combined payload and metadata size of one task that the schedule creates, in bytes."""
-    task = _task(schedule.namespace, schedule.name, schedule.plan, None)
+    task = _build_task(schedule.namespace, schedule.name, schedule.plan, None)
     return len(task.payload) + len(metadata_json(task.metadata))
 
 
@@ -287,27 +351,35 @@ def build_manual_task(schedule: Schedule) -> NewTask:
 
     If the overlap policy is "skip", creating the task fails while another task of the schedule is unfinished.
     """
-    task = _task(schedule.namespace, schedule.name, schedule.plan, None)
+    task = _build_task(schedule.namespace, schedule.name, schedule.plan, None)
     if task.unique_key:
         task.on_existing = "refuse"
     return task
 
 
-def _task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> NewTask:
+def _build_task(namespace: str, name: str, plan: pb.Schedule, at_us: int | None) -> NewTask:
     """Build the task for a schedule's run at ``at_us``. If ``at_us`` is None, the task is due immediately."""
     if at_us is not None and plan.jitter_ms:
         at_us += random.randrange(plan.jitter_ms * 1_000)  # noqa: S311 - spreads load
+
+    expire_at_us = None
+    if at_us and plan.expire_after_ms:
+        expire_at_us = at_us + plan.expire_after_ms * 1_000
+
+    # A group makes overlapping runs wait for each other, and a unique key skips them.
     schedule_label = f"schedule {name}"
     options = {row.name: getattr(plan, row.name) for row in SCHEDULE_OPTIONS}
     if plan.overlap == "queue":
         options["group"] = schedule_label
+    unique_key = schedule_label if plan.overlap == "skip" else ""
+
     return NewTask(
         namespace,
-        {**plan.metadata, "schedule": name},
-        plan.payload,
-        at_us,
-        expire_at_us=at_us + plan.expire_after_ms * 1_000 if at_us and plan.expire_after_ms else None,
-        unique_key=schedule_label if plan.overlap == "skip" else "",
+        metadata={**plan.metadata, "schedule": name},
+        payload=plan.payload,
+        deliver_at_us=at_us,
+        expire_at_us=expire_at_us,
+        unique_key=unique_key,
         **options,
     )
 
@@ -320,12 +392,17 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
     """
     if schedule.next_us is None:
         return []
+
     times = [schedule.next_us]
     try:
         calendar = Calendar(schedule.plan)
     except InvalidTask:
         return times
-    while len(times) < count and (next_us := calendar.after(times[-1])) is not None:
+
+    while len(times) < count:
+        next_us = calendar.after(times[-1])
+        if next_us is None:
+            break
         times.append(next_us)
     return times
 
@@ -339,8 +416,10 @@ def encode_timing(schedule: Schedule) -> str:
 
 def decode_timing(text: str) -> Schedule:
     """Return an unnamed schedule with the upcoming run times of the one that `encode_timing` received."""
-    next_us, plan = text.split(" ")
-    return Schedule("", "", pb.Schedule.FromString(bytes.fromhex(plan)), int(next_us) or None, None, 0)
+    next_text, plan_hex = text.split(" ")
+    plan = pb.Schedule.FromString(bytes.fromhex(plan_hex))
+    next_us = int(next_text) or None
+    return Schedule("", "", plan, next_us, None, 0)
 
 
 def format_next_times(schedule: Schedule, count: int) -> list[str]:
@@ -349,5 +428,6 @@ def format_next_times(schedule: Schedule, count: int) -> list[str]:
         zone = parse_zone(schedule.plan.time_zone)
     except InvalidTask:
         zone = UTC
+
     times = next_times(schedule, count)
     return [to_datetime(at_us).astimezone(zone).isoformat() for at_us in times]

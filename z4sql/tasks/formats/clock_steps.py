@@ -45,10 +45,10 @@ class ClockSteps:
     from which that offset applies, both in microseconds.
     """
 
-    __slots__ = ("_counts", "_offsets", "offset_us")
+    __slots__ = ("_offsets", "_starts_us", "offset_us")
 
-    def __init__(self, counts: tuple[int, ...] = (), offsets: tuple[int, ...] = ()) -> None:
-        self._counts = counts
+    def __init__(self, starts_us: tuple[int, ...] = (), offsets: tuple[int, ...] = ()) -> None:
+        self._starts_us = starts_us
         self._offsets = offsets
         self.offset_us = offsets[-1] if offsets else 0
         """The current wall-clock time minus the monotonic cluster time, in microseconds."""
@@ -59,28 +59,32 @@ class ClockSteps:
 
         This is how far the cluster's wall clock has been set back.
         """
-        return max(0, *self._offsets) - self.offset_us if self._offsets else 0
+        if not self._offsets:
+            return 0
+        return max(0, *self._offsets) - self.offset_us
 
     def __bool__(self) -> bool:
         """Return True if the clock was ever changed. Otherwise, monotonic and wall-clock time are equal."""
-        return bool(self._counts)
+        return bool(self._starts_us)
 
     def with_step(self, monotonic_us: int, offset_us: int) -> ClockSteps:
         """Return a copy of this history with one more clock change.
 
         The new offset ``offset_us`` takes effect at the time ``monotonic_us``.
         """
-        return ClockSteps(
-            (*self._counts, monotonic_us)[-MAX_STEPS:],
-            (*self._offsets, offset_us)[-MAX_STEPS:],
-        )
+        starts_us = (*self._starts_us, monotonic_us)
+        offsets = (*self._offsets, offset_us)
+        return ClockSteps(starts_us[-MAX_STEPS:], offsets[-MAX_STEPS:])
 
     def to_wall_clock(self, monotonic_us: int) -> int:
         """Convert a monotonic cluster time to wall-clock time. Future times use the current offset."""
-        if not self._counts or monotonic_us == NONE:
+        if not self._starts_us or monotonic_us == NONE:
             return monotonic_us
-        at = bisect_right(self._counts, monotonic_us)
-        return monotonic_us + self._offsets[at - 1] if at else monotonic_us
+
+        earlier_steps = bisect_right(self._starts_us, monotonic_us)
+        if earlier_steps == 0:
+            return monotonic_us
+        return monotonic_us + self._offsets[earlier_steps - 1]
 
     def bound_monotonic(self, from_us: int, to_us: int) -> tuple[int, int]:
         """Return two monotonic times that enclose all those whose wall-clock time is in a range."""
@@ -89,19 +93,20 @@ class ClockSteps:
 
     def to_wall_clock_array(self, monotonic_times_us: NDArray[np.int64]) -> NDArray[np.int64]:
         """Convert an array of monotonic cluster times to wall-clock times. `NONE` values are preserved."""
-        if not self._counts:
+        if not self._starts_us:
             return monotonic_times_us
-        at = np.searchsorted(np.array(self._counts, np.int64), monotonic_times_us, side="right")
-        return np.where(
-            monotonic_times_us == NONE,
-            monotonic_times_us,
-            monotonic_times_us + np.array((0, *self._offsets), np.int64)[at],
-        )
+
+        starts_us = np.array(self._starts_us, np.int64)
+        offsets = np.array((0, *self._offsets), np.int64)  # Before the first step, the offset is 0.
+        earlier_steps = np.searchsorted(starts_us, monotonic_times_us, side="right")
+        converted_us = monotonic_times_us + offsets[earlier_steps]
+        return np.where(monotonic_times_us == NONE, monotonic_times_us, converted_us)
 
     def convert_header(self, header: Header) -> None:
         """Convert the monotonic timestamps in a record header to wall-clock time, in place."""
-        if not self._counts:
+        if not self._starts_us:
             return
+
         header.created_at_us = self.to_wall_clock(header.created_at_us)
         if not header.flags & FLAG_BY_CLOCK:
             header.next_attempt_at_us = self.to_wall_clock(header.next_attempt_at_us)
@@ -110,7 +115,7 @@ class ClockSteps:
         header.last_attempt_at_us = self.to_wall_clock(header.last_attempt_at_us)
 
     def encode(self) -> bytes:
-        return b"".join(map(_STEP.pack, self._counts, self._offsets))
+        return b"".join(map(_STEP.pack, self._starts_us, self._offsets))
 
 
 NEVER_SET: Final = ClockSteps()
@@ -121,5 +126,6 @@ def read_clock(store: Store) -> ClockSteps:
     value = store.get(CLOCK_KEY)
     if value is None:
         return NEVER_SET
-    counts, offsets = zip(*_STEP.iter_unpack(value), strict=True)
-    return ClockSteps(counts, offsets)
+
+    starts_us, offsets = zip(*_STEP.iter_unpack(value), strict=True)
+    return ClockSteps(starts_us, offsets)

@@ -27,6 +27,7 @@ MAX_DETAIL_BYTES: Final = 255
 EVENT: Final = struct.Struct("<BqIB")
 """The binary layout of an event's header: its kind, time, attempt number and the length of its text."""
 _DETAIL_AT: Final = EVENT.size
+_DETAIL_LENGTH_AT: Final = EVENT.size - 1
 MIN_FULL_HISTORY_BYTES: Final = MAX_EVENTS * _DETAIL_AT
 """The smallest possible size of an encoded history that has `MAX_EVENTS` events, in bytes.
 
@@ -52,6 +53,7 @@ class EventKind(IntEnum):
     SNOOZED = 14
 
 
+_CREATED: Final = EventKind.CREATED.value
 _EXTENDED: Final = EventKind.EXTENDED.value
 CHANGE_KINDS: Final = range(EventKind.CANCELED, EventKind.REDRIVEN + 1)
 LEASE_KINDS: Final = (EventKind.LEASED, EventKind.EXTENDED)
@@ -84,7 +86,11 @@ class TaskEvent:
 
 def truncate_utf8(data: bytes, length: int) -> bytes:
     """Truncate UTF-8 data to at most ``length`` bytes without splitting a character."""
-    return data if len(data) <= length else data[:length].decode(errors="ignore").encode()
+    if len(data) <= length:
+        return data
+
+    # Decoding drops a last character that is incomplete.
+    return data[:length].decode(errors="ignore").encode()
 
 
 def append_event(
@@ -97,12 +103,20 @@ def append_event(
     """
     if kind == _EXTENDED or len(events) >= MIN_FULL_HISTORY_BYTES:
         starts = _starts(events)
+
         if kind == _EXTENDED and starts:
             last_kind, _, last_attempt, _ = EVENT.unpack_from(events, starts[-1])
             if (last_kind, last_attempt) == (kind, attempt):
-                events = events[: starts.pop()]
-        if len(starts) >= MAX_EVENTS + bool(get_creator_entry(events)):
-            events = get_creator_entry(events) + events[starts[len(starts) - MAX_EVENTS + 1] :]
+                last_start = starts.pop()
+                events = events[:last_start]
+
+        # The entry of the creator is never dropped, and does not count toward the limit.
+        creator_entry = get_creator_entry(events)
+        max_entries = MAX_EVENTS + 1 if creator_entry else MAX_EVENTS
+        if len(starts) >= max_entries:
+            oldest_retained = starts[-(MAX_EVENTS - 1)]
+            events = creator_entry + events[oldest_retained:]
+
     if len(detail) > MAX_DETAIL_BYTES:
         detail = truncate_utf8(detail, MAX_DETAIL_BYTES)
     if cause:
@@ -113,11 +127,17 @@ def append_event(
 def append_replacement(events: bytes, at_us: int, cause: str) -> bytes:
     """Append the event for a create that replaced the task. Consecutive replacements share one event."""
     detail = b"replaced"
-    for last in decode_events(events)[-1:]:
+    if history := decode_events(events):
+        last = history[-1]
         is_replacement = classify(ReasonKind, last.detail, last.cause) is ReasonKind.REPLACED
         if last.kind is EventKind.UPDATED and is_replacement:
-            count = int("".join(filter(str.isdigit, last.detail)) or 1)
-            events, detail = events[: _starts(events)[-1]], b"replaced %d times" % (count + 1)
+            # The detail is "replaced" or "replaced N times". The new event takes the place of this one.
+            digits = "".join(filter(str.isdigit, last.detail))
+            count = int(digits) if digits else 1
+            detail = b"replaced %d times" % (count + 1)
+            last_start = _starts(events)[-1]
+            events = events[:last_start]
+
     return append_event(events, EventKind.UPDATED, at_us, 0, detail, cause=cause)
 
 
@@ -129,7 +149,11 @@ def encode_creator_entry(creator: str) -> bytes:
 
 def get_creator_entry(events: bytes) -> bytes:
     """Return the entry at the start of an encoded history that stores the creator, or empty bytes."""
-    return events[: _DETAIL_AT + events[_DETAIL_AT - 1]] if events and events[0] == EventKind.CREATED else b""
+    if not events or events[0] != EventKind.CREATED:
+        return b""
+
+    detail_length = events[_DETAIL_LENGTH_AT]
+    return events[: _DETAIL_AT + detail_length]
 
 
 def split_creator(creator: str) -> dict[str, str]:
@@ -139,16 +163,23 @@ def split_creator(creator: str) -> dict[str, str]:
 
 def split_worker(worker: str) -> dict[str, str]:
     """Return the task fields that follow from a worker's name, which has the form ``NAME[/RELEASE]``."""
-    return {"worker_name": worker, "worker_release": worker.partition("/")[2]}
+    _, _, release = worker.partition("/")
+    return {"worker_name": worker, "worker_release": release}
 
 
 def read_derived_fields(events: bytes) -> dict[str, str]:
     """Return the task fields that describe the creator and the latest worker in an encoded history."""
-    creator = worker = b""
+    creator = b""
+    worker = b""
     for start in _starts(events):
-        detail = events[start + _DETAIL_AT : start + _DETAIL_AT + events[start + _DETAIL_AT - 1]]
-        creator = detail if events[start] == EventKind.CREATED else creator
-        worker = detail if events[start] in LEASE_KINDS else worker
+        kind = events[start]  # The kinds that are tested below never have a cause.
+        detail_at = start + _DETAIL_AT
+        detail = events[detail_at : detail_at + events[start + _DETAIL_LENGTH_AT]]
+        if kind == EventKind.CREATED:
+            creator = detail
+        elif kind in LEASE_KINDS:
+            worker = detail
+
     return split_creator(creator.decode()) | split_worker(worker.decode())
 
 
@@ -161,33 +192,43 @@ def decode_events(events: bytes) -> tuple[TaskEvent, ...]:
     """Decode the event history of a record, oldest first and without the creation."""
     found = []
     for start in _starts(events):
-        first, at_us, attempt, length = EVENT.unpack_from(events, start)
-        number, kind = divmod(first, KIND_MODULUS)
-        detail = events[start + _DETAIL_AT : start + _DETAIL_AT + length].decode()
-        texts = detail.split("\0", 2) if kind in CHANGE_KINDS else [detail]
-        detail, user, reason = [*texts, "", ""][:3]
-        if kind:
-            cause = _CAUSES[kind][number]
-            found.append(TaskEvent(EventKind(kind), at_us, attempt, detail, user, reason, cause))
+        first_byte, at_us, attempt, detail_length = EVENT.unpack_from(events, start)
+        cause_number, kind = divmod(first_byte, KIND_MODULUS)
+        detail_at = start + _DETAIL_AT
+        detail = events[detail_at : detail_at + detail_length].decode()
+        if kind == _CREATED:
+            continue
+
+        user = reason = ""
+        if kind in CHANGE_KINDS:
+            detail, _, author = detail.partition("\0")
+            user, _, reason = author.partition("\0")
+
+        cause = _CAUSES[kind][cause_number]
+        found.append(TaskEvent(EventKind(kind), at_us, attempt, detail, user, reason, cause))
     return tuple(found)
 
 
 def list_workers(events: Sequence[TaskEvent]) -> list[str]:
     """Return the worker of each event's attempt, or an empty string if the event is not part of one."""
-    workers, worker = [], ""
+    workers = []
+    worker = ""
     for event in events:
         if event.kind in LEASE_KINDS:
             worker = event.detail
-        workers.append(worker)
-        if event.kind not in LEASE_KINDS:
+            workers.append(worker)
+        else:
+            # The first other event after a lease is the last that belongs to its attempt.
+            workers.append(worker)
             worker = ""
     return workers
 
 
 def _starts(events: bytes) -> list[int]:
     """Return the byte offset of each event."""
-    starts, at = [], 0
-    while at < len(events):
-        starts.append(at)
-        at += _DETAIL_AT + events[at + _DETAIL_AT - 1]
+    starts = []
+    start = 0
+    while start < len(events):
+        starts.append(start)
+        start += _DETAIL_AT + events[start + _DETAIL_LENGTH_AT]
     return starts

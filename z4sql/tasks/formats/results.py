@@ -18,10 +18,7 @@ from z4sql.tasks.formats.keys import (
     parse_id,
     time_bytes,
 )
-from z4sql.tasks.formats.record import (
-    FLAG_BY_CLOCK,
-    FLAGS_AT,
-)
+from z4sql.tasks.formats.record import FLAG_BY_CLOCK, FLAGS_AT
 
 NO_RESULT: Final = b""
 """The result of a command that has nothing to report."""
@@ -38,7 +35,9 @@ _HELD: Final = b"\xfeheld:"
 _OVER_QUOTA: Final = {
     "change_task": b"\xff",
     "change_tasks": b"\xff" * 4,
-    **dict.fromkeys(("set_namespace", "set_limit", "set_schedule"), b"\3"),
+    "set_namespace": b"\3",
+    "set_limit": b"\3",
+    "set_schedule": b"\3",
 }
 """The start of a result that reports an exceeded quota, by the kind of command. JSON follows.
 
@@ -52,6 +51,7 @@ The fields are a `CreateOutcome`, the first new task's sequence number, and the 
 measured.
 """
 ITEM_BYTES = 17
+"""The size of one task's entry in a result: its `ItemOutcome`, and then its ID or `OVER_QUOTA_ITEM`."""
 OVER_QUOTA_ITEM = struct.Struct("<IIQ")
 """The binary layout of the error details for a task that exceeded a quota.
 
@@ -128,7 +128,9 @@ def item_outcomes(command: pb.CreateTasks, result: bytes) -> bytes:
 
     Return empty bytes unless the overall outcome is `CreateOutcome.MIXED`.
     """
-    return result[CREATED.size :: ITEM_BYTES][: len(command.records)]
+    # The list of exceeded limits may follow the entries.
+    first_bytes = result[CREATED.size :: ITEM_BYTES]
+    return first_bytes[: len(command.records)]
 
 
 def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: int) -> bytes:
@@ -143,12 +145,19 @@ def repeat_item(stored: bytes, create: pb.CreateTasks, position: int, clock_us: 
     outcome, sequence, original_clock_us = CREATED.unpack_from(stored)
     if outcome == CreateOutcome.MIXED:
         item = stored[CREATED.size :]
-        return bytes((item[0] or ItemOutcome.KNOWN,)) + item[1:]
-    suffix: bytes = sequence.to_bytes(SUFFIX_BYTES - TIME_BYTES, "big")
-    deliver_at_us, _ = decode_suffix(create.task_keys[position][-TIME_BYTES:] + suffix)
+        item_outcome = item[0]
+        if item_outcome == ItemOutcome.CREATED:
+            item_outcome = ItemOutcome.KNOWN
+        return bytes((item_outcome,)) + item[1:]
+
+    # The original result lacks the delivery time, so derive it from that of the repeated task.
+    encoded_sequence: bytes = sequence.to_bytes(SUFFIX_BYTES - TIME_BYTES, "big")
+    encoded_time = create.task_keys[position][-TIME_BYTES:]
+    deliver_at_us, _ = decode_suffix(encoded_time + encoded_sequence)
     if not create.records[position][FLAGS_AT] & FLAG_BY_CLOCK:
-        deliver_at_us += original_clock_us - clock_us
-    return bytes((ItemOutcome.KNOWN,)) + time_bytes(deliver_at_us) + suffix
+        deliver_at_us += original_clock_us - clock_us  # The same delay started at an earlier time.
+
+    return bytes((ItemOutcome.KNOWN,)) + time_bytes(deliver_at_us) + encoded_sequence
 
 
 def created_count(command: pb.CreateTasks, result: bytes) -> int:
@@ -168,6 +177,10 @@ def encode_rejection(kind: str, rejection: QuotaExceeded | TaskHeld) -> bytes:
 def raise_rejection(kind: str, result: bytes) -> None:
     """Raise the `QuotaExceeded` or `TaskHeld` that the result of a command encodes, if there is one."""
     if result.startswith(_HELD):
-        raise TaskHeld(format_id(*decode_suffix(result.removeprefix(_HELD))))
-    if result.startswith(_OVER_QUOTA[kind]):
-        raise QuotaExceeded(*json.loads(result.removeprefix(_OVER_QUOTA[kind])))
+        suffix = result.removeprefix(_HELD)
+        raise TaskHeld(format_id(*decode_suffix(suffix)))
+
+    marker = _OVER_QUOTA[kind]
+    if result.startswith(marker):
+        arguments = json.loads(result.removeprefix(marker))
+        raise QuotaExceeded(*arguments)

@@ -17,6 +17,7 @@ from z4sql.tasks.formats.record import NONE, Record
 _HEADER: Final = struct.Struct("<BHIqq")
 """The lengths of a step's name and value, and its numbers."""
 _LENGTHS: Final = struct.Struct(_HEADER.format[:3])
+"""The start of `_HEADER`, which has only the two lengths."""
 
 
 class Step(NamedTuple):
@@ -36,39 +37,56 @@ def add_step(record: Record, step: pb.Step, stamp_us: int, wake_at_us: int | Non
     often a task can sleep.
     """
     stored = record.extras.get(Extra.STEPS, b"")
-    sizes_bytes, name, value = measure_steps(stored), step.name.encode(), step.value.encode()
+    sizes_bytes = measure_steps(stored)
+    name = step.name.encode()
+    value = step.value.encode()
     if name in sizes_bytes:
-        return wake_at_us is None
+        is_sleep = wake_at_us is not None
+        return not is_sleep
+
+    # The first test is cheap but also counts annotations, which have separate limits.
     sizes_bytes[name] = len(name) + len(value)
     is_large = len(sizes_bytes) > MAX_STEPS or sum(sizes_bytes.values()) > MAX_STEP_BYTES
     if is_large and find_step_excess(sizes_bytes):
         return False
-    times_us = stamp_us, NONE if wake_at_us is None else wake_at_us
-    header = _HEADER.pack(len(name), len(value), record.attempts, *times_us)
-    record.extras[Extra.STEPS], record.extras[Extra.LAST_STEP] = stored + header + name + value, name
+
+    stored_wake_us = NONE if wake_at_us is None else wake_at_us
+    header = _HEADER.pack(len(name), len(value), record.attempts, stamp_us, stored_wake_us)
+    record.extras[Extra.STEPS] = stored + header + name + value
+    record.extras[Extra.LAST_STEP] = name
     return True
 
 
 def measure_steps(data: bytes) -> dict[bytes, int]:
     """Return the size of each step in a value of `Extra.STEPS`, by name. `read_steps` is much slower."""
-    sizes_bytes, at, header_bytes = {}, 0, _HEADER.size
-    while at < len(data):
-        name_bytes, value_bytes = _LENGTHS.unpack_from(data, at)
-        at += header_bytes + name_bytes
-        sizes_bytes[data[at - name_bytes : at]] = name_bytes + value_bytes
-        at += value_bytes
+    sizes_bytes = {}
+    header_bytes = _HEADER.size
+    step_at = 0
+    while step_at < len(data):
+        name_bytes, value_bytes = _LENGTHS.unpack_from(data, step_at)
+        name_at = step_at + header_bytes
+        value_at = name_at + name_bytes
+        sizes_bytes[data[name_at:value_at]] = name_bytes + value_bytes
+        step_at = value_at + value_bytes
     return sizes_bytes
 
 
 def read_steps(record: Record, clock: ClockSteps = NEVER_SET) -> tuple[Step, ...]:
     """Return the steps of a task, oldest first. `clock` converts their times to wall-clock time."""
-    data, steps, at = record.extras.get(Extra.STEPS, b""), [], 0
-    while at < len(data):
-        name_bytes, value_bytes, attempt, at_us, wake_at_us = _HEADER.unpack_from(data, at)
-        at += _HEADER.size
-        name, value = data[at : (at := at + name_bytes)], data[at : (at := at + value_bytes)]
+    data = record.extras.get(Extra.STEPS, b"")
+    steps = []
+    step_at = 0
+    while step_at < len(data):
+        name_bytes, value_bytes, attempt, finished_at_us, wake_at_us = _HEADER.unpack_from(data, step_at)
+        name_at = step_at + _HEADER.size
+        value_at = name_at + name_bytes
+        step_at = value_at + value_bytes
+
+        name = data[name_at:value_at].decode()
+        value = data[value_at:step_at].decode()
+        finished_at_us = clock.to_wall_clock(finished_at_us)
         wake_at_us = None if wake_at_us == NONE else clock.to_wall_clock(wake_at_us)
-        steps.append(Step(name.decode(), value.decode(), attempt, clock.to_wall_clock(at_us), wake_at_us))
+        steps.append(Step(name, value, attempt, finished_at_us, wake_at_us))
     return tuple(steps)
 
 
@@ -80,7 +98,10 @@ def remove_steps(record: Record) -> None:
 
 def find_wake_us(record: Record) -> int | None:
     """Return the end of the sleep that ended the latest attempt of a task, or None if there was none."""
-    for step in read_steps(record)[-1:]:
-        if record.last_attempt_at_us <= step.finished_at_us:
-            return step.wake_at_us
-    return None
+    steps = read_steps(record)
+    if not steps:
+        return None
+
+    last = steps[-1]
+    is_of_latest_attempt = record.last_attempt_at_us <= last.finished_at_us
+    return last.wake_at_us if is_of_latest_attempt else None

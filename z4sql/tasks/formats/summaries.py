@@ -21,21 +21,33 @@ UNCLASSIFIED: Final = b"?"
 """The summary of a task that has a failure without a stored fingerprint. A scan must read its record."""
 TASK_COLUMNS: Final = ("task_id", "state", "finished_at", "metadata")
 FAILURE_COLUMNS: Final = (
-    *("fingerprint", "error_type", "error", "worker", "last_worker"),
-    *("occurrences", "first_attempt", "first_at", "last_at"),
+    "fingerprint",
+    "error_type",
+    "error",
+    "worker",
+    "last_worker",
+    "occurrences",
+    "first_attempt",
+    "first_at",
+    "last_at",
 )
 _read_values: Final = attrgetter(
     *(f"{name}_us" if name.endswith("_at") else name for name in FAILURE_COLUMNS)
 )
+"""Returns the values of `FAILURE_COLUMNS` in a `Failure`, whose names of times end in ``_us``."""
 
 
 def encode_summary(task_key: bytes, record: Record, failures: Iterable[Failure]) -> bytes:
     """Return the summary of a task that has ``failures``."""
+    # A rescheduled task keeps the ID that encodes its original delivery time.
     deliver_at_us, sequence = decode_suffix(task_key[-SUFFIX_BYTES:])
-    task_id = format_id(deliver_at_us if record.origin_us == NONE else record.origin_us, sequence)
+    id_time_us = deliver_at_us if record.origin_us == NONE else record.origin_us
+    task_id = format_id(id_time_us, sequence)
+
     values = [task_id, STATE_NAMES[record.state], record.finished_at_us, record.metadata.decode()]
     for failure in failures:
         if not failure.fingerprint:
             return UNCLASSIFIED
         values += _read_values(failure)
+
     return SEPARATOR.join([str(value).encode() for value in values])

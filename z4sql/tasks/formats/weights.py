@@ -35,29 +35,38 @@ _RECORDS_PER_READ: Final = 32
 def weigh_record(data: bytes, *, with_failures: bool) -> int:
     """Return the weight of an encoded record with its metadata and steps, without decoding them."""
     header = read_header(data)
+
     # A value can add matches, so this is an upper bound.
     pairs = data.count(b'":', HEADER_BYTES, HEADER_BYTES + header.metadata_length)
+
     extras = Record(data).extras if header.flags & FLAG_EXTRAS else {}
-    messages = len(measure_steps(extras[Extra.STEPS])) if Extra.STEPS in extras else 0
+    messages = 0
+    if Extra.STEPS in extras:
+        messages += len(measure_steps(extras[Extra.STEPS]))
     if with_failures and (header.last_error_length or Extra.FAILURES in extras):
         messages += MAX_FAILURES
+
     return len(data) + ELEMENT_BYTES * pairs + MESSAGE_BYTES * messages
 
 
 def read_records(store: Store, task_keys: Sequence[bytes]) -> Iterator[bytes | None]:
     """Yield the record of each task, or None. Few are read ahead, because heavy ones soon fill a step."""
-    for at in range(0, len(task_keys), _RECORDS_PER_READ):
-        yield from store.get_many([TASK + task_key for task_key in task_keys[at : at + _RECORDS_PER_READ]])
+    for start in range(0, len(task_keys), _RECORDS_PER_READ):
+        chunk = task_keys[start : start + _RECORDS_PER_READ]
+        yield from store.get_many([TASK + task_key for task_key in chunk])
 
 
 def fill_step(records: Iterable[bytes | None], max_items: int) -> list[int]:
     """Take records until they reach ``max_items``, and return the number of items that each counts as."""
     counts = []
+    remaining = max_items
     for data in records:
         items = 1
         if data is not None and len(data) >= _SMALL_RECORD_BYTES:
             items += weigh_record(data, with_failures=False) // ITEM_BYTES
         counts.append(items)
-        if (max_items := max_items - items) <= 0:
+
+        remaining -= items
+        if remaining <= 0:
             break
     return counts

@@ -47,6 +47,7 @@ MAX_CREATE_BUFFER_BYTES = 256 << 20
 """Maximum memory for batched and streamed task creation requests and their unread responses, in bytes."""
 _STREAM_BATCHES: Final = 8
 _UNREAD: Final = pb.CreateTaskRequest()
+"""The stand-in for a message of a stream that could not be parsed."""
 
 
 class StreamItems(NamedTuple):
@@ -140,9 +141,11 @@ class TaskCreates:
         """Count the task of a batch of one and copy it to `response`, or return why it was not created."""
         if isinstance(result, CallError):
             return result
+
         created = result.results[0]
         if created.status:
             return read_rejection(created)
+
         self._on_created(method, task.namespace, 1)
         response.forwarded_to = result.forwarded_to
         fill_created_task(response.task, task, created, self._clock_us)
@@ -172,6 +175,12 @@ class TaskCreates:
                 yield OrderedResponses(window, holder)
 
     async def _read_items(self, context: Context, responses: OrderedResponses, items: StreamItems) -> None:
+        """Start creating a task for each message of a stream, whenever `responses` has a slot for it."""
+        on_streamed = self._on_stream(context)
+        client = identify_client(context)
+        creator = read_creator(context)
+        order = StreamOrder()
+
         def respond(
             task: pb.CreateTaskRequest,
             slot: Slot,
@@ -181,16 +190,16 @@ class TaskCreates:
             response = pb.TaskStreamResponse(request_id=task.request_id[:MAX_REQUEST_ID_BYTES])
             error = self._fill_response(response, task, result, items.method)
             if error is None:
-                on_result(task.namespace)
+                on_streamed(task.namespace)
             else:
                 error = items.convert_error(error)
-                response.status, response.message = error.code.value[0], error.message
-                response.reason, response.field = error.reason, error.field
+                response.status = error.code.value[0]
+                response.message = error.message
+                response.reason = error.reason
+                response.field = error.field
+
             responses.fill(slot, response.SerializeToString())
             position.finish()
-
-        on_result = self._on_stream(context)
-        client, creator, order = identify_client(context), read_creator(context), StreamOrder()
 
         def start(data: bytes, slot: Slot, position: Position) -> None:
             task = _UNREAD
@@ -218,6 +227,8 @@ class TaskCreates:
         if size_bytes <= FREE_BYTES:
             self._start_batch(data, headers, "CreateTasks", time_left_s(headers), respond)
             return
+
+        # A larger batch must fit both its tenant's share and the memory that it shares with the streams.
         tenant = get_tenant(identify_client(headers))
         if not self._unary_buffer.acquire(tenant, MAX_CREATE_BUFFER_BYTES, size_bytes):
             raise buffer_full()
@@ -225,12 +236,12 @@ class TaskCreates:
             self._unary_buffer.release(tenant, size_bytes)
             raise buffer_full()
 
-        def release(result: bytes | CallError) -> None:
+        def release_and_respond(result: bytes | CallError) -> None:
             self._memory.count(-size_bytes)
             self._unary_buffer.release(tenant, size_bytes)
             respond(result)
 
-        self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release)
+        self._start_batch(data, headers, "CreateTasks", time_left_s(headers), release_and_respond)
 
     async def create_tasks_stream(self, context: Context) -> None:
         """Serve a stream of batches. Several batches can be in flight, and they are executed in order."""
@@ -239,16 +250,21 @@ class TaskCreates:
 
     async def _read_batches(self, context: Context, responses: OrderedResponses) -> None:
         def respond(data: bytes, slot: Slot, position: Position, result: bytes | CallError) -> None:
-            responses.fill(slot, result if isinstance(result, bytes) else _reject_batch(data, result))
+            if isinstance(result, bytes):
+                responses.fill(slot, result)
+            else:
+                responses.fill(slot, _reject_batch(data, result))
             position.finish()
 
         order = StreamOrder()
         try:
             while (data := await context.read()) is not grpc.aio.EOF:
                 assert isinstance(data, bytes)
-                slot, position = await responses.open(len(data)), order.append()
+                slot = await responses.open(len(data))
+                position = order.append()
                 done = partial(respond, data, slot, position)
                 self._start_batch(data, context, "CreateTasksStream", TIMEOUT_S, done, position=position)
+
                 # `read` yields according to the bytes that it returns, but a full batch can be very small.
                 await asyncio.sleep(0)
         finally:
@@ -271,12 +287,15 @@ class TaskCreates:
             if isinstance(result, CallError):
                 respond(result)
                 return
+
+            # The peer that received the batch from the client counts its tasks.
             if not is_from_peer:
                 pairs = zip(tasks, result.results, strict=True)
                 counts = Counter([task.namespace for task, created in pairs if not created.status])
                 self._on_batch(counts, headers)
                 for namespace, count in counts.items():
                     self._on_created(method, namespace, count)
+
             respond(result.SerializeToString())
 
         try:
@@ -285,6 +304,7 @@ class TaskCreates:
         except Exception as problem:
             respond(as_call_error(problem, method))
             return
+
         tasks = request.tasks  # If `done` referred to the request, the cycle would retain its payloads.
         request.start_timer(timeout_s)
         self._creator.create(request)
@@ -292,8 +312,12 @@ class TaskCreates:
 
 def _reject_batch(data: bytes, error: CallError) -> bytes:
     """Return an encoded CreateTasksResponse that reports `error` for every task of the batch."""
-    count = 0 if error.reason == MALFORMED else len(pb.CreateTasksRequest.FromString(data).tasks)
-    return pb.CreateTasksResponse(results=[rejected_result(error)] * count).SerializeToString()
+    if error.reason == MALFORMED:
+        task_count = 0  # The batch cannot be parsed, so the number of its tasks is unknown.
+    else:
+        task_count = len(pb.CreateTasksRequest.FromString(data).tasks)
+
+    return pb.CreateTasksResponse(results=[rejected_result(error)] * task_count).SerializeToString()
 
 
 def _evicted_error() -> CallError:

@@ -36,12 +36,17 @@ class Admission:
 
     def __init__(self) -> None:
         self._costs_us: Counter[str] = Counter()
+        """The cost that each connection has in flight."""
         self._total_us = 0
-        self._buffer = Shares()
         self._ahead_us = 0
         """The cost after which the next waiting batch starts, even if small batches keep the log busy."""
+
         self._waiting: FairQueue[tuple[str, Callable[[], None], int, int]] = FairQueue(get_tenant)
+        """The arguments of `submit` for each waiting batch."""
+        self._buffer = Shares()
+        """The tenants' shares of `_MAX_WAITING_BYTES`."""
         self._is_scheduled = False
+
         self._last_small = "", -math.inf
         """The connection and the event loop time of the latest small batch."""
 
@@ -52,20 +57,28 @@ class Admission:
             CallError: RESOURCE_EXHAUSTED if too many bytes of the client's tenant are waiting.
         """
         if task_count <= _SMALL_TASKS and size_bytes <= _SMALL_BYTES:
+            # A small batch waits only because of the earlier batches of its own connection.
             self._last_small = client, asyncio.get_running_loop().time()
-            limit_us = 1 if size_bytes > FREE_BYTES and self._total_us >= _OVERLOAD_US else MAX_COST_US
+            if size_bytes > FREE_BYTES and self._total_us >= _OVERLOAD_US:
+                limit_us = 1  # Any cost that the connection has in flight reaches this limit.
+            else:
+                limit_us = MAX_COST_US
             must_wait = self._waiting.has_items(client) or self._costs_us.get(client, 0) >= limit_us
         else:
             must_wait = bool(self._waiting) or self._total_us >= MAX_COST_US
+
         if not must_wait:
             start()
-        else:
-            size_bytes = max(size_bytes, FREE_BYTES)
-            if not self._buffer.acquire(get_tenant(client), _MAX_WAITING_BYTES, size_bytes):
-                raise buffer_full()
-            if not self._waiting:
-                self._ahead_us = self._total_us
-            self._waiting.push(client, (client, start, task_count, size_bytes))
+            return
+
+        # The minimum size also limits the number of waiting batches.
+        size_bytes = max(size_bytes, FREE_BYTES)
+        if not self._buffer.acquire(get_tenant(client), _MAX_WAITING_BYTES, size_bytes):
+            raise buffer_full()
+
+        if not self._waiting:
+            self._ahead_us = self._total_us
+        self._waiting.push(client, (client, start, task_count, size_bytes))
 
     def is_waiting(self, client: str) -> bool:
         return self._waiting.has_items(client)
@@ -76,8 +89,11 @@ class Admission:
 
     def on_completed(self, client: str, cost_us: int) -> None:
         """Free the capacity of a batch. After an expensive one, let other clients finish their calls."""
-        loop, (other, at_s) = asyncio.get_running_loop(), self._last_small
-        if cost_us >= MAX_COST_US and other != client and loop.time() - at_s < _RECENT_S:
+        loop = asyncio.get_running_loop()
+        small_client, small_at_s = self._last_small
+
+        if cost_us >= MAX_COST_US and small_client != client and loop.time() - small_at_s < _RECENT_S:
+            # Another connection is sending small batches. Leave it as much time as this batch has cost.
             loop.call_later(cost_us / 1e6, self._free, client, cost_us)
         else:
             self._free(client, cost_us)
@@ -88,6 +104,7 @@ class Admission:
         self._ahead_us -= cost_us
         if not self._costs_us[client]:
             del self._costs_us[client]
+
         self._schedule()
 
     def _schedule(self) -> None:
@@ -98,11 +115,17 @@ class Admission:
     def _start_next(self) -> None:
         """Start one large batch or a few small ones. Building a command can take a whole iteration."""
         self._is_scheduled = False
-        left_tasks = _SMALL_TASKS
-        while left_tasks > 0 and self._waiting and (self._total_us < MAX_COST_US or self._ahead_us <= 0):
+
+        budget_tasks = _SMALL_TASKS
+        while budget_tasks > 0 and self._waiting:
+            if self._total_us >= MAX_COST_US and self._ahead_us > 0:
+                break  # The log is busy. `_free` schedules the next attempt.
+
             client, start, task_count, size_bytes = self._waiting.pop()
             self._buffer.release(get_tenant(client), size_bytes)
-            left_tasks -= max(task_count, size_bytes // FREE_BYTES)
+            budget_tasks -= max(task_count, size_bytes // FREE_BYTES)
+
+            # Scheduling comes first, so that the other batches start even if `start` raises.
             self._schedule()
             start()
             self._ahead_us = self._total_us

@@ -33,11 +33,15 @@ class OpenBatch:
     def __init__(self, propose: Callable[[bytes, Done], None], on_ready: Callable[[], None]) -> None:
         self._propose = propose
         self._on_ready = on_ready
-        self._size = self._previous_size = 0
-        self._in_flight = 0
+
+        self._size = 0
+        self._previous_size = 0
         self._is_pipelined = True
         """Whether every sender in the open batch submits further requests without waiting for a result."""
+
+        self._in_flight = 0
         self._handle: asyncio.Handle | None = None
+        """The scheduled call of `_end_unless_growing`, if there is one."""
 
     def add(self, *, pipelined: bool = False) -> None:
         """Count one more request in the batch.
@@ -49,9 +53,12 @@ class OpenBatch:
         self._size += 1
         if not pipelined:
             self._is_pipelined = False
+
         if self._in_flight or self._handle is not None:
-            return
+            return  # `on_apply` or the scheduled callback will close the batch.
+
         if pipelined or self._previous_size > 1:
+            # More requests are likely to arrive in this iteration of the event loop.
             self._end_soon(0, MAX_PIPELINED_ITERATIONS)
         else:
             self.end()  # A single caller has no other requests to wait for.
@@ -61,8 +68,11 @@ class OpenBatch:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
+
         if self._size:
-            self._previous_size, self._size, self._is_pipelined = self._size, 0, True
+            self._previous_size = self._size
+            self._size = 0
+            self._is_pipelined = True
             self._on_ready()
 
     def propose(self, command: bytes, done: Done) -> None:
@@ -88,11 +98,13 @@ class OpenBatch:
         self.on_apply()
         done(result)
 
-    def _end_soon(self, size: int, iterations: int) -> None:
-        self._handle = asyncio.get_running_loop().call_soon(self._end_unless_growing, size, iterations)
+    def _end_soon(self, seen_size: int, iterations_left: int) -> None:
+        loop = asyncio.get_running_loop()
+        self._handle = loop.call_soon(self._end_unless_growing, seen_size, iterations_left)
 
-    def _end_unless_growing(self, size: int, iterations: int) -> None:
-        if self._is_pipelined and self._size > size and iterations:
-            self._end_soon(self._size, iterations - 1)
+    def _end_unless_growing(self, seen_size: int, iterations_left: int) -> None:
+        """Close the batch, unless pipelined requests have made it larger than `seen_size`."""
+        if self._is_pipelined and self._size > seen_size and iterations_left:
+            self._end_soon(self._size, iterations_left - 1)
         else:
             self.end()

@@ -72,22 +72,25 @@ class CreateForwarder:
 
     def forward(self, request: CreateRequest) -> None:
         """Send a request when it is its client's turn, and finish it with the leader's response."""
-        client = request.client
         if request.batch_id is not None:
             call = asyncio.create_task(self._run_batch(request))
             self._batch_calls.add(call)
             call.add_done_callback(partial(self._on_call_ended, [request]))
-        elif not self._buffer.acquire(
+            return
+
+        client = request.client
+        if not self._buffer.acquire(
             get_tenant(client), _MAX_QUEUED_BYTES, len(request.data) + _OVERHEAD_BYTES
         ):
             _fail([request], buffer_full())
+            return
+
+        request.is_unsent = not request.was_attempted
+        if client in self._queues:  # Its earlier requests already wait for a call in flight.
+            self._queues[client].append(request)
         else:
-            request.is_unsent = not request.was_attempted
-            if client in self._queues:  # Its earlier requests already wait for a call in flight.
-                self._queues[client].append(request)
-            else:
-                self._queues[client] = deque([request])
-                self._pump()
+            self._queues[client] = deque([request])
+            self._start_shared_calls()
 
     async def send(
         self,
@@ -115,32 +118,36 @@ class CreateForwarder:
                 if a leader may have applied the batch without confirming it.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        problem = no_leader()
+        deadline_s = loop.time() + timeout_s
         metadata = encode_client(client)
-        while (left_s := deadline - loop.time()) > 0:
+
+        last_error = no_leader()
+        while (left_s := deadline_s - loop.time()) > 0:
             try:
                 forwarded_response = await self._forwarding.call_leader(
                     Rpc.CREATE_TASKS, request, left_s, metadata, wait_s=left_s, on_leader=on_leader
                 )
                 if forwarded_response is not None:
                     return forwarded_response
-                async with asyncio.timeout_at(deadline):
+
+                # This peer has become the leader.
+                async with asyncio.timeout_at(deadline_s):
                     return LeaderResponse(await self._lead(request), "")
             except CallError as error:
-                problem = error
+                last_error = error
             except TimeoutError:
                 was_attempted = True
                 break
-            if problem.is_lost or problem.reason == OUTCOME_UNKNOWN:
+
+            if last_error.is_lost or last_error.reason == OUTCOME_UNKNOWN:
                 was_attempted = True
-            elif not (
-                problem.code in _RETRYABLE
-                or (was_attempted and problem.code is StatusCode.RESOURCE_EXHAUSTED)
-            ):
-                raise problem
+            elif not _should_retry(last_error, was_attempted=was_attempted):
+                raise last_error
             await asyncio.sleep(_PAUSE_S)
-        raise outcome_unknown() if was_attempted else problem
+
+        if was_attempted:
+            raise outcome_unknown()
+        raise last_error
 
     async def close(self) -> None:
         calls = [*self._batch_calls, *self._in_flight]
@@ -148,44 +155,53 @@ class CreateForwarder:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
 
-    def _pump(self) -> None:
+    def _start_shared_calls(self) -> None:
+        """Send queued single tasks until none can be sent or the limit of calls in flight is reached."""
         while len(self._in_flight) < _MAX_BATCHES_IN_FLIGHT:
-            batch, clients = self._take()
-            if not batch:
+            group, clients = self._take_group()
+            if not group:
                 return
-            call = asyncio.create_task(self._run(batch))
-            self._in_flight[call] = clients
-            call.add_done_callback(partial(self._on_call_ended, batch))
 
-    def _take(self) -> tuple[list[CreateRequest], set[str]]:
-        """Remove the requests for one batch, taking clients in turn. Return them and their clients."""
-        batch: list[CreateRequest] = []
+            call = asyncio.create_task(self._run(group))
+            self._in_flight[call] = clients
+            call.add_done_callback(partial(self._on_call_ended, group))
+
+    def _take_group(self) -> tuple[list[CreateRequest], set[str]]:
+        """Remove the requests for one call, taking clients in turn. Return them and their clients."""
+        busy_clients = set[str]().union(*self._in_flight.values())
+        turns = deque(client for client in self._queues if client not in busy_clients)
+
+        group: list[CreateRequest] = []
         clients: set[str] = set()
-        busy = set[str]().union(*self._in_flight.values())
-        turns = deque(client for client in self._queues if client not in busy)
-        size = 0
-        while turns and len(batch) < MAX_FORWARDED_TASKS and size < GROUP_BYTES:
-            queue = self._queues.pop(client := turns.popleft())
-            item = queue.popleft()
+        size_bytes = 0
+        while turns and len(group) < MAX_FORWARDED_TASKS and size_bytes < GROUP_BYTES:
+            # Removing and reinserting the queue moves its client to the end of the order for later calls.
+            client = turns.popleft()
+            queue = self._queues.pop(client)
+            request = queue.popleft()
             if queue:
                 self._queues[client] = queue
                 turns.append(client)
-            self._buffer.release(get_tenant(client), len(item.data) + _OVERHEAD_BYTES)
-            batch.append(item)
+            self._buffer.release(get_tenant(client), len(request.data) + _OVERHEAD_BYTES)
+
+            group.append(request)
             clients.add(client)
-            size += len(item.data)
-        return batch, clients
+            size_bytes += len(request.data)
+
+        return group, clients
 
     def _on_call_ended(self, group: list[CreateRequest], call: asyncio.Task[None]) -> None:
         self._batch_calls.discard(call)
         self._in_flight.pop(call, None)
+
         try:
             call.result()
         except asyncio.CancelledError:  # This peer is stopping, and the leader may have the tasks.
             _fail(group, outcome_unknown())
         except Exception as problem:
             _fail(group, as_call_error(problem, Rpc.CREATE_TASKS))
-        self._pump()
+
+        self._start_shared_calls()
 
     async def _run_batch(self, batch: CreateRequest) -> None:
         """Send a client's batch when its stream and the window allow it."""
@@ -194,18 +210,21 @@ class CreateForwarder:
         async def run() -> None:
             await self._run([batch], batch.deadline_s - loop.time(), batch.client)
 
-        async with batch.position.order.batch_lock if batch.position else nullcontext():
+        stream_lock = batch.position.order.batch_lock if batch.position else nullcontext()
+        async with stream_lock:
             await self._window.run(batch.client, weigh(len(batch.data)), run, batch.deadline_s - loop.time())
 
     async def _run(
         self, group: list[CreateRequest], timeout_s: float = _FORWARD_S, client: str = "@"
     ) -> None:
         """Execute one batch or several single tasks on the leader, and finish their requests."""
+        # A request that timed out while it was unsent has told its client that nothing was written.
         group = [request for request in group if not (request.is_finished and request.is_unsent)]
         if not group:
             return
 
-        def begin() -> None:
+        def mark_as_sent() -> None:
+            # More requests may have timed out while `send` was waiting for a leader.
             if any(request.is_finished and request.is_unsent for request in group):
                 raise _Withdrawn
             for request in group:
@@ -214,7 +233,11 @@ class CreateForwarder:
         was_attempted = all(request.was_attempted for request in group)
         try:
             data, address = await self.send(
-                _encode_batch(group), timeout_s, client=client, was_attempted=was_attempted, on_leader=begin
+                _encode_batch(group),
+                timeout_s,
+                client=client,
+                was_attempted=was_attempted,
+                on_leader=mark_as_sent,
             )
         except _Withdrawn:
             await self._run(group)
@@ -230,6 +253,15 @@ class CreateForwarder:
             _respond(group, pb.CreateTasksResponse.FromString(data), address)
 
 
+def _should_retry(error: CallError, *, was_attempted: bool) -> bool:
+    """Return True if a batch must be sent again after an attempt that failed with `error`."""
+    if error.code in _RETRYABLE:
+        return True
+
+    # Reporting an overload would deny the earlier attempt, whose outcome only a retry can reveal.
+    return was_attempted and error.code is StatusCode.RESOURCE_EXHAUSTED
+
+
 def _respond(group: list[CreateRequest], response: pb.CreateTasksResponse, address: str) -> None:
     """Finish each request with its part of the response of the leader at `address`."""
     if len(group) == 1:
@@ -243,8 +275,10 @@ def _respond(group: list[CreateRequest], response: pb.CreateTasksResponse, addre
 def _fail(group: list[CreateRequest], error: CallError) -> None:
     """Finish requests with `error`, unless it would deny an earlier attempt that may have been applied."""
     for request in group:
-        is_unknown = request.was_attempted and error.code in _NOT_EXECUTED
-        request.finish(outcome_unknown() if is_unknown else error)
+        if request.was_attempted and error.code in _NOT_EXECUTED:
+            request.finish(outcome_unknown())
+        else:
+            request.finish(error)
 
 
 def _encode_batch(group: list[CreateRequest]) -> bytes:

@@ -37,7 +37,9 @@ _GRACE_S: Final = 0.1
 
 Single tasks share a call that has its own deadline, so they need no such time.
 """
-_read_copied_fields: Final = attrgetter(*NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :])
+_COPIED_FIELDS: Final = NewTask.__match_args__[NewTask.__match_args__.index("tts_ms") :]
+"""The fields of `NewTask` from ``tts_ms`` on, which a CreateTaskRequest has under the same names."""
+_read_copied_fields: Final = attrgetter(*_COPIED_FIELDS)
 
 CreateCallback = Callable[[pb.CreateTasksResponse | CallError], None]
 
@@ -153,15 +155,17 @@ def new_task(request: pb.CreateTaskRequest) -> NewTask:
 
 def _too_large(request: pb.CreateTaskRequest) -> CallError:
     """Return an error that names the oversized field of a request."""
-    if (
-        len(request.metadata) <= MAX_METADATA_PAIRS
-        and (size := _measure_metadata(request)) > MAX_METADATA_BYTES
-    ):
-        return invalid("metadata", f"has at least {size} bytes; the limit is {MAX_METADATA_BYTES}")
+    # Measuring is slow if there are very many pairs. `check_sizes` rejects their number instead.
+    if len(request.metadata) <= MAX_METADATA_PAIRS:
+        size = _measure_metadata(request)
+        if size > MAX_METADATA_BYTES:
+            return invalid("metadata", f"has at least {size} bytes; the limit is {MAX_METADATA_BYTES}")
+
     try:
         check_sizes(new_task(request))
     except InvalidTask as problem:
         return rejection_error(problem)
+
     return CallError(StatusCode.INVALID_ARGUMENT, "the request is too large", reason=TOO_LARGE)
 
 
@@ -181,10 +185,11 @@ def _check_batch(request: pb.CreateTasksRequest, size_bytes: int) -> None:
     """
     if not request.tasks:
         raise invalid("tasks", "must not be empty")
-    if (
-        size_bytes > MAX_BATCH_METADATA_BYTES
-        and sum(map(_measure_metadata, request.tasks)) > MAX_BATCH_METADATA_BYTES
-    ):
+
+    if size_bytes <= MAX_BATCH_METADATA_BYTES:
+        return  # The metadata cannot be larger than the request that contains it.
+
+    if sum(map(_measure_metadata, request.tasks)) > MAX_BATCH_METADATA_BYTES:
         raise CallError(
             StatusCode.INVALID_ARGUMENT,
             f"metadata: the total for a batch must not exceed {MAX_BATCH_METADATA_BYTES} bytes. Split the "

@@ -48,19 +48,25 @@ class Resends:
         original = self._originals[key]
         if original.response is not None:
             done(original.response)
-        elif len(original.waiting) < MAX_WAITING:
-            original.waiting.append(done)
-        else:
+            return True
+
+        if len(original.waiting) >= MAX_WAITING:
             return False
+
+        original.waiting.append(done)
         return True
 
     def finish(self, key: bytes, result: pb.CreateTasksResponse | CallError) -> None:
         """Pass the result of a batch to the calls that wait for it."""
-        loop, original = asyncio.get_running_loop(), self._originals.pop(key)
+        loop = asyncio.get_running_loop()
+        original = self._originals.pop(key)
+
+        # The client of a slow batch may be about to resend it, so retain the response.
         is_slow = loop.time() - original.started_s >= SLOW_S
         if is_slow and isinstance(result, pb.CreateTasksResponse) and _is_final(result):
             self._originals[key] = _Original(original.started_s, response=result)
             loop.call_later(RETENTION_S, self._originals.pop, key)
+
         for done in original.waiting:
             done(result)
 

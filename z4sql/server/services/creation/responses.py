@@ -43,15 +43,22 @@ def fill_created_task(
     if request.unique_key and not result.etag:
         task.unique_key = request.unique_key
         return
+
     for name in request.metadata:
         task.metadata[name] = request.metadata[name]
     task.payload = request.payload
     task.state = "scheduled"
     task.etag = result.etag
     task.request_id = request.request_id
+
+    # Copy only the options that the request sets.
     for option in compress(TASK_OPTIONS, read_options(request)):
         setattr(task, option.name, getattr(request, option.name))
-    set_timestamp(task.deliver_at, parse_id(result.task_id)[0])
+
+    # The ID holds the absolute delivery time, even if the request specified only a delay.
+    deliver_at_us, _ = parse_id(result.task_id)
+    set_timestamp(task.deliver_at, deliver_at_us)
+
     if request.HasField("expire_at"):
         expire_at_us = timestamp_us(request.expire_at)
         set_timestamp(task.expire_at, expire_at_us)
@@ -71,14 +78,15 @@ def rejection_error(problem: CreateError) -> CallError:
         return unique_key_held(problem.task_id)
     if isinstance(problem, QuotaExceeded):
         return quota_exceeded(problem)
-    outcome = (
-        f"a different request, which created task {problem.task_id}"
-        if problem.task_id
-        else "a different batch"
-    )
+
+    # Only a reused request ID remains.
+    if problem.task_id:
+        earlier_use = f"a different request, which created task {problem.task_id}"
+    else:
+        earlier_use = "a different batch"
     return CallError(
         StatusCode.ALREADY_EXISTS,
-        f"request_id: already used for {outcome}. Use a new ID for each request",
+        f"request_id: already used for {earlier_use}. Use a new ID for each request",
         reason="REQUEST_ID_REUSED",
         field="request_id",
     )

@@ -29,16 +29,22 @@ class StreamOrder:
 
     def append(self) -> Position:
         """Register the next request. The caller must call `Position.finish` once."""
-        self.positions[position := Position(self)] = None
+        position = Position(self)
+        self.positions[position] = None
         return position
 
     def advance(self) -> None:
         """Forward the diverted requests that no longer wait for an earlier request."""
         if self._is_advancing:  # Forwarding a request can finish it immediately.
             return
+
         self._is_advancing = True
         try:
-            while self.positions and (forward := next(iter(self.positions)).forward) is not None:
+            while self.positions:
+                forward = next(iter(self.positions)).forward
+                if forward is None:
+                    break  # The oldest request may still be committed locally, so the others wait (rule 1).
+
                 self.positions.popitem(last=False)
                 forward()
         finally:
@@ -66,8 +72,11 @@ class Position:
         """Record that the request has its response."""
         order = self.order
         order.positions.pop(self, None)
+
         if self.forward is not None:
             self.forward = None
             order.diverted_count -= 1
+
+        # A diverted request may have been waiting for this one.
         if order.diverted_count:
             order.advance()

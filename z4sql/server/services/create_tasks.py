@@ -299,8 +299,11 @@ class TaskCreates:
             respond(result.SerializeToString())
 
         try:
-            creator = None if is_from_peer else read_creator(headers)
-            request = convert_batch(data, done, identify_client(headers), creator=creator, position=position)
+            creator = "" if is_from_peer else read_creator(headers)
+            client = identify_client(headers)
+            request = convert_batch(
+                data, done, client, creator=creator, is_from_peer=is_from_peer, position=position
+            )
         except Exception as problem:
             respond(as_call_error(problem, method))
             return

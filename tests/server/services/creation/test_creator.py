@@ -68,7 +68,7 @@ def create_batch(
     creator: Creator, data: bytes, done: Callable[..., None], author: str | None, client: str = ""
 ) -> None:
     """Submit a batch. `author` is None if a peer has forwarded it."""
-    request = convert_batch(data, done, client, creator=author)
+    request = convert_batch(data, done, client, creator=author or "", is_from_peer=author is None)
     request.start_timer(HANG_TIMEOUT_S)
     creator.create(request)
 

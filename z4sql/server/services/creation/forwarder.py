@@ -27,7 +27,7 @@ from z4sql.server.rpc.errors import (
 from z4sql.server.rpc.forwarding import Forwarding, LeaderResponse
 from z4sql.server.rpc.methods import as_call_error
 from z4sql.server.rpc.write_window import WriteWindow, weigh
-from z4sql.server.services.creation.request import CreateRequest
+from z4sql.server.services.creation.request import CreateRequest, RequestKind
 
 MAX_FORWARDED_TASKS: Final = 500
 """Maximum number of single-task requests that a follower forwards to the leader in one batch."""
@@ -72,7 +72,7 @@ class CreateForwarder:
 
     def forward(self, request: CreateRequest) -> None:
         """Send a request when it is its client's turn, and finish it with the leader's response."""
-        if request.batch_id is not None:
+        if request.kind is not RequestKind.TASK:
             call = asyncio.create_task(self._run_batch(request))
             self._batch_calls.add(call)
             call.add_done_callback(partial(self._on_call_ended, [request]))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
+from functools import cached_property
 from operator import attrgetter
 from typing import Final
 
@@ -21,7 +23,8 @@ from z4sql.server.rpc.errors import (
 )
 from z4sql.server.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.server.rpc.messages import parse, timestamp_us
-from z4sql.server.services.creation.responses import rejection_error
+from z4sql.server.services.creation.reservation import Reservation
+from z4sql.server.services.creation.responses import CreateCallback, rejection_error
 from z4sql.server.services.creation.stream_order import Position
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.model import NewTask, check_sizes
@@ -41,13 +44,27 @@ _COPIED_FIELDS: Final = NewTask.__match_args__[NewTask.__match_args__.index("tts
 """The fields of `NewTask` from ``tts_ms`` on, which a CreateTaskRequest has under the same names."""
 _read_copied_fields: Final = attrgetter(*_COPIED_FIELDS)
 
-CreateCallback = Callable[[pb.CreateTasksResponse | CallError], None]
+
+class RequestKind(Enum):
+    """The form in which tasks were requested, which determines how they are proposed and forwarded."""
+
+    TASK = auto()
+    """A single task, which has its own request ID. It shares commands and forwarded calls with others."""
+    BATCH_OF_ONE = auto()
+    """A batch whose only task and request ID are within their limits. It shares commands, but no call."""
+    BATCH = auto()
+    """Any other batch. It needs a separate command and a separate call."""
+
+    @cached_property
+    def can_share_command(self) -> bool:
+        return self is not RequestKind.BATCH
 
 
 @dataclass(slots=True)
 class CreateRequest:
     """Tasks to create, and the progress of their creation."""
 
+    kind: RequestKind
     data: bytes
     """The encoded CreateTasksRequest."""
     tasks: Sequence[pb.CreateTaskRequest]
@@ -58,21 +75,20 @@ class CreateRequest:
     """The creator of all tasks, or of each task. See `z4sql.tasks.formats.events`."""
     position: Position | None
     """The request's position in its stream, or None for a unary call."""
-    batch_id: str | None = None
-    """The request ID of the client's batch, which may be empty, or None if the client sent a single task."""
+    batch_id: str = ""
+    """The request ID of the client's batch. It is empty if the batch has none, and for a single task."""
     with_etags: bool = True
-    can_share_command: bool = True
     is_from_peer: bool = False
     """Whether another peer has forwarded the request, which is then never forwarded again."""
+
     was_attempted: bool = False
     """Whether this peer has proposed the request without learning the outcome."""
     is_unsent: bool = False
     """Whether the request waits for forwarding, and no leader can have applied it."""
     is_finished: bool = False
-    charged_us: int = 0
-    """The cost of replicating the request, which counts against its client until it completes."""
-    resend_key: bytes = b""
-    """The key under which resent copies of the batch wait for its result, or empty if none can."""
+    """Whether `done` has been called."""
+    reservation: Reservation | None = None
+    """What the request holds on the leader, if anything. `finish` releases it."""
     timer: asyncio.TimerHandle | None = None
     deadline_s: float = 0.0
     """The event loop time at which the request times out."""
@@ -81,11 +97,17 @@ class CreateRequest:
         """Fail the request unless it finishes within `timeout_s` seconds."""
         loop = asyncio.get_running_loop()
         self.deadline_s = loop.time() + timeout_s
-        grace_s = 0.0 if self.batch_id is None else _GRACE_S
+        grace_s = 0.0 if self.kind is RequestKind.TASK else _GRACE_S
         self.timer = loop.call_later(timeout_s + grace_s, self._on_timeout)
 
     def finish(self, result: pb.CreateTasksResponse | CallError) -> None:
-        """Pass `result` to `done`, unless the request has already finished."""
+        """Release everything that the request holds, and pass `result` to `done` unless it has timed out.
+
+        Every outcome, whether local or forwarded, is reported through this method. Only the first one counts.
+        """
+        if self.reservation is not None:
+            self.reservation.release(result)
+
         if self.is_finished:
             return
         self.is_finished = True
@@ -94,7 +116,10 @@ class CreateRequest:
         self.done(result)
 
     def _on_timeout(self) -> None:
-        self.finish(no_leader() if self.is_unsent else outcome_unknown())
+        """Report the timeout. The leader may still commit the request, so it retains its reservation."""
+        self.is_finished = True
+        self.timer = None  # The timer refers to this request, and the cycle would retain the payloads.
+        self.done(no_leader() if self.is_unsent else outcome_unknown())
 
 
 def convert_task(
@@ -114,29 +139,40 @@ def convert_task(
     if size_bytes > _MAX_TASK_BYTES:
         raise _too_large(task)
     data = pb.CreateTasksRequest(tasks=[task], with_etags=True).SerializeToString()
-    return CreateRequest(data, [task], done, client, [creator], position)
+    return CreateRequest(RequestKind.TASK, data, [task], done, client, [creator], position)
 
 
 def convert_batch(
-    data: bytes, done: CreateCallback, client: str, *, creator: str | None, position: Position | None = None
+    data: bytes,
+    done: CreateCallback,
+    client: str,
+    *,
+    creator: str = "",
+    is_from_peer: bool = False,
+    position: Position | None = None,
 ) -> CreateRequest:
-    """Parse a CreateTasksRequest. `creator` is None for a forwarded batch, which contains its creators.
+    """Parse a CreateTasksRequest. A batch from a peer contains its creators, and needs no `creator`.
 
     Raises:
         CallError: If the batch as a whole is invalid.
     """
     batch = parse(pb.CreateTasksRequest, data)
     _check_batch(batch, len(data))
-    tasks, batch_id = batch.tasks, batch.request_id
-    if batch.creators and (creator is not None or len(batch.creators) not in (1, len(tasks))):
+    tasks = batch.tasks
+    batch_id = batch.request_id
+
+    if batch.creators and (not is_from_peer or len(batch.creators) not in (1, len(tasks))):
         raise invalid("creators", "can only be set by a peer")
-    creators = batch.creators[:] or [creator or ""]
-    request = CreateRequest(data, tasks, done, client, creators, position, batch_id, batch.with_etags)
-    request.is_from_peer = creator is None
-    request.can_share_command = (
-        len(tasks) == 1 and len(data) <= _MAX_TASK_BYTES and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES
+    creators = batch.creators[:] or [creator]
+
+    if len(tasks) == 1 and len(data) <= _MAX_TASK_BYTES and len(batch_id.encode()) <= MAX_REQUEST_ID_BYTES:
+        kind = RequestKind.BATCH_OF_ONE
+    else:
+        kind = RequestKind.BATCH
+
+    return CreateRequest(
+        kind, data, tasks, done, client, creators, position, batch_id, batch.with_etags, is_from_peer
     )
-    return request
 
 
 def new_task(request: pb.CreateTaskRequest) -> NewTask:

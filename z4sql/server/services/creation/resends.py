@@ -13,7 +13,7 @@ from typing import Final
 
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
-from z4sql.server.services.creation.request import CreateCallback
+from z4sql.server.services.creation.responses import CreateCallback
 
 SLOW_S: Final = 1.0
 """The duration of a batch from which its client may have given up on the response, in seconds."""

@@ -24,6 +24,8 @@ from z4sql.tasks.formats.model import read_options
 
 _CODES: Final = {code.value[0]: code for code in StatusCode}
 
+CreateCallback = Callable[[pb.CreateTasksResponse | CallError], None]
+
 
 def fill_created_task(
     task: pb.Task, request: pb.CreateTaskRequest, result: pb.CreateTaskResult, clock_us: Callable[[], int]

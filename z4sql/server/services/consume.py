@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Final, assert_never
 
 from grpc import StatusCode
@@ -56,13 +57,11 @@ class ConsumeService:
         methods.stream(Rpc.CONSUME, self.consume)
 
     async def consume(self, context: Context) -> None:
-        if not await self._forwarding.stream(Rpc.CONSUME, context):
-            await ConsumeStream(
-                self._dispatcher,
-                self._forwarding.own_address,
-                context,
-                lambda namespace, count: self._metrics.record_streamed("Consume", namespace, count),
-            ).run()
+        if await self._forwarding.stream(Rpc.CONSUME, context):
+            return
+
+        on_sent = partial(self._metrics.record_streamed, "Consume")
+        await ConsumeStream(self._dispatcher, self._forwarding.own_address, context, on_sent).run()
 
 
 class ConsumeStream:
@@ -102,33 +101,41 @@ class ConsumeStream:
         if not isinstance(data, bytes):
             return
         request = parse(pb.ConsumeRequest, data)
+
         await self._dispatcher.wait_for_claim_capacity(request.start.namespaces, len(request.start.held))
         if request.start.session:
             await self._dispatcher.wait_for_session_recovery()
         if not request.HasField("start"):
             raise invalid("start", "is required in the first message of the stream")
+
         consumer = register_consumer(
-            self._dispatcher, request.start, _claim(request.start), self._end, "start."
+            self._dispatcher, request.start, _parse_claim(request.start), self._end, start_field="start."
         )
         settler = Settler(consumer, self._end.wake, pb.ConsumeResponse)
-        broken = True
+
+        # Any exception, including a cancellation, leaves a session's leases for the client to resume.
+        is_broken = True
         try:
             await self._end.wait_until_resumed(consumer)
-            started = pb.ConsumeStarted(
-                consumer=consumer.name,
-                leader_service_address=self._own_address,
-                cluster_version=consumer.cluster_version,
-            )
-            reconnect_ms = int(get_long_reconnect_s(consumer) * 1000)
-            response = pb.ConsumeResponse(started=started, reconnect_timeout_ms=reconnect_ms)
-            await self._context.write(response.SerializeToString())
+            await self._context.write(self._encode_started(consumer))
             await self._process_message(consumer, settler, request)
+
             self._end.track_reader(call_task(self._read(consumer, settler)))
             await self._write(consumer, settler)
-            broken = False
+            is_broken = False
         finally:
             self._end.cancel()
-            consumer.leave(broken=broken)
+            consumer.leave(broken=is_broken)
+
+    def _encode_started(self, consumer: Consumer) -> bytes:
+        """Return the first response of the stream."""
+        started = pb.ConsumeStarted(
+            consumer=consumer.name,
+            leader_service_address=self._own_address,
+            cluster_version=consumer.cluster_version,
+        )
+        reconnect_ms = int(get_long_reconnect_s(consumer) * 1000)
+        return pb.ConsumeResponse(started=started, reconnect_timeout_ms=reconnect_ms).SerializeToString()
 
     async def _read(self, consumer: Consumer, settler: Settler) -> None:
         """Process the messages of the client until it closes its side of the stream."""
@@ -136,6 +143,7 @@ class ConsumeStream:
             request = parse(pb.ConsumeRequest, data)
             if request.HasField("start"):
                 raise invalid("start", "is only allowed in the first message of the stream")
+
             await self._process_message(consumer, settler, request)
             await settler.has_capacity.wait()
 
@@ -158,17 +166,25 @@ class ConsumeStream:
             return consumer.has_ready or bool(settler.outcomes) or consumer.has_new_revocation
 
         while True:
+            # Clearing the event before checking for output ensures that no notification is missed.
             self._end.wake.clear()
+
+            # Repeat while there is output, and yield to the event loop after each time slice.
             async for _ in TimeSliced(iter(has_output, False)):
                 deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
+
+                # Each part is an encoded response, and concatenating them merges their fields.
                 parts = [encode_deliveries(deliveries)]
                 if consumer.has_new_revocation:
                     parts.append(encode_revocations(consumer.take_revocations(MAX_OUTCOMES_PER_MESSAGE)))
                 parts.append(settler.take(MAX_OUTCOMES_PER_MESSAGE))
                 if data := b"".join(parts):
                     await self._context.write(data)
-                for namespace, count in Counter([item.namespace for item in deliveries]).items():
+
+                counts = Counter([delivery.namespace for delivery in deliveries])
+                for namespace, count in counts.items():
                     self._on_sent(namespace, count)
+
             if self._end.is_input_closed() and not settler.pending:
                 return
             await self._end.wake.wait()
@@ -192,12 +208,12 @@ def register_consumer(
     Raises:
         CallError: If a field is invalid, this peer is not the leader, or the session has a newer stream.
     """
-    name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
     if start.lease_ms and not MIN_LEASE_MS <= start.lease_ms <= MAX_LEASE_MS:
         raise invalid(
             f"{start_field}lease_ms",
             f"must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}, or 0 for the default",
         )
+
     if not 1 <= len(start.namespaces) <= MAX_NAMESPACES:
         raise invalid(f"{start_field}namespaces", f"must contain 1 to {MAX_NAMESPACES} namespaces")
     for namespace in start.namespaces:
@@ -205,6 +221,8 @@ def register_consumer(
             validate_namespace(namespace)
         except InvalidTask as problem:
             raise invalid(f"{start_field}namespaces", problem.problem) from None
+
+    name = start.consumer or f"consumer-{uuid.uuid4().hex[:12]}"
     try:
         return dispatcher.register(start.namespaces, name, end, lease_ms=start.lease_ms, claim=claim)
     except DeliveryNotRunning:
@@ -223,7 +241,7 @@ def check_session(session: bytes, field: str) -> None:
         raise invalid(field, f"must be {MIN_SESSION_BYTES} to {MAX_SESSION_BYTES} bytes long")
 
 
-def _claim(start: pb.ConsumeStart) -> SessionClaim:
+def _parse_claim(start: pb.ConsumeStart) -> SessionClaim:
     """Extract from `start` the session and leases that a reconnecting consumer wants to resume.
 
     Raises:
@@ -236,6 +254,7 @@ def _claim(start: pb.ConsumeStart) -> SessionClaim:
         )
     if start.long_reconnect and not start.session:
         raise invalid("start.long_reconnect", "requires a session")
+
     return SessionClaim(
         start.session,
         start.session_stream,
@@ -307,7 +326,8 @@ class StreamEnd:
         self.check_open()
         if self._reading is None or not self._reading.done():
             return False
-        self._reading.result()
+
+        self._reading.result()  # This raises the reader's error, if it had one.
         return True
 
     def check_open(self) -> None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from itertools import count
-from typing import Final, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, TypeVar, cast
 from urllib.parse import quote
 
 import grpc
@@ -56,11 +56,12 @@ _AUTOMATIC: Final = (
     (REASON_KIND_HEADER, ReasonKind.AUTOMATIC.value),
 )
 """The headers with which a forwarded write may use the leader's disk reserve."""
-_LIMIT: Final = 100
+_DEFAULT_LIST_LIMIT: Final = 100
 _PAUSE_S: Final = 0.03
 _FORWARD_PAUSE_S: Final = 0.2
 """Delay before retrying a forwarded call if the other peer does not know the leader either, in seconds."""
 _FOR_RECEIVER: Final = "1"
+"""Value of the `FORWARDED` header for a call that the receiving peer must execute itself."""
 _FOR_LEADER: Final = "leader"
 """Value of the `FORWARDED` header for a call that is sent to a peer that may not be the leader.
 
@@ -82,6 +83,16 @@ class _StoreRequest(Protocol):
     shard: str
 
     def SerializeToString(self) -> bytes: ...
+
+
+class _Route(NamedTuple):
+    """The peer to which one attempt forwards a call."""
+
+    channel: grpc.aio.Channel
+    header_value: str
+    """`_FOR_RECEIVER` or `_FOR_LEADER`."""
+    pause_s: float
+    """The delay before the next attempt if this one fails."""
 
 
 class KeyValue:
@@ -109,7 +120,7 @@ class KeyValue:
             item = await store.get(request.key.encode(), left_s, stale=request.stale)
             if item is None:
                 raise CallError(StatusCode.NOT_FOUND, f"key not found: {request.key!r}", field="key")
-            return _key(item)
+            return _encode_key(item)
 
         return await self._serve_or_forward(Rpc.GET_KEY, request, context, read_store)
 
@@ -118,22 +129,22 @@ class KeyValue:
         async def read_store(store: KvShard, left_s: float) -> pb.ListKeysResponse:
             found = await store.scan(
                 request.prefix.encode(),
-                request.limit or _LIMIT,
+                request.limit or _DEFAULT_LIST_LIMIT,
                 request.after.encode(),
                 left_s,
                 stale=request.stale,
             )
-            return pb.ListKeysResponse(keys=map(_key, found.items), more=found.more, index=found.index)
+            return pb.ListKeysResponse(keys=map(_encode_key, found.items), more=found.more, index=found.index)
 
         return await self._serve_or_forward(Rpc.LIST_KEYS, request, context, read_store)
 
     async def set(self, request: pb.SetKeyRequest, context: Context) -> pb.WriteKeysResponse:
-        command = kv.Command(set=_set(request))
+        command = kv.Command(set=_build_set(request))
         return await self._write(Rpc.SET_KEY, request, command, context)
 
     async def delete(self, request: pb.DeleteKeyRequest, context: Context) -> pb.WriteKeysResponse:
         delete = kv.Delete(key=request.key.encode())
-        _expect(request, delete)
+        _copy_expectations(request, delete)
         return await self._write(Rpc.DELETE_KEY, request, kv.Command(delete=delete), context)
 
     async def write(self, request: pb.WriteKeysRequest, context: Context) -> pb.WriteKeysResponse:
@@ -141,13 +152,16 @@ class KeyValue:
         for operation in request.operations:
             match operation.WhichOneof("operation"):
                 case "set":
-                    batch.operations.add(set=_set(operation.set))
+                    batch.operations.add(set=_build_set(operation.set))
                 case "delete":
                     batch.operations.add(delete=kv.Delete(key=operation.delete.key.encode()))
                 case _:
-                    batch.operations.add()
+                    batch.operations.add()  # The store validates the batch, including an empty operation.
+
         for condition in request.conditions:
-            _expect(condition, batch.conditions.add(key=condition.key.encode()))
+            stored_condition = batch.conditions.add(key=condition.key.encode())
+            _copy_expectations(condition, stored_condition)
+
         return await self._write(Rpc.WRITE_KEYS, request, kv.Command(batch=batch), context)
 
     async def keep_lease(self, request: pb.KeepLeaseRequest, context: Context) -> pb.KeyLease:
@@ -178,17 +192,21 @@ class KeyValue:
             raise malformed("is required in the first message of a watch")
         request = parse(pb.WatchKeysRequest, data)
         check_version(Rpc.WATCH_KEYS, request, self._builder.cluster_version())
-        shard, prefix = await self._stores.find(request.shard), request.prefix.encode()
+
+        shard = await self._stores.find(request.shard)
         if not self._stores.has_replica(shard) and not is_forwarded(context):
             await self._relay_watch(shard, data, context)
             return
-        store = self._stores.identity(shard)
-        from_index = request.from_index if request.store in (0, store) else 0
-        watched = self._stores.of(shard).watch(prefix, from_index, time_left_s(context))
+
+        # An index from a store that has since been recreated or restored refers to another history.
+        store_id = self._stores.identity(shard)
+        from_index = request.from_index if request.store in (0, store_id) else 0
+
+        messages = self._stores.of(shard).watch(request.prefix.encode(), from_index, time_left_s(context))
         try:
-            async with aclosing(watched) as watching:
-                async for message in watching:
-                    for response in self._watch_responses.encode(message, store):
+            async with aclosing(messages):
+                async for message in messages:
+                    for response in self._watch_responses.encode(message, store_id):
                         await self._watch_responses.write(response, context)
                     del message, response  # An idle watcher must not retain its last message.
         except RaftError as error:
@@ -199,7 +217,8 @@ class KeyValue:
         others = self._stores.others(shard)
         if not others:
             raise no_leader()
-        headers = ((FORWARDED, "1"), *encode_client(identify_client(context)))
+
+        headers = ((FORWARDED, _FOR_RECEIVER), *encode_client(identify_client(context)))
         call = others[0].stream_stream(Rpc.WATCH_KEYS)(metadata=headers)
         try:
             with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
@@ -211,6 +230,8 @@ class KeyValue:
             raise CallError.from_forwarded(error) from None
         finally:
             call.cancel()
+
+        # A watch has no normal end, so the client must reconnect.
         raise no_leader()
 
     async def _write(
@@ -240,13 +261,14 @@ class KeyValue:
         build_response: Callable[[kv.WriteResult], R],
     ) -> R:
         """Execute `command` if this peer is the store's leader, or else forward `request`."""
-        command.scope_request_id = command.bound_reads = True
+        command.scope_request_id = True
+        command.bound_reads = True
 
         async def write(store: KvShard, left_s: float) -> R:
             return build_response(await store.write(command, left_s, replicate_limit=True))
 
-        sets = any(item.HasField("set") for item in (command, *command.batch.operations))
-        return await self._serve_or_forward(rpc, request, context, write, sets=sets)
+        adds_data = any(item.HasField("set") for item in (command, *command.batch.operations))
+        return await self._serve_or_forward(rpc, request, context, write, adds_data=adds_data)
 
     async def _serve_or_forward(
         self,
@@ -255,56 +277,86 @@ class KeyValue:
         context: Context,
         handler: KvHandler[R],
         *,
-        sets: bool = False,
+        adds_data: bool = False,
     ) -> R:
         """Run `handler` on the local store, or forward `request` if another peer must handle it.
 
         While there is no leader, the call is retried until its deadline. Writes carry a request ID, so they
-        are applied at most once. If `sets` is True, the call adds data, so disk space is checked first.
+        are applied at most once. If `adds_data` is True, disk space is checked first.
 
         Raises:
             CallError: If the store rejects the call, no leader is found in time, or the outcome is unknown.
         """
-        loop, tries = asyncio.get_running_loop(), count()
+        loop = asyncio.get_running_loop()
         deadline_s = loop.time() + time_left_s(context)
         shard = await self._stores.find(request.shard)
-        may_use_reserve = sets and shard == KEYS and is_automatic(context)
-        if sets:
+
+        reserve_headers: Metadata = ()
+        if adds_data:
+            may_use_reserve = shard == KEYS and is_automatic(context)
             self._reports.check_disk_space(shard, may_use_reserve=may_use_reserve)
-        marker = _AUTOMATIC if may_use_reserve else ()
+            if may_use_reserve:
+                reserve_headers = _AUTOMATIC
+
+        turns = count()
         is_possibly_applied = False
         while True:
-            left_s, pause_s = max(deadline_s - loop.time(), _PAUSE_S), _PAUSE_S
+            left_s = max(deadline_s - loop.time(), _PAUSE_S)
+            pause_s = _PAUSE_S
             try:
                 try:
                     return await handler(self._stores.of(shard), left_s)
                 except NotTheLeader:
-                    leader = None if _is_forwarded_to_leader(context) else self._stores.leader(shard)
-                    others = [] if leader or is_forwarded(context) else self._stores.others(shard)
-                    if not (leader or others):
+                    route = self._find_route(shard, context, turns)
+                    if route is None:
                         raise
-                if leader:
-                    other, target = leader, _FOR_RECEIVER
-                else:
-                    other, target, pause_s = others[next(tries) % len(others)], _FOR_LEADER, _FORWARD_PAUSE_S
-                headers = ((FORWARDED, target), *marker, *encode_client(identify_client(context)))
-                return cast(
-                    "R", await _forward(other, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), headers)
+
+                pause_s = route.pause_s
+                client_headers = encode_client(identify_client(context))
+                headers = ((FORWARDED, route.header_value), *reserve_headers, *client_headers)
+                response = await _forward(
+                    route.channel, rpc, request, min(left_s, _ATTEMPT_TIMEOUT_S), headers
                 )
+                return cast("R", response)
             except (NotTheLeader, Unavailable) as error:
-                problem = _convert_store_error(error)
+                last_error = _convert_store_error(error)
             except OutcomeUnknown as error:
-                problem, is_possibly_applied = _convert_store_error(error), True
+                last_error = _convert_store_error(error)
+                is_possibly_applied = True
             except RaftError as error:
                 raise _convert_store_error(error) from None
             except CallError as error:
-                is_unknown = error.is_lost or error.reason == OUTCOME_UNKNOWN
-                if not is_unknown and error.code is not StatusCode.UNAVAILABLE:
+                if error.is_lost or error.reason == OUTCOME_UNKNOWN:
+                    is_possibly_applied = True
+                elif error.code is not StatusCode.UNAVAILABLE:
                     raise
-                problem, is_possibly_applied = error, is_possibly_applied or is_unknown
+                last_error = error
+
+            # Only the peer that received the call from the client retries it.
             if is_forwarded(context) or deadline_s - loop.time() <= _PAUSE_S:
-                raise outcome_unknown() if is_possibly_applied else problem
+                raise outcome_unknown() if is_possibly_applied else last_error
             await asyncio.sleep(pause_s)
+
+    def _find_route(self, shard: ShardId, context: Context, turns: Iterator[int]) -> _Route | None:
+        """Return the peer to forward a call to, or None if there is none or the call may travel no further.
+
+        A call passes through at most one other peer on its way to the leader. `turns` counts the attempts
+        through such peers, so that each uses the next one.
+        """
+        if _is_forwarded_to_leader(context):
+            return None
+
+        if leader := self._stores.leader(shard):
+            return _Route(leader, _FOR_RECEIVER, _PAUSE_S)
+
+        if is_forwarded(context):
+            return None
+
+        # Another peer that has a replica may know the leader.
+        others = self._stores.others(shard)
+        if not others:
+            return None
+        return _Route(others[next(turns) % len(others)], _FOR_LEADER, _FORWARD_PAUSE_S)
 
 
 def _is_forwarded_to_leader(context: Context) -> bool:
@@ -379,19 +431,22 @@ def _check_result(command: kv.Command, result: kv.WriteResult) -> None:
             reason="LEASE_NOT_FOUND",
             field="lease",
         )
+
     expected: kv.Set | kv.Delete | kv.Condition
     if result.failed_condition:
-        field = f"conditions[{result.failed_condition - 1}]"
-        expected = command.batch.conditions[result.failed_condition - 1]
+        index = result.failed_condition - 1  # The result counts conditions from 1.
+        field = f"conditions[{index}]"
+        expected = command.batch.conditions[index]
     else:
         expected = command.delete if command.HasField("delete") else command.set
         field = "expected_value" if expected.HasField("expected_value") else "expected_version"
         if not expected.HasField(field) or (result.version == expected.expected_version == 0):
             return  # There was nothing to delete.
-    now = f"is at version {result.version}" if result.version else "does not exist"
+
+    key_state = f"is at version {result.version}" if result.version else "does not exist"
     raise CallError(
         StatusCode.FAILED_PRECONDITION,
-        f"{field}: condition failed because the key {expected.key.decode()!r} {now}",
+        f"{field}: condition failed because the key {expected.key.decode()!r} {key_state}",
         reason=KEY_CHANGED,
         field=field,
     )
@@ -409,7 +464,7 @@ def _assign_request_id(
     command.request_id = request.request_id.encode()
 
 
-def _set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
+def _build_set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
     operation = kv.Set(
         key=request.key.encode(),
         value=request.value,
@@ -417,11 +472,11 @@ def _set(request: pb.SetKeyRequest | pb.KeySet) -> kv.Set:
         lease=request.lease.encode(),
     )
     if isinstance(request, pb.SetKeyRequest):
-        _expect(request, operation)
+        _copy_expectations(request, operation)
     return operation
 
 
-def _expect(
+def _copy_expectations(
     request: pb.SetKeyRequest | pb.DeleteKeyRequest | pb.KeyCondition,
     operation: kv.Set | kv.Delete | kv.Condition,
 ) -> None:
@@ -431,7 +486,7 @@ def _expect(
         operation.expected_value = request.expected_value
 
 
-def _key(item: kv.Item) -> pb.Key:
+def _encode_key(item: kv.Item) -> pb.Key:
     return pb.Key(
         key=item.key.decode(),
         value=item.value,

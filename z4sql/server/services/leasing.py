@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -38,6 +39,8 @@ _POLL_S: Final = 0.1
 """Minimum time that a Lease call waits for tasks, in seconds, so that the dispatcher has time to find
 some.
 """
+_POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
+"""The reasons of the errors after which the leader may have applied a call's acks, nacks and extensions."""
 
 
 class Leasing:
@@ -60,54 +63,74 @@ class Leasing:
         """
         request = parse(pb.LeaseRequest, data)
         self._check_lease(request)
-        count = request.max_tasks if request.HasField("max_tasks") else 1
+        max_tasks = request.max_tasks if request.HasField("max_tasks") else 1
+
         wait_s = request.wait_ms / 1000
         left_s = context.time_remaining()
         if left_s is not None:
             wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
+
         try:
             forwarded_response = await self._forwarding.unary(Rpc.LEASE, data, context, wait_s + TIMEOUT_S)
-        except CallError as problem:
-            raise broken_stream() if problem.reason == OUTCOME_UNKNOWN else problem from None
+        except CallError as error:
+            if error.reason == OUTCOME_UNKNOWN:
+                raise broken_stream() from None
+            raise error from None
         if forwarded_response is not None:
             return forwarded_response.data
+
         await self._dispatcher.wait_for_claim_capacity(request.namespaces, len(request.held))
         if request.session:
             await self._dispatcher.wait_for_session_recovery()
+
+        end = StreamEnd()
+        consumer = self._register_poller(request, end)
+        until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
+        try:
+            await end.wait_until_resumed(consumer)
+            consumer.add_credit(max_tasks)
+
+            settled = b""
+            if request.acks or request.nacks:
+                # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
+                # share one Raft log entry.
+                settled = await apply_settlements(consumer, end, request, time_left_s(context))
+
+            # A worker without a free slot can still wait for revocations.
+            deliveries = b""
+            if max_tasks or (request.held and request.wait_ms):
+                deliveries = await self._wait_for_deliveries(consumer, end, until_s)
+        finally:
+            consumer.leave()
+
+        # Concatenating encoded messages merges their fields.
+        revoked = encode_revocations(consumer.take_revocations())
+        return b"".join([deliveries, settled, revoked])
+
+    def _register_poller(self, request: pb.LeaseRequest, end: StreamEnd) -> Consumer:
+        """Register the consumer of one Lease call.
+
+        The claim must not outlive this method. Its set of tokens is ten times the size of the request, and
+        the call may wait for long.
+        """
         start = pb.ConsumeStart(
             namespaces=request.namespaces, consumer=request.consumer, lease_ms=request.lease_ms
         )
+
         # Count the leases that this request acks or nacks as held. Otherwise, the session would release them
         # before they are settled.
-        settling = [ack.lease_token for ack in request.acks] + [nack.lease_token for nack in request.nacks]
+        acked = [ack.lease_token for ack in request.acks]
+        nacked = [nack.lease_token for nack in request.nacks]
         claim = SessionClaim(
             request.session,
             request.session_call,
-            frozenset((*request.held, *settling)),
+            frozenset((*request.held, *acked, *nacked)),
             is_unary=True,
             report_start=request.report_start,
             timeout_ms=request.timeout_ms,
             process_id=request.process_id,
         )
-        end = StreamEnd()
-        consumer = register_consumer(self._dispatcher, start, claim, end, "")
-        del claim  # Its set of tokens is ten times the size of the request, and the call may wait for long.
-        until_s = asyncio.get_running_loop().time() + max(wait_s, _POLL_S)
-        settled = b""
-        try:
-            await end.wait_until_resumed(consumer)
-            consumer.add_credit(count)
-            if settling:
-                # Submit the acks and nacks in the same event loop iteration as the new leases, so that they
-                # share one Raft log entry.
-                settled = await apply_settlements(consumer, end, request, time_left_s(context))
-            # A worker without a free slot can still wait for revocations.
-            should_wait = count or (request.held and request.wait_ms)
-            deliveries = await self._wait_for_deliveries(consumer, end, until_s) if should_wait else b""
-        finally:
-            consumer.leave()
-        revoked = encode_revocations(consumer.take_revocations())
-        return b"".join([deliveries, settled, revoked])
+        return register_consumer(self._dispatcher, start, claim, end, start_field="")
 
     def _check_lease(self, request: pb.LeaseRequest) -> None:
         """Validate a Lease request.
@@ -139,6 +162,7 @@ class Leasing:
         while True:
             end.wake.clear()
             end.check_open()
+
             if consumer.has_ready:
                 # Both steps can yield to the dispatcher, whose new leases would miss the response.
                 consumer.drain()
@@ -147,37 +171,49 @@ class Leasing:
                 if deliveries := await self._take_ready(consumer):
                     return deliveries
                 consumer.resume()
+
             left_s = 0.0 if consumer.has_new_revocation else until_s - loop.time()
             if left_s <= 0 and not consumer.leasing:
                 return b""
+
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(left_s, _POLL_S)):
                     await end.wake.wait()
 
     async def _take_ready(self, consumer: Consumer) -> bytes:
         """Encode the tasks that are ready in steps, until they fill a response."""
-        parts, left_bytes = list[bytes](), MESSAGE_BYTES
+        parts: list[bytes] = []
+        left_bytes = MESSAGE_BYTES
         async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
             deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, left_bytes)
-            parts.append(encode_deliveries(deliveries))
-            left_bytes -= len(parts[-1])
-            for namespace, count in Counter([item.namespace for item in deliveries]).items():
+            encoded = encode_deliveries(deliveries)
+            parts.append(encoded)
+
+            counts = Counter([delivery.namespace for delivery in deliveries])
+            for namespace, count in counts.items():
                 self._metrics.record_streamed("Lease", namespace, count)
+
+            left_bytes -= len(encoded)
             if left_bytes <= 0:
                 break
+
         return b"".join(parts)
 
     async def settle(self, data: bytes, context: Context) -> bytes:
         """Handle a Settle call: apply its acks, nacks and lease extensions, and return the result of each."""
         request = parse(pb.SettleRequest, data)
+
         try:
             forwarded_response = await self._forwarding.unary(Rpc.SETTLE, data, context)
-        except CallError as problem:
-            raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+        except CallError as error:
+            raise _convert_settlement_error(error) from None
         if forwarded_response is not None:
             return forwarded_response.data
-        start, end = pb.ConsumeStart(namespaces=request.namespaces), StreamEnd()
-        consumer = register_consumer(self._dispatcher, start, NO_SESSION, end, "")
+
+        # The consumer gets no credit, so it only settles leases.
+        start = pb.ConsumeStart(namespaces=request.namespaces)
+        end = StreamEnd()
+        consumer = register_consumer(self._dispatcher, start, NO_SESSION, end, start_field="")
         try:
             return await apply_settlements(consumer, end, request, time_left_s(context))
         finally:
@@ -208,23 +244,35 @@ async def apply_settlements(
     Raises:
         CallError: If the request has too many items, or if it is unknown whether they were applied.
     """
-    response_type = pb.SettleResponse if isinstance(request, pb.SettleRequest) else pb.LeaseResponse
-    settler = Settler(consumer, end.wake, response_type)
+    if isinstance(request, pb.SettleRequest):
+        settler = Settler(consumer, end.wake, pb.SettleResponse)
+        extensions: Sequence[pb.Extension] = request.extensions
+    else:
+        settler = Settler(consumer, end.wake, pb.LeaseResponse)
+        extensions = ()
+
     try:
         async with asyncio.timeout(timeout_s):
-            await settler.submit(request.acks, request.nacks, getattr(request, "extensions", ()))
+            await settler.submit(request.acks, request.nacks, extensions)
+
+            # If the consumer was closed, `submit` may have dropped items, so wait for `check_open` to raise.
             while consumer.closed or len(settler.outcomes) < settler.pending:
                 end.wake.clear()
                 end.check_open()
                 await end.wake.wait()
     except TimeoutError:
         raise _settlement_outcome_unknown() from None
-    except CallError as problem:
-        raise _settlement_outcome_unknown() if problem.reason in _POSSIBLY_APPLIED else problem from None
+    except CallError as error:
+        raise _convert_settlement_error(error) from None
+
     return settler.take(settler.pending)
 
 
-_POSSIBLY_APPLIED: Final = frozenset({OUTCOME_UNKNOWN, "LEADERSHIP_MOVED", "STOPPING"})
+def _convert_settlement_error(error: CallError) -> CallError:
+    """Return `error`, unless the settlement may have been applied in spite of it."""
+    if error.reason in _POSSIBLY_APPLIED:
+        return _settlement_outcome_unknown()
+    return error
 
 
 def _settlement_outcome_unknown() -> CallError:

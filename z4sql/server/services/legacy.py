@@ -85,10 +85,11 @@ class LegacyQueue:
         """Stream the due tasks of a namespace. The first message determines whether the client sends acks."""
         if await self._forwarding.stream(Rpc.GET_TASK_STREAM, context):
             return
+
         data = await context.read()
         if not isinstance(data, bytes):
             return
-        namespace, acknowledging = parse_subscription(data)
+        namespace, sends_acks = parse_subscription(data)
 
         async def next_ack() -> tuple[str, str] | None:
             while isinstance(message := await context.read(), bytes):
@@ -101,7 +102,7 @@ class LegacyQueue:
             self._dispatcher,
             namespace,
             context,
-            next_ack=next_ack if acknowledging else None,
+            next_ack=next_ack if sends_acks else None,
             on_sent=lambda count: self._metrics.record_streamed("GetTaskStream", namespace, count),
         ).run()
 
@@ -130,37 +131,42 @@ class LegacyQueue:
     def push(self, data: bytes, headers: CallHeaders, respond: ResponseCallback) -> None:
         request = to_create_request(parse(pb.PushTaskRequest, data), get_queue(headers))
 
-        def pushed(result: bytes | CallError) -> None:
-            respond(_push_error(result) if isinstance(result, CallError) else result)
+        def on_created(result: bytes | CallError) -> None:
+            if isinstance(result, CallError):
+                respond(_push_error(result))
+            else:
+                # Both responses have the task in field 1 and forwarded_to in field 2.
+                respond(result)
 
-        # Both responses have the task in field 1 and forwarded_to in field 2.
         try:
-            self._creates.create_one(request.SerializeToString(), headers, "Push", pushed)
+            self._creates.create_one(request.SerializeToString(), headers, "Push", on_created)
         except CallError as error:
             raise _push_error(error) from None
 
     async def push_stream(self, context: Context) -> None:
         namespace = get_queue(context)
 
-        def converted(data: bytes) -> bytes:
-            return to_create_request(parse(pb.PushTaskRequest, data), namespace).SerializeToString()
+        def convert_request(data: bytes) -> bytes:
+            request = parse(pb.PushTaskRequest, data)
+            return to_create_request(request, namespace).SerializeToString()
 
-        await self._creates.create_stream(context, StreamItems("PushStream", converted, _push_error))
+        await self._creates.create_stream(context, StreamItems("PushStream", convert_request, _push_error))
 
     async def get(self, request: pb.TaskLookup, context: Context) -> pb.Task:
-        reference = self._reference(request.reference, context)
-        wanted = pb.GetTaskRequest(namespace=reference.queue, task_id=reference.task_id, linearizable=True)
-        return await self._reads.get_task(wanted, context)
+        reference = self._resolve_reference(request.reference, context)
+        lookup = pb.GetTaskRequest(namespace=reference.queue, task_id=reference.task_id, linearizable=True)
+        return await self._reads.get_task(lookup, context)
 
     async def delete(self, request: pb.TaskDeletion, context: Context) -> pb.TaskDeleted:
         """Delete a task. The call also succeeds if the task does not exist."""
-        reference = self._reference(request.reference, context)
+        reference = self._resolve_reference(request.reference, context)
         change = pb.ChangeTaskRequest(
             request_id=request.request_id,
             namespace=reference.queue,
             task_id=reference.task_id,
             remove=Empty(),
         )
+
         try:
             response = await self._forwarding.run_on_leader(
                 Rpc.CHANGE_TASK, self._changing.change_task, change, context
@@ -169,9 +175,11 @@ class LegacyQueue:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
             return pb.TaskDeleted()
+
         return pb.TaskDeleted(forwarded_to=response.forwarded_to)
 
-    def _reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
+    def _resolve_reference(self, reference: pb.TaskReference, context: Context) -> pb.TaskReference:
+        """Validate a reference to a task, and take its queue from the call's metadata if it has none."""
         namespace = reference.queue or get_queue(context) or ""
         try:
             id_key(namespace, reference.task_id)
@@ -184,6 +192,7 @@ class LegacyQueue:
                 reason="INVALID_FIELD",
                 field="reference.task_id",
             ) from None
+
         return pb.TaskReference(queue=namespace, task_id=reference.task_id)
 
 
@@ -199,7 +208,11 @@ def get_queue(context: CallHeaders) -> str | None:
         return None
     if len(found) > 1:
         raise CallError(StatusCode.INVALID_ARGUMENT, "expected one queue in metadata", field="queue")
-    value = found[0].decode(errors="replace") if isinstance(found[0], bytes) else found[0]
+
+    (value,) = found
+    if isinstance(value, bytes):
+        value = value.decode(errors="replace")
+
     if not is_printable_ascii(value):
         raise invalid(
             "queue",
@@ -231,7 +244,11 @@ def _push_error(error: CallError) -> CallError:
     field.
     """
     field = _PUSH_FIELDS.get(error.field)
-    return error if field is None else invalid(field, error.message.removeprefix(f"{error.field}: "))
+    if field is None:
+        return error
+
+    problem = error.message.removeprefix(f"{error.field}: ")
+    return invalid(field, problem)
 
 
 class TaskStream:
@@ -272,6 +289,7 @@ class TaskStream:
             CallError: If this peer stops being the leader.
         """
         validate_namespace(self._namespace)
+
         try:
             consumer = self._dispatcher.register(
                 (self._namespace,), f"stream-{uuid.uuid4().hex[:12]}", self, credit=MAX_OPEN_TASKS
@@ -279,6 +297,7 @@ class TaskStream:
         except DeliveryNotRunning:
             raise leadership_moved() from None
         self._consumer = consumer
+
         try:
             if self._next_ack is not None:
                 self._end.track_reader(call_task(self._read(consumer, self._next_ack)))
@@ -288,28 +307,39 @@ class TaskStream:
             consumer.leave()
 
     async def _write(self, consumer: Consumer) -> None:
+        """Send the leased tasks until the client closes its side of the stream."""
         while True:
+            # Clearing the event before checking for work ensures that no notification is missed.
             self._end.wake.clear()
+
+            # Repeat while tasks are ready, and yield to the event loop after each time slice.
             async for _ in TimeSliced(iter(lambda: consumer.has_ready, False)):
                 deliveries = consumer.take(MAX_DELIVERIES_PER_MESSAGE, MESSAGE_BYTES)
                 for delivery in deliveries:
                     await self._send(consumer, delivery)
                 self._on_sent(len(deliveries))
+
             if self._end.is_input_closed():
                 return
             await self._end.wake.wait()
 
     async def _send(self, consumer: Consumer, delivery: Delivery) -> None:
         if self._next_ack is not None:
+            # Store the token first, because the ack can arrive before the write returns.
             self._open[delivery.task_id] = delivery.token
+
         await self._context.write(encode_task(delivery))
+
         if self._next_ack is None and not consumer.closed:
             consumer.settle(SettleRequest(delivery.token, SettleKind.ACK), self._on_settled)
 
     async def _read(self, consumer: Consumer, next_ack: NextAck) -> None:
         while (ack := await next_ack()) is not None:
             namespace, task_id = ack
-            token = self._open.pop(task_id, None) if namespace == self._namespace else None
+            token = None
+            if namespace == self._namespace:
+                token = self._open.pop(task_id, None)
+
             if token is None:
                 _log.debug("unknown_task_acknowledged", namespace=namespace, task=task_id)
             elif not consumer.closed:

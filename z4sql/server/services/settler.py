@@ -98,6 +98,7 @@ class Settler:
                 f"cannot settle more than {MAX_SETTLEMENTS} leases in one message. Split them into several "
                 "messages",
             )
+
         yield_at_s = time.perf_counter() + SLICE_S
         for _ in self._submit_each(acks, nacks, extensions, started_tokens):
             if time.perf_counter() >= yield_at_s:
@@ -108,8 +109,10 @@ class Settler:
 
     def take(self, max_count: int) -> bytes:
         """Remove at most `max_count` outcomes, and return them as one encoded response."""
-        taken = [self.outcomes.popleft() for _ in range(min(len(self.outcomes), max_count))]
-        self.pending -= len(taken)
+        count = min(len(self.outcomes), max_count)
+        taken = [self.outcomes.popleft() for _ in range(count)]
+
+        self.pending -= count
         if not self._is_full():
             self.has_capacity.set()
         return b"".join(taken)
@@ -122,32 +125,43 @@ class Settler:
         started_tokens: Sequence[int],
     ) -> Iterator[None]:
         """Submit the items in small steps, and yield before each step so that the caller can pause."""
-        for at in range(0, len(acks), _TOKENS_PER_STEP):
+        for start in range(0, len(acks), _TOKENS_PER_STEP):
             yield
-            held, tokens, others = self._consumer.held, [], []
-            for ack in acks[at : at + _TOKENS_PER_STEP]:
-                if (token := ack.lease_token) in held and not (ack.result or ack.running_ms):
-                    tokens.append(token)
+
+            # Most acks carry no data and are for a lease of this consumer. One call submits all of those.
+            held = self._consumer.held
+            plain_tokens = []
+            other_acks = []
+            for ack in acks[start : start + _TOKENS_PER_STEP]:
+                token = ack.lease_token
+                if token in held and not (ack.result or ack.running_ms):
+                    plain_tokens.append(token)
                 else:
-                    others.append(ack)
-            if tokens:
-                self._on_submitted(len(tokens))
-                self._consumer.acknowledge(tokens, self._on_acknowledged)
-            for ack in others:
+                    other_acks.append(ack)
+
+            if plain_tokens:
+                self._on_submitted(len(plain_tokens))
+                self._consumer.acknowledge(plain_tokens, self._on_acknowledged)
+
+            for ack in other_acks:
                 yield
                 self._ack(ack)
+
         # Extensions come first, so that one request can store a task's progress and then nack the task.
         for extension in extensions:
             yield
             self._extend(extension)
+
         for position, nack in enumerate(nacks):
             # If a request has both for one task, no other request may overwrite the progress in between.
-            if position or not extensions:
+            # There is therefore no pause between the last extension and the first nack.
+            if position > 0 or not extensions:
                 yield
             self._nack(nack)
-        for at in range(0, len(started_tokens), _TOKENS_PER_STEP):
+
+        for start in range(0, len(started_tokens), _TOKENS_PER_STEP):
             yield
-            self._consumer.begin(started_tokens[at : at + _TOKENS_PER_STEP])
+            self._consumer.begin(started_tokens[start : start + _TOKENS_PER_STEP])
 
     def _ack(self, ack: pb.Ack) -> None:
         if len(ack.result) > MAX_RESULT_BYTES:
@@ -169,72 +183,47 @@ class Settler:
             self._consumer.acknowledge((ack.lease_token,), self._on_acknowledged)
 
     def _extend(self, extension: pb.Extension) -> None:
-        lease_ms = extension.lease_ms
         progress = extension.progress.encode() if extension.HasField("progress") else None
-        if lease_ms and not MIN_LEASE_MS <= lease_ms <= MAX_LEASE_MS:
-            problem = f"must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}"
-            self._reject(extension.lease_token, invalid("lease_ms", problem))
-        elif progress is not None and len(progress) > MAX_PROGRESS_BYTES:
-            problem = f"has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}"
-            self._reject(extension.lease_token, invalid("progress", problem))
-        elif (extension.step or extension.step_value) and (
-            error := self._check_step(extension.step, extension.step_value)
-        ):
+        if error := _find_extension_error(extension, progress):
             self._reject(extension.lease_token, error)
-        else:
-            request = SettleRequest(
-                extension.lease_token,
-                SettleKind.EXTEND,
-                lease_ms=lease_ms,
-                error=extension.error[:MAX_LAST_ERROR_BYTES],
-                progress=progress,
-                report=FailureReport(log=extension.log).truncate() if extension.log else NO_REPORT,
-                step=Step(name=extension.step, value=extension.step_value) if extension.step else None,
-                running_ms=extension.running_ms,
-            )
-            self._settle(request)
+            return
 
-    def _check_step(self, name: str, value: str) -> CallError | None:
-        """Return the error for a step that no task could store, or None."""
-        if problem := find_step_name_problem(name):
-            return invalid("step", problem)
-        return _STEP_REJECTED if len(value.encode()) > MAX_STEP_BYTES else None
+        request = SettleRequest(
+            extension.lease_token,
+            SettleKind.EXTEND,
+            lease_ms=extension.lease_ms,
+            error=extension.error[:MAX_LAST_ERROR_BYTES],
+            progress=progress,
+            report=FailureReport(log=extension.log).truncate() if extension.log else NO_REPORT,
+            step=Step(name=extension.step, value=extension.step_value) if extension.step else None,
+            running_ms=extension.running_ms,
+        )
+        self._settle(request)
 
     def _nack(self, nack: pb.Nack) -> None:
         kinds = [kind for name, kind in _NACKS.items() if getattr(nack, name)]
-        if len(kinds) > 1:
-            problem = f"at most one of these fields may be set: {', '.join(_NACKS)}"
-            self._reject(nack.lease_token, invalid("nacks", problem))
+        if error := _find_nack_error(nack, kinds):
+            self._reject(nack.lease_token, error)
             return
-        kind = kinds[0] if kinds else SettleKind.NACK
-        delay_ms = nack.delay_ms if nack.HasField("delay_ms") else None
-        if delay_ms is not None and delay_ms > _MAX_DELAY_MS:
-            self._reject(nack.lease_token, invalid("delay_ms", f"must not exceed {_MAX_DELAY_MS}"))
-            return
-        if nack.step and (
-            rejection := self._check_step(nack.step, "")
-            if nack.snooze
-            else invalid("step", "requires snooze")
-        ):
-            self._reject(nack.lease_token, rejection)
-            return
+
         traceback = nack.traceback
         if len(traceback) > 2 * _TRACEBACK_END_CHARACTERS:
             traceback = f"{traceback[:_TRACEBACK_END_CHARACTERS]}\n{traceback[-_TRACEBACK_END_CHARACTERS:]}"
+        report = FailureReport(traceback, nack.log, nack.error_type, nack.fingerprint, nack.error_kind)
+
         request = SettleRequest(
             nack.lease_token,
-            kind,
-            delay_ms=delay_ms,
+            kinds[0] if kinds else SettleKind.NACK,
+            delay_ms=nack.delay_ms if nack.HasField("delay_ms") else None,
             error=nack.error[:MAX_LAST_ERROR_BYTES],
-            report=FailureReport(
-                traceback, nack.log, nack.error_type, nack.fingerprint, nack.error_kind
-            ).truncate(),
+            report=report.truncate(),
             step=Step(name=nack.step) if nack.step else None,
             running_ms=nack.running_ms,
         )
         self._settle(request)
 
     def _settle(self, request: SettleRequest) -> None:
+        """Submit one item, and count the bytes of its result or step until its outcome is known."""
         step = request.step
         size_bytes = len(request.result) if step is None else step.ByteSize()
 
@@ -266,14 +255,19 @@ class Settler:
         if settled.outcome is SettleOutcome.REJECTED:
             self._respond_invalid(settled.token, _STEP_REJECTED)
             return
+
         message = pb.Settlement(lease_token=settled.token)
         if settled.outcome is SettleOutcome.STALE:
-            message.status, message.message = StatusCode.FAILED_PRECONDITION.value[0], _STALE
+            message.status = StatusCode.FAILED_PRECONDITION.value[0]
+            message.message = _STALE
         elif settled.is_dead:
             message.dead = True
-        if settled.lease_until_us is not None:
+
+        if settled.lease_until_us is not None:  # The item was an extension.
             set_timestamp(message.lease_until, settled.lease_until_us)
-            message.step, message.cluster_version = step, self._consumer.cluster_version
+            message.step = step
+            message.cluster_version = self._consumer.cluster_version
+
         self._respond(message)
 
     def _reject(self, token: int, error: CallError) -> None:
@@ -282,10 +276,49 @@ class Settler:
 
     def _respond_invalid(self, token: int, error: CallError) -> None:
         # Do not use FAILED_PRECONDITION, which the consumer would interpret as a lost lease.
-        message = pb.Settlement(lease_token=token, status=StatusCode.INVALID_ARGUMENT.value[0])
-        message.message, message.reason, message.field = error.message, error.reason, error.field
+        message = pb.Settlement(
+            lease_token=token,
+            status=StatusCode.INVALID_ARGUMENT.value[0],
+            message=error.message,
+            reason=error.reason,
+            field=error.field,
+        )
         self._respond(message)
 
     def _respond(self, message: pb.Settlement) -> None:
         self.outcomes.append(self._response_type(settled=[message]).SerializeToString())
         self._wake.set()
+
+
+def _find_extension_error(extension: pb.Extension, progress: bytes | None) -> CallError | None:
+    """Return the error for an invalid extension, or None. `progress` is its encoded progress."""
+    if extension.lease_ms and not MIN_LEASE_MS <= extension.lease_ms <= MAX_LEASE_MS:
+        return invalid("lease_ms", f"must be between {MIN_LEASE_MS} and {MAX_LEASE_MS}")
+    if progress is not None and len(progress) > MAX_PROGRESS_BYTES:
+        return invalid("progress", f"has {len(progress)} bytes; the limit is {MAX_PROGRESS_BYTES}")
+    if extension.step or extension.step_value:
+        return _find_step_error(extension.step, extension.step_value)
+    return None
+
+
+def _find_nack_error(nack: pb.Nack, kinds: Sequence[SettleKind]) -> CallError | None:
+    """Return the error for an invalid nack, or None. `kinds` are those of `_NACKS` whose fields it sets."""
+    if len(kinds) > 1:
+        return invalid("nacks", f"at most one of these fields may be set: {', '.join(_NACKS)}")
+    if nack.delay_ms > _MAX_DELAY_MS:
+        return invalid("delay_ms", f"must not exceed {_MAX_DELAY_MS}")
+
+    if not nack.step:
+        return None
+    if not nack.snooze:
+        return invalid("step", "requires snooze")
+    return _find_step_error(nack.step, "")
+
+
+def _find_step_error(name: str, value: str) -> CallError | None:
+    """Return the error for a step that no task could store, or None."""
+    if problem := find_step_name_problem(name):
+        return invalid("step", problem)
+    if len(value.encode()) > MAX_STEP_BYTES:
+        return _STEP_REJECTED
+    return None

@@ -19,7 +19,7 @@ from typing import Any
 VARIABLE = "TESTS_WORK_LOG"
 _CONSTANTS: dict[str, dict[str, float]] = {
     # A bulk change returns after each step, as on the busiest leader.
-    "z4sql.server.services.change_tasks": {"_PART_S": 0},
+    "z4sql.server.services.changes.bulk_run": {"_PART_S": 0},
     "z4sql.server.services.task_search": {"_MIN_TASKS": 0, "_CHECK_WAIT_S": 86_400},
     # This check reads all groups and limit keys, and would be charged to an arbitrary operation.
     "z4sql.server.delivery.maintenance.retention": {"_CHECK_S": 86_400},

@@ -33,6 +33,12 @@ from z4sql.server.delivery.maintenance import retention
 from z4sql.server.delivery.queues import due_queue, fairness
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import change_tasks
+from z4sql.server.services.changes import (
+    batch_cancellation,
+    bulk_writer,
+    namespace_deletion,
+    selection_change,
+)
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats import weights
 from z4sql.tasks.formats.keys import TASK
@@ -48,7 +54,11 @@ SMALL, LARGE = 200, 800
 METADATA: dict[str, str] = {}
 """The metadata of the tasks in a burst."""
 STEP_SIZES = {
-    change_tasks: "BULK_STEP_ITEMS _IDS_PER_STEP",
+    change_tasks: "BULK_STEP_ITEMS",
+    bulk_writer: "BULK_STEP_ITEMS IDS_PER_STEP",
+    batch_cancellation: "IDS_PER_STEP",
+    namespace_deletion: "IDS_PER_STEP",
+    selection_change: "IDS_PER_STEP",
     attempts: "_LEASES_PER_STEP",
     dispatcher: "_CLOSES_PER_ITERATION",
     due_queue: "MAX_TASKS_PER_BATCH",

@@ -23,6 +23,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import change_tasks, task_search
+from z4sql.server.services.changes import bulk_run, bulk_writer, selection_change
 from z4sql.tasks.formats import runs
 from z4sql.tasks.formats.keys import SUMMARY
 from z4sql.tasks.formats.model import NewTask, id_key
@@ -37,8 +38,9 @@ ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
 @pytest.fixture
 async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
-    monkeypatch.setattr(change_tasks, "_PART_S", 0)
-    monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 2)
+    monkeypatch.setattr(bulk_run, "_PART_S", 0)
+    for module in (bulk_writer, selection_change):
+        monkeypatch.setattr(module, "IDS_PER_STEP", 2)
     monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
     monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
@@ -122,7 +124,7 @@ async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -
 async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
     world: World, monkeypatch: pytest.MonkeyPatch, has_summaries: bool, fields: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(change_tasks, "BULK_STEP_ITEMS", 2)
+    monkeypatch.setattr(bulk_writer, "BULK_STEP_ITEMS", 2)
     monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
     await world.execute_command(world.builder.start_index(b"secret"))
     ids = await world.create([NewTask("n")] * 60)

@@ -34,6 +34,13 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.services import change_tasks, task_search
+from z4sql.server.services.changes import (
+    batch_cancellation,
+    bulk_run,
+    bulk_writer,
+    namespace_deletion,
+    selection_change,
+)
 from z4sql.server.services.read_tasks import TaskReads
 from z4sql.tasks.commands.lifecycle import LifecycleCommands
 from z4sql.tasks.formats import runs
@@ -167,9 +174,10 @@ class Shop:
 
 @pytest.fixture
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Shop]:
-    monkeypatch.setattr(change_tasks, "_PART_S", 0)
-    monkeypatch.setattr(change_tasks, "_IDS_PER_STEP", 3)
-    monkeypatch.setattr(change_tasks, "BULK_STEP_ITEMS", 2)
+    monkeypatch.setattr(bulk_run, "_PART_S", 0)
+    for module in (batch_cancellation, bulk_writer, namespace_deletion, selection_change):
+        monkeypatch.setattr(module, "IDS_PER_STEP", 3)
+    monkeypatch.setattr(bulk_writer, "BULK_STEP_ITEMS", 2)
     monkeypatch.setattr(reader, "_MAX_FILTERED", 4)
     with closing(Shop(tmp_path / "store")) as created:
         yield created
@@ -411,7 +419,7 @@ async def test_long_group_that_is_being_worked_on_stops_without_a_gap(
             shop.settle(task_key, SettleKind.ACK)
         shop.work()
 
-    monkeypatch.setattr(change_tasks, "_PART_S", 3_600)
+    monkeypatch.setattr(bulk_run, "_PART_S", 3_600)
     ids = shop.create([NewTask(name, ADA, group="g", scope=SCOPE) for name in namespaces for _ in range(30)])
     shop.after_command = finish_and_work
     assert await shop.client.change_tasks(SCOPE, "cancel", metadata=ADA) > 10

@@ -2,7 +2,7 @@
 
 `planner.Planner` turns a `BoundQuery` into a `plan.Plan`, from which each table gets a
 `requests.ScanRequest`. A range may be too wide but never too narrow. Start with `planner`, which lists the
-steps. `evaluator` computes constants, `predicates` and `enclosure` derive bounds from conditions, and
+steps. `evaluator` computes constants, `predicates` and `enclosure` derive `bounds` from conditions, and
 `unbounded` explains which bound is missing. `optimizer` and `single_table` find shortcuts, and `explain`
 describes the plan.
 

@@ -11,15 +11,12 @@ from sqlglot import exp
 
 from z4sql.mysql.binder.bind import BoundQuery, TableReference
 from z4sql.mysql.context import StatementContext
+from z4sql.sql.planner.bounds import TRUE, Bounds
 from z4sql.sql.planner.evaluator import EngineFolder, Evaluator
 from z4sql.sql.planner.filters import Filter
-from z4sql.sql.planner.optimizer import needle
+from z4sql.sql.planner.optimizer import find_substring_filter
 from z4sql.sql.planner.possible_values import Values
-from z4sql.sql.planner.predicates import (
-    TRUE,
-    Bounds,
-    Predicates,
-)
+from z4sql.sql.planner.predicates import Predicates
 from z4sql.sql.planner.requests import (
     SearchClause,
     TimeRange,
@@ -40,7 +37,7 @@ class ConditionAnalysis(NamedTuple):
     """The restrictions that one condition places on a scan."""
 
     bounds: Bounds
-    needle: bytes | None
+    substring_filter: bytes | None
     search: tuple[SearchClause, ...]
 
     @property
@@ -100,7 +97,7 @@ class Analyzer:
             if analysis is None:
                 analysis = ConditionAnalysis(
                     bounds=by_condition[index],
-                    needle=needle(condition, filter_.table),
+                    substring_filter=find_substring_filter(condition, filter_.table),
                     search=self._find_search_clauses(condition, filter_.table),
                 )
             analyses.append(analysis)

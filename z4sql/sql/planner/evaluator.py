@@ -92,9 +92,10 @@ class EngineFolder(ConstantFolder):
         Raises:
             SqlError: If the engine fails to evaluate the expression.
         """
-        found = self.fold_without_engine(node)
-        if found is not None or not _may_be_constant(node):
-            return found
+        constant = self.fold_without_engine(node)
+        if constant is not None or not _may_be_constant(node):
+            return constant
+
         if node not in self._folded:
             values = self.evaluate_list(exp.Select(expressions=[node.copy()]))
             self._folded[node] = values[0] if values else None
@@ -145,4 +146,6 @@ def _may_be_constant(node: exp.Expression) -> bool:
     """
     if any(item.expression.name.lower() != _EXACT_COLLATION for item in node.find_all(exp.Collate)):
         return False
+
+    # A query may read no table, which the engine checks. One that assigns a variable must not run early.
     return is_closed(node) or (isinstance(node, exp.Query) and node.find(exp.PropertyEQ) is None)

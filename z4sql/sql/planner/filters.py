@@ -19,12 +19,9 @@ from z4sql.sql.catalog.z4_tables import (
     CHANGES,
     SCHEDULES,
 )
+from z4sql.sql.planner.bounds import DELIVER_AT, ID, NAMESPACE
 from z4sql.sql.planner.key_joins import find_key_sources
-from z4sql.sql.planner.predicates import (
-    DELIVER_AT,
-    ID,
-    NAMESPACE,
-)
+from z4sql.sql.planner.predicates import KeyOperand
 
 _Roles: TypeAlias = dict[BoundColumn, str]
 """A mapping from a query's columns to the equivalent key columns of a scanned table.
@@ -46,12 +43,12 @@ class Filter(NamedTuple):
         assert self.table.definition is not None
         return self.table.definition
 
-    def find_role(self, node: exp.Column) -> tuple[str, bool] | None:
+    def find_role(self, node: exp.Column) -> KeyOperand | None:
         """Return the key column that ``node`` must equal, and whether ``node`` belongs to this table."""
         column = table_column(node, self.table)
         if column is None or column not in self.roles:
             return None
-        return self.roles[column], column.table is self.table
+        return KeyOperand(self.roles[column], is_own=column.table is self.table)
 
 
 class QueryFilters:

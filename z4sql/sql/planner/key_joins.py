@@ -10,7 +10,7 @@ from z4sql.mysql.binder.bind import BoundColumn, TableReference
 from z4sql.mysql.binder.origins import origins, table_column
 from z4sql.mysql.parser.nodes import row, strip_parentheses
 from z4sql.sql.catalog.z4_tables import ARCHIVED_TASKS
-from z4sql.sql.planner.predicates import ID, NAMESPACE
+from z4sql.sql.planner.bounds import ID, NAMESPACE
 
 
 def find_key_sources(table: TableReference, conditions: Iterable[exp.Expression]) -> list[TableReference]:
@@ -19,32 +19,40 @@ def find_key_sources(table: TableReference, conditions: Iterable[exp.Expression]
     IDs are unique in the cluster, so the query needs only the tasks that each of these tables reads. The
     archive is excluded, because a task can have another ``deliver_at`` there.
     """
-    equal = [
-        (table_column(strip_parentheses(own), table), other)
-        for condition in conditions
-        for own, other in _find_equalities(condition)
-    ]
-    return [
-        other.table
-        for own, other in equal
-        if other is not None
-        and other.table is not table
-        and all(one.definition is not ARCHIVED_TASKS for one in (table, other.table))
-        and (own, other) == (table.column(ID), other.table.column(ID))
-        and (table.column(NAMESPACE), other.table.column(NAMESPACE)) in equal
-    ]
+    equal_columns = []
+    for condition in conditions:
+        for operand, other in _find_equalities(condition):
+            equal_columns.append((table_column(strip_parentheses(operand), table), other))
+
+    sources = []
+    for own, other in equal_columns:
+        if other is None or other.table is table:
+            continue
+        source = other.table
+        if table.definition is ARCHIVED_TASKS or source.definition is ARCHIVED_TASKS:
+            continue
+
+        has_equal_id = own == table.column(ID) and other == source.column(ID)
+        if has_equal_id and (table.column(NAMESPACE), source.column(NAMESPACE)) in equal_columns:
+            sources.append(source)
+    return sources
 
 
 def _find_equalities(node: exp.Expression) -> Iterator[tuple[exp.Expression, BoundColumn | None]]:
     """Yield each operand of an equality or of IN, with the stored column that it must equal, if any."""
     if not isinstance(node, (exp.EQ, exp.In)):
         return
-    left = row(node.this) or [node.this]
+
+    # A single operand is treated as a row with one element.
+    left_row = row(node.this) or [node.this]
     if isinstance(node, exp.EQ):
-        for one, other in zip(left, row(node.expression) or [node.expression], strict=False):
-            yield from ((one, _trace(other)), (other, _trace(one)))
+        right_row = row(node.expression) or [node.expression]
+        for left, right in zip(left_row, right_row, strict=False):
+            yield left, _trace(right)
+            yield right, _trace(left)
     elif query := node.args.get("query"):
-        yield from ((one, _trace(query, at)) for at, one in enumerate(left))
+        for index, left in enumerate(left_row):
+            yield left, _trace(query, index)
 
 
 def _trace(node: exp.Expression, at: int = 0) -> BoundColumn | None:

@@ -12,13 +12,9 @@ from sqlglot import exp
 from z4sql.mysql.binder.bind import TableReference
 from z4sql.mysql.parser.nodes import conjuncts
 from z4sql.sql.planner.analysis import Analyzer, FilterBounds
+from z4sql.sql.planner.bounds import DELIVER_AT, NAMESPACE, TRUE
 from z4sql.sql.planner.filters import Filter
-from z4sql.sql.planner.predicates import (
-    DELIVER_AT,
-    NAMESPACE,
-    TRUE,
-    resolve_pending,
-)
+from z4sql.sql.planner.predicates import resolve_pending
 from z4sql.sql.planner.unbounded import UnboundedReference
 
 _MAX_BRANCH_CHARS: Final = 80

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import suppress
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
 
 from sqlglot import exp
 
@@ -33,6 +32,11 @@ _FIRST_PATH: Final = {"JSON_EXTRACT": 1, "JSON_CONTAINS": 2, "JSON_CONTAINS_PATH
 """The position of the first path among the arguments of each function."""
 
 
+class _CatalogColumn(NamedTuple):
+    table: TableDefinition
+    name: str
+
+
 def find_mistakes(query: exp.Expression) -> Iterator[str]:
     """Yield the warnings about the conditions of a bound query. A warning can occur more than once."""
     for node in query.find_all(*_COMPARISONS, exp.JSONArrayContains, exp.Anonymous, exp.JSONValue):
@@ -48,8 +52,12 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
 def _check_unquoted_values(node: exp.Expression) -> Iterator[str]:
     """Warn if ``node`` searches for a value such as 555-0123 or 0x4142, which SQL evaluates first."""
     match = parse_match(node)
-    for constant in match.constants if match else ():
-        if typed := _format_unquoted(constant):
+    if match is None:
+        return
+
+    for constant in match.constants:
+        typed = _format_unquoted(constant)
+        if typed:
             shown = truncate_for_message(typed)
             yield f"The search uses the result of the expression {shown}. To find this text, write '{shown}'"
 
@@ -58,37 +66,54 @@ def _format_unquoted(node: exp.Expression) -> str | None:
     """Return the text of a hexadecimal literal or of numbers with separators, or None for any other node."""
     if isinstance(node, exp.HexString):
         return f"0x{node.name}"
-    if type(node) not in _SEPARATORS:
+
+    separator = _SEPARATORS.get(type(node))
+    if separator is None:
         return format_number(node)
-    left, right = _format_unquoted(node.this), _format_unquoted(node.expression)
-    return left + _SEPARATORS[type(node)] + right if left and right else None
+
+    left = _format_unquoted(node.this)
+    right = _format_unquoted(node.expression)
+    return left + separator + right if left and right else None
 
 
 def _check_enumeration(node: exp.Expression) -> Iterator[str]:
     """Warn if ``node`` compares an enumerated column with a string that the column cannot have."""
     if not isinstance(node, (exp.EQ, exp.NEQ, exp.NullSafeEQ, exp.In)):
         return
+
     others = node.expressions if isinstance(node, exp.In) else [node.expression]
-    operands = [strip_parentheses(one) for one in (node.this, *others)]
-    texts = [one.name for one in operands if one.is_string]
-    for table, column in (found for one in operands if texts for found in _trace_column(one)):
-        values = table.enumerations.get(column)
+    operands = [strip_parentheses(operand) for operand in (node.this, *others)]
+    texts = [operand.name for operand in operands if operand.is_string]
+    if not texts:
+        return
+
+    for operand in operands:
+        column = _trace_column(operand)
+        if column is None:
+            continue
+
+        values = column.table.enumerations.get(column.name)
         for text in texts:
             if values and text.lower().rstrip(" ") not in values:
                 shown = repr(truncate_for_message(text))
-                yield f"Unknown value {shown} for column '{column}'. Valid values: {', '.join(values)}"
+                yield f"Unknown value {shown} for column '{column.name}'. Valid values: {', '.join(values)}"
 
 
 def _check_keyword_case(node: exp.Expression) -> Iterator[str]:
     """Warn if ``node`` searches the column ``keywords`` for a string with an uppercase letter."""
     if not isinstance(node, (exp.JSONArrayContains, exp.Like)) and function_name(node) not in _SEARCHES:
         return
-    operands = [strip_parentheses(one) for one in node.iter_expressions()]
-    if any(column == "keywords" for one in operands for _, column in _trace_column(one)):
-        for text in (one.name for one in operands if one.is_string):
-            if text != text.lower() and text not in ("ONE", "ALL"):
-                shown = repr(truncate_for_message(text))
-                yield f"The column 'keywords' has only lowercase values. Use LOWER({shown})"
+
+    operands = [strip_parentheses(operand) for operand in node.iter_expressions()]
+    if not any(_is_column(operand, "keywords") for operand in operands):
+        return
+
+    texts = [operand.name for operand in operands if operand.is_string]
+    for text in texts:
+        # 'ONE' and 'ALL' are the modes of JSON_SEARCH().
+        if text != text.lower() and text not in ("ONE", "ALL"):
+            shown = repr(truncate_for_message(text))
+            yield f"The column 'keywords' has only lowercase values. Use LOWER({shown})"
 
 
 def _check_json_as_text(node: exp.Expression) -> Iterator[str]:
@@ -96,34 +121,46 @@ def _check_json_as_text(node: exp.Expression) -> Iterator[str]:
     is_regexp = function_name(node) == "REGEXP_LIKE"
     if not (is_regexp or isinstance(node, _COMPARISONS)):
         return
+
     is_pattern = is_regexp or isinstance(node, exp.Like)
     operands = node.expressions[:2] if is_regexp else list(node.iter_expressions())
     for operand in map(_resolve, operands[:2]):
-        if not (found := _find_json(operand, _MAX_WRAPPERS)):
+        found = _find_json(operand, _MAX_WRAPPERS)
+        if found is None:
             continue
         value, column = found
-        texts = [
-            text for other in operands if _resolve(other) is not operand for text in _list_strings(other)
-        ]
+
+        texts = []
+        for other in operands:
+            if _resolve(other) is not operand:
+                texts += _list_strings(other)
+
         if value is operand and not is_pattern:
             # This is a comparison of JSON values, which only fails if one is a container.
-            is_mistake = bool(texts) and isinstance(value, exp.Column) and column in (*_ARRAYS, "metadata")
+            is_container = isinstance(value, exp.Column) and column in (*_ARRAYS, "metadata")
+            is_mistake = is_container and bool(texts)
         else:
+            # The query allows for JSON's syntax if it compares with its punctuation, or removes the quotes.
             text = "".join(texts)
-            has_punctuation = any(one in text for one in ('"' if is_regexp else '"[{'))
-            removes_quotes = any('"' in one for one in _list_strings(operand))
+            punctuation = '"' if is_regexp else '"[{'
+            has_punctuation = any(character in text for character in punctuation)
+            removes_quotes = any('"' in string for string in _list_strings(operand))
             is_mistake = _is_anchored(node, text) and not (has_punctuation or removes_quotes)
+
         if is_mistake:
             yield _advise_on_json(value, column)
 
 
 def _is_anchored(node: exp.Expression, text: str) -> bool:
     """Return whether the predicate ``node`` compares ``text`` with the start or the end of its operand."""
-    if function_name(node):
+    if not text:
+        return False
+    if function_name(node) == "REGEXP_LIKE":
         return text.startswith("^") or text.endswith("$")
     if isinstance(node, exp.Like):
-        return bool(text) and not (text[0] in "%_" and text[-1] in "%_")
-    return bool(text)
+        wildcards = ("%", "_")
+        return not (text.startswith(wildcards) and text.endswith(wildcards))
+    return True
 
 
 def _advise_on_json(value: exp.Expression, column: str) -> str:
@@ -142,87 +179,144 @@ def _find_json(node: exp.Expression, max_depth: int) -> tuple[exp.Expression, st
     """Return the JSON value that ``node`` is, or whose text it transforms, and the name of its column."""
     name = function_name(node)
     is_extraction = name == "JSON_EXTRACT" and len(node.expressions) == 2 and node.expressions[1].is_string
-    for table, column in _trace_column(node.expressions[0] if is_extraction else node):
-        definition = table.column(column)
-        return (node, column) if definition and definition.type.kind is Kind.JSON else None
+    column = _trace_column(node.expressions[0] if is_extraction else node)
+    if column is not None:
+        definition = column.table.column(column.name)
+        if definition is None or definition.type.kind is not Kind.JSON:
+            return None
+        return node, column.name
+
     if not max_depth or name.startswith("JSON_") or isinstance(node, (exp.JSONValue, exp.Case, exp.Query)):
         return None
-    # A search within the columns of derived tables could take an exponential time.
-    operands = map(strip_parentheses, node.iter_expressions())
-    results = (_find_json(_resolve(one), 0 if get_column(one) else max_depth - 1) for one in operands)
-    found = next(filter(None, results), None)
-    with suppress(SqlError):
-        if found and Types(StatementContext(0)).of(node).kind in (Kind.STRING, Kind.BINARY):
-            return found
+
+    # `node` may be a string function of a JSON value, as in LOWER(metadata->'$.user').
+    for operand in map(strip_parentheses, node.iter_expressions()):
+        # A search within the columns of derived tables could take an exponential time.
+        remaining_depth = 0 if get_column(operand) else max_depth - 1
+        found = _find_json(_resolve(operand), remaining_depth)
+        if found is not None:
+            return found if _is_string_typed(node) else None
     return None
+
+
+def _is_string_typed(node: exp.Expression) -> bool:
+    try:
+        return Types(StatementContext(0)).of(node).kind in (Kind.STRING, Kind.BINARY)
+    except SqlError:
+        return False
 
 
 def _list_strings(node: exp.Expression) -> list[str]:
     """Return the string literals in ``node``, except for JSON paths and those of subqueries."""
-    nodes = node.dfs(prune=lambda one: function_name(one).startswith("JSON_") or isinstance(one, exp.Query))
-    return [one.name for one in nodes if one.is_string]
+    parts = node.dfs(
+        prune=lambda part: function_name(part).startswith("JSON_") or isinstance(part, exp.Query)
+    )
+    return [part.name for part in parts if part.is_string]
 
 
 def _check_metadata_paths(node: exp.Expression) -> Iterator[str]:
     """Warn if ``node`` reads a member of a metadata value, which is always a string."""
     if isinstance(node, exp.JSONValue):
-        document, paths = node.this, [node.args["path"]]
-    elif (first := _FIRST_PATH.get(function_name(node))) and node.expressions:
-        document, paths = node.expressions[0], node.expressions[first:]
+        document = node.this
+        paths = [node.args["path"]]
+    elif function_name(node) in _FIRST_PATH and node.expressions:
+        document = node.expressions[0]
+        paths = node.expressions[_FIRST_PATH[function_name(node)] :]
     else:
         return
-    if not _is_metadata(document := _resolve(document)):
+
+    document = _resolve(document)
+    if not _is_metadata(document):
         return
-    outer = document.expressions[1:2] if function_name(document) else []
+
+    # In JSON_EXTRACT(metadata->'$.a', '$.b'), the path continues that of the document.
+    document_paths = document.expressions[1:2] if function_name(document) else []
     for path in paths:
-        with suppress(SqlError):
-            match [leg for one in (*outer, path) for leg in path_legs(one.name if one.is_string else "")]:
-                case [str(key), *rest] if any(leg not in (0, -1) for leg in rest):
-                    inner = truncate_for_message(json.dumps(key, ensure_ascii=False))
-                    yield (
-                        "Metadata values are strings, so a nested path finds nothing. Quote a key that has "
-                        """a dot, as in '$."a.b"'. If a value contains JSON, use """
-                        f"JSON_EXTRACT(metadata->>'$.{inner}', 'PATH')"
-                    )
+        key = _find_key_of_nested_path([*document_paths, path])
+        if key is not None:
+            shown = truncate_for_message(json.dumps(key, ensure_ascii=False))
+            yield (
+                "Metadata values are strings, so a nested path finds nothing. Quote a key that has "
+                """a dot, as in '$."a.b"'. If a value contains JSON, use """
+                f"JSON_EXTRACT(metadata->>'$.{shown}', 'PATH')"
+            )
+
+
+def _find_key_of_nested_path(paths: Sequence[exp.Expression]) -> str | None:
+    """Return the top-level key into whose value the concatenated ``paths`` descend, if they do."""
+    if not all(path.is_string for path in paths):
+        return None
+    try:
+        legs = [leg for path in paths for leg in path_legs(path.name)]
+    except SqlError:
+        return None
+
+    match legs:
+        # MySQL treats a scalar as an array of one element, so [0] and [last] select the string itself.
+        case [str(key), *inner_legs] if any(leg not in (0, -1) for leg in inner_legs):
+            return key
+    return None
 
 
 def _mistypes_metadata(node: exp.Expression) -> bool:
     """Return whether ``node`` compares metadata as JSON with a number or a boolean."""
-    operands = [strip_parentheses(one) for one in node.iter_expressions()]
-    if not function_name(node):
-        has_number = any(one.is_number or isinstance(one, exp.Boolean) for one in operands)
+    operands = [strip_parentheses(operand) for operand in node.iter_expressions()]
+    name = function_name(node)
+
+    # metadata->'$.count' = 7
+    if not name:
+        has_number = any(operand.is_number or isinstance(operand, exp.Boolean) for operand in operands)
         return has_number and any(map(_is_metadata, operands))
-    if (
-        function_name(node) in ("JSON_CONTAINS", "JSON_OVERLAPS")
-        and operands[1:]
-        and _is_metadata(operands[0])
-    ):
-        if function_name(operands[1]) == "JSON_OBJECT":
-            return any(one.is_number for one in operands[1].expressions[1::2])
-        with suppress(ValueError, RecursionError):
-            wanted = json.loads(operands[1].name)
-            values = wanted.values() if isinstance(wanted, dict) else [wanted]
-            return any(isinstance(one, int | float) for one in values)
-    return False
+
+    # JSON_CONTAINS(metadata, '{"count": 7}')
+    if name not in ("JSON_CONTAINS", "JSON_OVERLAPS") or len(operands) < 2:
+        return False
+    document, candidate, *_ = operands
+    return _is_metadata(document) and _has_number(candidate)
+
+
+def _has_number(candidate: exp.Expression) -> bool:
+    """Return whether the JSON value ``candidate`` is known to be a number, or an object that has one."""
+    if function_name(candidate) == "JSON_OBJECT":
+        # The arguments alternate between keys and values.
+        return any(value.is_number for value in candidate.expressions[1::2])
+
+    try:
+        parsed = json.loads(candidate.name)
+    except (ValueError, RecursionError):
+        return False
+
+    # `int` includes the booleans.
+    values = parsed.values() if isinstance(parsed, dict) else [parsed]
+    return any(isinstance(value, int | float) for value in values)
 
 
 def _is_metadata(node: exp.Expression) -> bool:
     """Return whether ``node`` is the column ``metadata``, or JSON that is extracted from it."""
-    if function_name(node) == "JSON_EXTRACT":
-        return any(_is_metadata(strip_parentheses(one)) for one in node.expressions[:1])
-    return any(column == "metadata" for _, column in _trace_column(node))
+    if function_name(node) == "JSON_EXTRACT" and node.expressions:
+        return _is_metadata(strip_parentheses(node.expressions[0]))
+    return _is_column(node, "metadata")
+
+
+def _is_column(node: exp.Expression, name: str) -> bool:
+    column = _trace_column(node)
+    return column is not None and column.name == name
 
 
 def _resolve(node: exp.Expression) -> exp.Expression:
     """Return ``node`` without parentheses. For a column of a derived table, return its expression."""
-    column = get_column(node := strip_parentheses(node))
+    node = strip_parentheses(node)
+    column = get_column(node)
     if column is None or len(column.table.result_blocks) != 1:
         return node
-    return _resolve(column.table.result_blocks[0].items[column.table.columns.index(column.name)])
+
+    (block,) = column.table.result_blocks
+    return _resolve(block.items[column.table.columns.index(column.name)])
 
 
-def _trace_column(node: exp.Expression) -> Iterator[tuple[TableDefinition, str]]:
-    """Yield the table and the name of the column that ``node`` is, also through a derived table."""
+def _trace_column(node: exp.Expression) -> _CatalogColumn | None:
+    """Return the column of a catalog table that ``node`` is, also through a derived table."""
     column = get_column(_resolve(node))
-    if column is not None and column.table.definition is not None:
-        yield column.table.definition, column.name
+    if column is None or column.table.definition is None:
+        return None
+    return _CatalogColumn(column.table.definition, column.name)

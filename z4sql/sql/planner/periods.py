@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from itertools import chain
 from typing import Final
 
 from z4sql.mysql.values.temporal import (
@@ -45,25 +46,39 @@ def find_periods(can_hold: PeriodTest) -> list[Period]:
     Args:
         can_hold: A function that reports, for each given period, whether the condition can be TRUE in it.
     """
-    whole = list(zip(_STARTS, [*_STARTS[1:], _END], strict=True))
-    runs = _runs([item for item, is_possible in zip(whole, can_hold(whole), strict=True) if is_possible])
+    # Test years and centuries first, and then refine only the ends of each run of possible periods.
+    timeline = list(zip(_STARTS, [*_STARTS[1:], _END], strict=True))
+    possible = [
+        period for period, is_possible in zip(timeline, can_hold(timeline), strict=True) if is_possible
+    ]
+
+    runs = _group_into_runs(possible)
     for length_us in _LENGTHS_US:
         runs = _narrow_runs(runs, length_us, can_hold)
-    return [(cells[0][0], cells[-1][1]) for cells in runs]
+
+    return [_span(run) for run in runs]
 
 
-def _runs(cells: Iterable[Period]) -> list[list[Period]]:
+def _span(run: Sequence[Period]) -> Period:
+    """Return the period from the start of ``run`` to its end, including any gaps."""
+    start_us, _ = run[0]
+    _, end_us = run[-1]
+    return start_us, end_us
+
+
+def _group_into_runs(periods: Iterable[Period]) -> list[list[Period]]:
     """Group sorted time periods into lists of adjacent periods.
 
     At most `_MAX_RUNS` lists are returned. Once that limit is reached, all remaining periods are added to the
     last list.
     """
     runs: list[list[Period]] = []
-    for cell in cells:
-        if runs and (runs[-1][-1][1] == cell[0] or len(runs) == _MAX_RUNS):
-            runs[-1].append(cell)
-        else:
-            runs.append([cell])
+    previous_end_us = None
+    for start_us, end_us in periods:
+        if start_us != previous_end_us and len(runs) < _MAX_RUNS:
+            runs.append([])
+        runs[-1].append((start_us, end_us))
+        previous_end_us = end_us
     return runs
 
 
@@ -73,17 +88,28 @@ def _narrow_runs(runs: list[list[Period]], length_us: int, can_hold: PeriodTest)
     The first and last period of each list are split into parts of ``length_us`` microseconds. The parts for
     which ``can_hold`` returns False are dropped.
     """
-    ends = {cell for run in runs for cell in (run[0], run[-1]) if cell[1] - cell[0] > length_us}
-    if not ends:
+    parts_by_period: dict[Period, list[Period]] = {}
+    for run in runs:
+        for start_us, end_us in (run[0], run[-1]):
+            if end_us - start_us > length_us:
+                parts_by_period[start_us, end_us] = _split_period(start_us, end_us, length_us)
+    if not parts_by_period:
         return runs
-    parts = {
-        cell: [(at, min(at + length_us, cell[1])) for at in range(*cell, length_us)] for cell in sorted(ends)
-    }
-    candidates = [part for pieces in parts.values() for part in pieces]
-    excluded = {
-        part for part, is_possible in zip(candidates, can_hold(candidates), strict=True) if not is_possible
-    }
-    narrowed = [
-        [part for cell in run for part in parts.get(cell, [cell]) if part not in excluded] for run in runs
-    ]
-    return list(filter(None, narrowed))
+
+    # One call tests the parts of all runs, because each call runs a query.
+    candidates = list(chain.from_iterable(parts_by_period.values()))
+    results = zip(candidates, can_hold(candidates), strict=True)
+    excluded = {part for part, is_possible in results if not is_possible}
+
+    narrowed_runs = []
+    for run in runs:
+        parts = chain.from_iterable(parts_by_period.get(period, [period]) for period in run)
+        remaining = [part for part in parts if part not in excluded]
+        if remaining:
+            narrowed_runs.append(remaining)
+    return narrowed_runs
+
+
+def _split_period(start_us: int, end_us: int, length_us: int) -> list[Period]:
+    """Divide a period into parts of ``length_us`` microseconds. The last part may be shorter."""
+    return [(from_us, min(from_us + length_us, end_us)) for from_us in range(start_us, end_us, length_us)]

@@ -38,14 +38,14 @@ class Values:
     """Infers the possible values of a query's columns and subqueries, so that the planner can limit scans.
 
     Attributes:
-        read: A mapping from each table that is already planned to the namespaces and time ranges that its
-            scan will read.
+        planned_ranges: A mapping from each table that is already planned to the namespaces and time
+            ranges that its scan will read.
         can_list_namespaces: Whether this object may look up which namespaces currently exist. The lookup is
             slow, and must be repeated each time that the query runs.
     """
 
     folder: EngineFolder
-    read: Mapping[TableReference, Sequence[TimeRange]]
+    planned_ranges: Mapping[TableReference, Sequence[TimeRange]]
     can_list_namespaces: bool = False
 
     def times(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> Enclosure | None:
@@ -53,68 +53,97 @@ class Values:
 
         Return None if the bounds are unknown.
         """
-        found = self._collect_values(node, within, at, self._read_times, self._time_span, self._moment)
-        return _between(found) if found else None
+        times_us = self._collect_values(
+            node,
+            within,
+            at,
+            of_column=self._find_column_times,
+            of_expression=self._find_expression_times,
+            of_constant=self._convert_to_time,
+        )
+        if not times_us:
+            return None
+
+        earliest = to_expression(DateTime(min(times_us)))
+        latest = to_expression(DateTime(max(times_us)))
+        return Enclosure(earliest, latest, Order.TIME)
 
     def names(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> frozenset[str] | None:
         """Return the possible non-NULL strings of a column, or of column ``at`` of a subquery.
 
         Return None if they are unknown.
         """
-        found = self._collect_values(node, within, at, self._read_names, self._texts, _text)
-        return frozenset(found) if found else None
+        names = self._collect_values(
+            node,
+            within,
+            at,
+            of_column=self._find_column_names,
+            of_expression=self._find_expression_names,
+            of_constant=_convert_to_text,
+        )
+        return frozenset(names) if names else None
 
-    def _collect_values(  # noqa: PLR0917 - every caller passes all of them
+    def _collect_values(
         self,
         node: exp.Expression,
         within: _Within,
         at: int,
+        *,
         of_column: Callable[[BoundColumn], Iterable[_T] | None],
         of_expression: Callable[[exp.Expression, _Within], Iterable[_T] | None],
         of_constant: Callable[[Constant | None], _T | None],
     ) -> list[_T] | None:
         """Return the possible values of a column or subquery, collected from everything that it selects from.
 
-        The three callbacks return the values of a table column, an expression and a constant. Return None if
-        the values of any source are unknown.
+        The three callbacks return the values of a table column, an expression and a constant. Return None or
+        an empty list if the values of any source are unknown.
         """
         column = get_column(node)
         table = None if column is None else column.table
         if table is not None and table in within:
             return None
-        found: list[_T] = []
+
+        values: list[_T] = []
         for origin in origins(node, at) or []:
             if isinstance(origin, BoundColumn):
-                known = of_column(origin)
-                if known is None:
+                origin_values = of_column(origin)
+                if origin_values is None:
                     return None
             else:
-                known = of_expression(origin, (*within, table))
-            if known is None:
-                listed = [of_constant(constant) for constant in self._listed(node, at)]
-                present = [value for value in listed if value is not None]
-                return present if len(present) == len(listed) else None
-            found += known
-        return found
+                origin_values = of_expression(origin, (*within, table))
 
-    def _read_times(self, column: BoundColumn) -> list[int] | None:
-        ranges = self.read.get(column.table)
+            if origin_values is None:
+                # The last resort is to run the query, which gives the values of all origins together.
+                converted = [of_constant(constant) for constant in self._evaluate_all(node, at)]
+                known = [value for value in converted if value is not None]
+                return known if len(known) == len(converted) else None
+            values += origin_values
+        return values
+
+    def _find_column_times(self, column: BoundColumn) -> list[int] | None:
+        """Return bounds on the local time of ``column`` if it is the deliver_at of a planned table."""
+        ranges = self.planned_ranges.get(column.table)
         if not ranges or column.name != "deliver_at":
             return None
-        zone, setback_us = self.folder.zone, max_clock_setback_us(self.folder.zone)
-        first = min(from_utc_us(time_range.from_us, zone) for time_range in ranges) - setback_us
-        last = max(from_utc_us(time_range.to_us, zone) for time_range in ranges) + setback_us
-        return [max(first, FULL_PERIOD[0]), min(last, FULL_PERIOD[1] - 1)]
 
-    def _read_names(self, column: BoundColumn) -> frozenset[str] | None:
+        # If the clock is set back within a range, its endpoints may not have the extreme local times.
+        zone = self.folder.zone
+        setback_us = max_clock_setback_us(zone)
+        earliest_us = min(from_utc_us(time_range.from_us, zone) for time_range in ranges) - setback_us
+        latest_us = max(from_utc_us(time_range.to_us, zone) for time_range in ranges) + setback_us
+
+        timeline_start_us, timeline_end_us = FULL_PERIOD
+        return [max(earliest_us, timeline_start_us), min(latest_us, timeline_end_us - 1)]
+
+    def _find_column_names(self, column: BoundColumn) -> frozenset[str] | None:
+        """Return the values of ``column`` if it is ``namespaces.name`` or a planned table's namespace."""
         if self.can_list_namespaces and _is_namespace_name(column):
             return self._list_namespaces(column.table)
-        ranges = self.read.get(column.table)
-        return (
-            frozenset({time_range.namespace for time_range in ranges})
-            if ranges and column.name == "namespace"
-            else None
-        )
+
+        ranges = self.planned_ranges.get(column.table)
+        if not ranges or column.name != "namespace":
+            return None
+        return frozenset({time_range.namespace for time_range in ranges})
 
     def _list_namespaces(self, table: TableReference) -> frozenset[str] | None:
         """Return the names of the rows that the query may select from the `namespaces` table.
@@ -124,60 +153,77 @@ class Values:
         """
         # On the nullable side of an outer join, a row that fails a condition can still affect the result.
         usable = [] if table.optional else [node for node in conditions(table) if _reads_only(node, table)]
-        renamed = [exp.Paren(this=node.transform(_unqualify)) for node in usable]
-        found = self.folder.find_namespaces(join_with_and([exp.true(), *renamed]))
-        return found or self.folder.find_namespaces(exp.true())
+        unqualified = [exp.Paren(this=node.transform(_unqualify)) for node in usable]
+        names = self.folder.find_namespaces(join_with_and([exp.true(), *unqualified]))
 
-    def _time_span(self, node: exp.Expression, within: _Within) -> list[int] | None:
+        # If the conditions cannot be evaluated, any namespace may match.
+        return names or self.folder.find_namespaces(exp.true())
+
+    def _find_expression_times(self, node: exp.Expression, within: _Within) -> list[int] | None:
         """Return the earliest and latest local time of an expression in microseconds, or None if unknown."""
         enclosures = Enclosures(self.folder, lambda inner: self.times(inner, within))
         enclosure = enclosures.of(node)
         if enclosure is None:
             return None
-        ends = [self._moment(self.folder.fold(end)) for end in (enclosure.least, enclosure.greatest)]
-        return [end for end in ends if end is not None] if None not in ends else None
 
-    def _texts(self, node: exp.Expression, within: _Within) -> frozenset[str] | None:
+        earliest_us = self._convert_to_time(self.folder.fold(enclosure.least))
+        latest_us = self._convert_to_time(self.folder.fold(enclosure.greatest))
+        if earliest_us is None or latest_us is None:
+            return None
+        return [earliest_us, latest_us]
+
+    def _find_expression_names(self, node: exp.Expression, within: _Within) -> frozenset[str] | None:
+        """Return the possible strings of an expression, or None if they are unknown."""
         node = strip_parentheses(node)
         if function_name(node) in SELECTING_AGGREGATES:
             node = strip_parentheses(node.expressions[0])
         if isinstance(node, (exp.Column, exp.Query)):
             return self.names(node, within)
+
         constant = self.folder.fold(node)
         return frozenset({constant.value}) if isinstance(constant, Text) else None
 
-    def _moment(self, constant: Constant | None) -> int | None:
-        known = computed(constant)
-        timestamp = None if known is None else self.folder.naive(known)
-        return None if timestamp is None else timestamp.naive_us
+    def _convert_to_time(self, constant: Constant | None) -> int | None:
+        """Return ``constant`` as a local time in microseconds, or None if it is not a time."""
+        value = computed(constant)
+        if value is None:
+            return None
 
-    def _listed(self, node: exp.Expression, at: int) -> list[Constant | None]:
+        local_time = self.folder.naive(value)
+        return None if local_time is None else local_time.naive_us
+
+    def _evaluate_all(self, node: exp.Expression, at: int) -> list[Constant | None]:
         """Evaluate a column or subquery that reads no table and return all of its values.
 
         Return an empty list if it reads a table or has more than `_MAX_LIST_VALUES` values.
         """
-        query = None if at else build_standalone_query(node)
+        if at != 0:
+            return []  # The evaluator returns only a query's first column.
+        query = build_standalone_query(node)
         if query is None:
             return []
+
         if isinstance(node, exp.Column):
+            # The additional row reveals that there are too many.
             query.set("limit", exp.Limit(expression=exp.Literal.number(_MAX_LIST_VALUES + 1)))
-        listed = self.folder.evaluate_list(query) or []
-        return listed if len(listed) <= _MAX_LIST_VALUES else []
+        values = self.folder.evaluate_list(query) or []
+        return values if len(values) <= _MAX_LIST_VALUES else []
 
 
 def _is_namespace_name(column: BoundColumn) -> bool:
     definition = column.table.definition
-    return definition is not None and (definition.database, definition.name, column.name) == (
-        NAMESPACES.database,
-        NAMESPACES.name,
-        "name",
-    )
+    if definition is None or column.name != "name":
+        return False
+    return definition.database == NAMESPACES.database and definition.name == NAMESPACES.name
 
 
 def _reads_only(condition: exp.Expression, table: TableReference) -> bool:
     """Return whether ``condition`` has no subquery and uses only columns of ``table``."""
+    if condition.find(exp.Query) is not None:
+        return False
+
     columns = map(get_column, condition.find_all(exp.Column))
-    return condition.find(exp.Query) is None and all(one and one.table is table for one in columns)
+    return all(column is not None and column.table is table for column in columns)
 
 
 def _unqualify(node: exp.Expression) -> exp.Expression:
@@ -186,9 +232,5 @@ def _unqualify(node: exp.Expression) -> exp.Expression:
     return node if column is None else exp.column(column.name)
 
 
-def _text(constant: Constant | None) -> str | None:
+def _convert_to_text(constant: Constant | None) -> str | None:
     return constant.value if isinstance(constant, Text) else None
-
-
-def _between(found: Sequence[int]) -> Enclosure:
-    return Enclosure(to_expression(DateTime(min(found))), to_expression(DateTime(max(found))), Order.TIME)

@@ -8,13 +8,14 @@ in three-valued logic, so NOT is pushed down to the operands.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import tzinfo
 from decimal import Decimal
 from functools import partial
 from math import ceil, floor
 from operator import and_
-from typing import Final
+from typing import Final, NamedTuple
 
 from sqlglot import exp
 
@@ -41,6 +42,21 @@ from z4sql.mysql.parser.nodes import (
     strip_parentheses,
 )
 from z4sql.mysql.values.temporal import DAY_US
+from z4sql.sql.planner.bounds import (
+    ALL_TIME,
+    DELIVER_AT,
+    ID,
+    NAMESPACE,
+    NEVER,
+    NEVER_TRUE,
+    TRUE,
+    UNKNOWN,
+    Bounds,
+    Intervals,
+    Region,
+    interval,
+    union_intervals,
+)
 from z4sql.sql.planner.enclosure import (
     PERIOD_ENCLOSURE,
     Enclosure,
@@ -49,195 +65,40 @@ from z4sql.sql.planner.enclosure import (
     max_clock_setback_us,
 )
 from z4sql.sql.planner.evaluator import EngineFolder
-from z4sql.sql.planner.periods import FULL_PERIOD
+from z4sql.sql.planner.periods import FULL_PERIOD, Period
 from z4sql.sql.planner.possible_values import Values
-from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US, TimeRange
-from z4sql.tasks.formats.model import MAX_NAMESPACE_BYTES
-
-Interval = tuple[int, int]
-Intervals = tuple[Interval, ...]
-"""A sorted sequence of half-open time intervals that neither overlap nor touch."""
-
-ALL_TIME: Final[Intervals] = ((MIN_TIMESTAMP_US, MAX_TIMESTAMP_US),)
-NEVER: Final[Intervals] = ()
+from z4sql.sql.planner.requests import MAX_TIMESTAMP_US, MIN_TIMESTAMP_US
 
 
-def interval(from_us: int, to_us: int) -> Intervals:
-    """Return the interval ``[from_us, to_us)`` clamped to the storable range, or `NEVER` if it is empty."""
-    lo, hi = max(from_us, MIN_TIMESTAMP_US), min(to_us, MAX_TIMESTAMP_US)
-    return ((lo, hi),) if lo < hi else NEVER
+class KeyOperand(NamedTuple):
+    """An operand whose comparison with a constant can bound the scanned table."""
+
+    name: str
+    """The key column that the operand equals, or one of `_TIME_FUNCTIONS` if it applies that function."""
+    is_own: bool
+    """Whether the column belongs to the scanned table itself. Otherwise, the bounds are not exact."""
 
 
-def union_intervals(left: Intervals, right: Intervals) -> Intervals:
-    """Return the union of two interval sets."""
-    if not left or left == right:
-        return right
-    if not right:
-        return left
-    joined: list[Interval] = []
-    for lo, hi in sorted(left + right):
-        if joined and lo <= joined[-1][1]:
-            joined[-1] = (joined[-1][0], max(hi, joined[-1][1]))
-        else:
-            joined.append((lo, hi))
-    return tuple(joined)
+class _Branch(NamedTuple):
+    """One branch of a conditional expression."""
+
+    condition: exp.Expression | None
+    """A condition that is TRUE whenever the branch is taken, or None if there is no such condition."""
+    value: exp.Expression | None
+    """The branch's result, or None for any value."""
 
 
-def intersect(left: Intervals, right: Intervals) -> Intervals:
-    """Return the intersection of two interval sets."""
-    if left == ALL_TIME:
-        return right
-    if right == ALL_TIME:
-        return left
-    common: list[Interval] = []
-    i = j = 0
-    while i < len(left) and j < len(right):
-        lo, hi = max(left[i][0], right[j][0]), min(left[i][1], right[j][1])
-        if lo < hi:
-            common.append((lo, hi))
-        if left[i][1] < right[j][1]:
-            i += 1
-        else:
-            j += 1
-    return tuple(common)
-
-
-@dataclass(slots=True, frozen=True)
-class Region:
-    """A set of deliver_at intervals for each namespace.
-
-    Attributes:
-        named: The intervals of specific namespaces, keyed by name.
-        others: The intervals of every namespace that is not in ``named``.
-    """
-
-    named: dict[str, Intervals] = field(default_factory=dict)
-    others: Intervals = ALL_TIME
-
-    def of(self, namespace: str) -> Intervals:
-        """Return the intervals that apply to ``namespace``."""
-        return self.named.get(namespace, self.others)
-
-    def __or__(self, other: Region) -> Region:
-        named = {name: union_intervals(self.of(name), other.of(name)) for name in self._names(other)}
-        return Region(named, union_intervals(self.others, other.others))
-
-    def __and__(self, other: Region) -> Region:
-        named = {name: intersect(self.of(name), other.of(name)) for name in self._names(other)}
-        return Region(named, intersect(self.others, other.others))
-
-    def _names(self, other: Region) -> Iterable[str]:
-        return self.named.keys() | other.named.keys()
-
-    @property
-    def bounds_both_ends(self) -> bool:
-        """Whether every interval has both a lower and an upper bound."""
-        return all(
-            lo > MIN_TIMESTAMP_US and hi < MAX_TIMESTAMP_US
-            for intervals in (self.others, *self.named.values())
-            for lo, hi in intervals
-        )
-
-    def ranges(self) -> tuple[TimeRange, ...]:
-        """Return the region's scan ranges in key order. The region must be limited to named namespaces."""
-        # Keys start with the namespace's length, so sort by length first. Longer names than the limit cannot
-        # exist.
-        names = sorted((len(name.encode()), name.encode(), name) for name in self.named)
-        return tuple(
-            TimeRange(name, lo, hi)
-            for length, _, name in names
-            if length <= MAX_NAMESPACE_BYTES
-            for lo, hi in self.named[name]
-        )
-
-
-EVERYWHERE: Final = Region()
-NOWHERE: Final = Region({}, NEVER)
-
-
-NAMESPACE: Final = "namespace"
-DELIVER_AT: Final = "deliver_at"
-ID: Final = "id"
-
-Role = Callable[[exp.Column], tuple[str, bool] | None]
-"""A callback that identifies a column as namespace, deliver_at or id, or returns None.
-
-It also reports whether the column belongs to the scanned table itself.
-"""
-
-
-@dataclass(slots=True, frozen=True)
-class Bounds:
-    """The constraints that a predicate places on the rows for which it is TRUE.
-
-    Attributes:
-        region: The namespaces and time intervals that contain all matching rows.
-        ids: The task IDs that a matching row can have, or None for any ID.
-        exact: Whether the predicate is TRUE for every row in the region that has one of the IDs.
-        held: Further conditions on `deliver_at` that have not yet been converted to time intervals.
-            `resolve_pending` converts them and narrows the region.
-    """
-
-    region: Region = EVERYWHERE
-    ids: frozenset[str] | None = None
-    exact: bool = False
-    held: tuple[PeriodCondition, ...] = ()
-
-    def __and__(self, other: Bounds) -> Bounds:
-        ids = self.ids if other.ids is None else other.ids if self.ids is None else self.ids & other.ids
-        return Bounds(self.region & other.region, ids, self.exact and other.exact, self.held + other.held)
-
-    def __or__(self, other: Bounds) -> Bounds:
-        """Return bounds that cover the rows of both operands.
-
-        Pass each operand through `resolve_pending` first, because its unresolved conditions (``held``) are
-        dropped.
-        """
-        ids = None if self.ids is None or other.ids is None else self.ids | other.ids
-        # If both the IDs and the regions differ, the union also covers one side's IDs in the other's region.
-        is_tight = self.ids == other.ids or self.region == other.region
-        return Bounds(self.region | other.region, ids, self.exact and other.exact and is_tight)
-
-    @property
-    def has_namespace(self) -> bool:
-        """Whether the rows are limited to named namespaces, or the predicate is never TRUE.
-
-        Contradictory time conditions alone do not count as a namespace bound.
-        """
-        return not self.region.others and (bool(self.region.named) or self.ids is not None)
-
-    @property
-    def has_deliver_at(self) -> bool:
-        """Whether the rows are limited by ID, or deliver_at has at least one bound in every namespace."""
-        intervals = self.region.others, *self.region.named.values()
-        return self.ids is not None or ALL_TIME not in intervals
-
-
-def _reduce_balanced(parts: list[Bounds], join: Callable[[Bounds, Bounds], Bounds]) -> Bounds:
-    """Combine ``parts`` pairwise with ``join``, as a balanced tree.
-
-    Combining them from left to right would copy all accumulated IDs at every step.
-    """
-    while len(parts) > 1:
-        odd = parts[len(parts) - len(parts) % 2 :]
-        parts = [join(parts[at], parts[at + 1]) for at in range(0, len(parts) - 1, 2)] + odd
-    return parts[0]
-
-
-UNKNOWN: Final = Bounds()
-TRUE: Final = Bounds(exact=True)
-NEVER_TRUE: Final = Bounds(NOWHERE, frozenset(), exact=True)
-
-Choice = tuple[exp.Expression | None, exp.Expression | None]
-"""A (condition, value) pair for one branch of a conditional expression.
-
-The condition is TRUE whenever the branch is taken, or is None if there is no such condition. A value of None
-stands for any value.
-"""
+_RoleLookup = Callable[[exp.Column], KeyOperand | None]
+"""A callback that identifies a column as namespace, deliver_at or id, or returns None."""
 
 _FLIPPED: Final = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<=", "<>": "<>"}
+"""The operator that gives the same result when the operands are swapped."""
 _NEGATED: Final = {"=": "<>", "<": ">=", "<=": ">", ">": "<=", ">=": "<", "<>": "="}
+_STRICT: Final = {"<": "<", "<=": "<", ">": ">", ">=": ">"}
 _NODES: Final = {operator: node for node, operator in COMPARISONS.items()}
+_TIME_FUNCTIONS: Final = ("DATE", "UNIX_TIMESTAMP")
+"""The functions of deliver_at whose comparisons are converted to intervals without the engine."""
+_MAX_UNIX_S: Final = 10**13
 
 _MAX_LIST_VALUES: Final = 1_000
 """The maximum length of an IN list whose values are compared individually with a function result."""
@@ -255,18 +116,18 @@ _REGEXP_PREFIX: Final = re.compile(r"\^([\d: -]+)(?![\d: -]|[*?{+])[^|]*", re.DO
 class Predicates:
     """Derives scan bounds from predicates for one table reference."""
 
-    def __init__(self, folder: EngineFolder, role: Role, values: Values) -> None:
+    def __init__(self, folder: EngineFolder, find_role: _RoleLookup, values: Values) -> None:
         """Create an analyzer.
 
         Args:
             folder: Evaluates constant expressions.
-            role: Identifies the columns that can bound the table.
+            find_role: Identifies the columns that can bound the table.
             values: Provides the possible values of other columns and of subqueries.
         """
         self._folder = folder
-        self._role = role
+        self._find_role = find_role
         self._values = values
-        self._enclosures = Enclosures(folder, self._known)
+        self._enclosures = Enclosures(folder, self._enclose_column_or_query)
 
     def bounds(self, node: exp.Expression, *, negated: bool = False) -> Bounds:
         """Return the bounds of the rows for which ``node``, or ``NOT node`` if ``negated``, is TRUE.
@@ -275,7 +136,8 @@ class Predicates:
             InvalidTemporal: If deliver_at is compared with a literal that is not a valid timestamp.
         """
         if is_closed(node):
-            return self._constant(node, negated)
+            return self._bound_constant(node, negated)
+
         match node:
             case exp.Paren():
                 return self.bounds(node.this, negated=negated)
@@ -284,65 +146,90 @@ class Predicates:
             case exp.And() | exp.Or():
                 left = self.bounds(node.this, negated=negated)
                 right = self.bounds(node.expression, negated=negated)
-                return left & right if isinstance(node, exp.And) != negated else self._union(left, right)
+                # NOT turns AND into OR, and OR into AND.
+                needs_both = isinstance(node, exp.Or if negated else exp.And)
+                return left & right if needs_both else self._union(left, right)
             case exp.Between():
-                low = self._compare("<" if negated else ">=", node.this, node.args["low"])
-                high = self._compare(">" if negated else "<=", node.this, node.args["high"])
-                return self._union(low, high) if negated else low & high
+                return self._bound_between(node, negated)
             case exp.In():
-                return self._in(node, negated)
+                return self._bound_in(node, negated)
             case exp.NullSafeEQ():
-                # NULL <=> NULL is TRUE for an outer join's unmatched rows, so one side must be a non-NULL
-                # constant.
-                sides = [self._folder.fold(side) for side in (node.this, node.expression)]
-                if negated or all(side is None or isinstance(side, Null) for side in sides):
-                    return UNKNOWN
-                return self._compare("=", node.this, node.expression)
+                return self._bound_null_safe_equality(node, negated)
             case exp.Is():
-                return self._is(node, negated)
+                return self._bound_is(node, negated)
             case exp.Like() if not negated and not node.args.get("negate"):
-                return self._like(node)
+                return self._bound_like(node)
             case exp.Anonymous() if function_name(node) == "REGEXP_LIKE" and not negated:
-                return self._matches(node)
+                return self._bound_regexp(node)
             case exp.Anonymous() if function_name(node) == "FIND_IN_SET" and not negated:
-                return self._find_in_set(node.expressions)
+                return self._bound_find_in_set(node.expressions)
+
         operator = COMPARISONS.get(type(node))
         if operator is None:
-            return self._union_branches(_choices(node), lambda value: self.bounds(value, negated=negated))
+            # The branches of IF(x, a, b) are predicates themselves. Any other node gives `UNKNOWN`.
+            return self._union_branches(_list_branches(node), partial(self.bounds, negated=negated))
+
         if negated:
             operator = _NEGATED[operator]
         return self._compare(operator, node.this, node.expression)
 
-    def _constant(self, node: exp.Expression, negated: bool) -> Bounds:
+    def _bound_constant(self, node: exp.Expression, negated: bool) -> Bounds:
         constant = self._folder.fold(node)
         if isinstance(constant, Null):
-            return NEVER_TRUE
-        if isinstance(constant, Number):
-            return TRUE if bool(constant.value) != negated else NEVER_TRUE
-        return UNKNOWN
+            return NEVER_TRUE  # NOT NULL is NULL too.
+        if not isinstance(constant, Number):
+            return UNKNOWN
 
-    def _is(self, node: exp.Expression, negated: bool) -> Bounds:
+        is_true = constant.value == 0 if negated else constant.value != 0
+        return TRUE if is_true else NEVER_TRUE
+
+    def _bound_between(self, node: exp.Expression, negated: bool) -> Bounds:
+        low, high = node.args["low"], node.args["high"]
+        if negated:
+            return self._union(self._compare("<", node.this, low), self._compare(">", node.this, high))
+        return self._compare(">=", node.this, low) & self._compare("<=", node.this, high)
+
+    def _bound_null_safe_equality(self, node: exp.Expression, negated: bool) -> Bounds:
+        # NULL <=> NULL is TRUE for an outer join's unmatched rows, so one side must be a non-NULL constant.
+        constants = [self._folder.fold(side) for side in (node.this, node.expression)]
+        has_value = any(constant is not None and not isinstance(constant, Null) for constant in constants)
+        if negated or not has_value:
+            return UNKNOWN
+        return self._compare("=", node.this, node.expression)
+
+    def _bound_is(self, node: exp.Expression, negated: bool) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy an IS NULL, IS TRUE or IS FALSE condition."""
-        if isinstance(node.expression, exp.Null) and _is_never_null(strip_parentheses(node.this)):
+        operand, expected = node.this, node.expression
+        if isinstance(expected, exp.Null) and _is_never_null(strip_parentheses(operand)):
             return TRUE if negated else NEVER_TRUE
-        if isinstance(node.expression, exp.Boolean) and not negated:
-            return replace(self.bounds(node.this, negated=not node.expression.this), exact=False)
+
+        # IS NOT TRUE and IS NOT FALSE also accept NULL, about which bounds imply nothing.
+        if isinstance(expected, exp.Boolean) and not negated:
+            bounds = self.bounds(operand, negated=not expected.this)
+            return replace(bounds, exact=False)
         return UNKNOWN
 
-    def _in(self, node: exp.Expression, negated: bool) -> Bounds:
+    def _bound_in(self, node: exp.Expression, negated: bool) -> Bounds:
+        operand, values = node.this, node.expressions
         if node.args.get("query"):
-            return UNKNOWN if negated else self._in_query(node.this, node.args["query"])
-        values = node.expressions
-        is_other_column = isinstance(node.this, exp.Column) and self._role(node.this) is None
+            return UNKNOWN if negated else self._bound_in_query(operand, node.args["query"])
+
+        # A list can be long, so compare its values one by one only if that is likely to give a bound.
+        is_other_column = isinstance(operand, exp.Column) and self._find_role(operand) is None
         if is_other_column and all(isinstance(value, exp.Literal) for value in values):
             return UNKNOWN
-        if self._subject(node.this) is None and (negated or len(values) > _MAX_LIST_VALUES):
-            return UNKNOWN if negated else self._bound_by_min_max(node.this, values)
+        if self._parse_key_operand(operand) is None:
+            if negated:
+                return UNKNOWN
+            if len(values) > _MAX_LIST_VALUES:
+                return self._bound_by_min_max(operand, values)
+
         if negated:
-            return _reduce_balanced(
-                [TRUE, *(self._compare("<>", node.this, value) for value in values)], and_
-            )
-        return _reduce_balanced([self._compare("=", node.this, value) for value in values], self._union)
+            inequalities = [self._compare("<>", operand, value) for value in values]
+            return _reduce_balanced([TRUE, *inequalities], and_)
+
+        equalities = [self._compare("=", operand, value) for value in values]
+        return _reduce_balanced(equalities, self._union)
 
     def _bound_by_min_max(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
         """Return scan bounds for ``node IN (values)`` that use only the smallest and largest value.
@@ -353,36 +240,43 @@ class Predicates:
         numbers = [constant.value for constant in constants if isinstance(constant, Number)]
         if len(numbers) < len(values):
             return UNKNOWN
-        low, high = (to_expression(Number(end)) for end in (min(numbers), max(numbers)))
+
+        low = to_expression(Number(min(numbers)))
+        high = to_expression(Number(max(numbers)))
         return self._compare(">=", node, low) & self._compare("<=", node, high)
 
-    def _in_query(self, node: exp.Expression, query: exp.Expression) -> Bounds:
-        items = row(strip_parentheses(node)) or [node]
-        found = [self._in_column(item, query, at, len(items)) for at, item in enumerate(items)]
-        return replace(_reduce_balanced([TRUE, *found], and_), exact=False)
+    def _bound_in_query(self, node: exp.Expression, query: exp.Expression) -> Bounds:
+        """Return scan bounds for ``node IN (query)``, where ``node`` is one operand or a row of them."""
+        operands = row(strip_parentheses(node)) or [node]
+        by_column = [
+            self._bound_in_column(operand, query, index, len(operands))
+            for index, operand in enumerate(operands)
+        ]
+        combined = _reduce_balanced([TRUE, *by_column], and_)
+        return replace(combined, exact=False)
 
-    def _in_column(self, node: exp.Expression, query: exp.Expression, at: int, count: int) -> Bounds:
-        """Return scan bounds for ``node IN (query)``, based on the values of the subquery's column ``at``.
-
-        ``count`` is the subquery's number of columns.
-        """
-        subject = self._subject(node)
-        if subject is None and self._enclosures.of(node) is None:
+    def _bound_in_column(
+        self, node: exp.Expression, query: exp.Expression, index: int, column_count: int
+    ) -> Bounds:
+        """Return scan bounds for ``node``, which must equal a value in the column ``index`` of ``query``."""
+        key = self._parse_key_operand(node)
+        if key is None and self._enclosures.of(node) is None:
             return UNKNOWN
-        # A subquery that reads no table can be evaluated during planning.
-        values = self._folder.evaluate_list(query) if count == 1 else None
-        if values is not None:
-            known = [to_expression(value) for value in values if value is not None]
-            if len(known) < len(values):
-                return UNKNOWN
-            return _reduce_balanced(
-                [NEVER_TRUE, *(self._compare("=", node, value) for value in known)], self._union
-            )
-        if subject is not None and subject[0] == NAMESPACE:
-            return self._named(self._values.names(query, at=at))
-        return self._can_hold("=", node, self._values.times(query, at=at))
 
-    def _like(self, node: exp.Expression) -> Bounds:
+        # A subquery that reads no table can be evaluated during planning.
+        constants = self._folder.evaluate_list(query) if column_count == 1 else None
+        if constants is not None:
+            values = [to_expression(constant) for constant in constants if constant is not None]
+            if len(values) < len(constants):
+                return UNKNOWN
+            equalities = [self._compare("=", node, value) for value in values]
+            return _reduce_balanced([NEVER_TRUE, *equalities], self._union)
+
+        if key is not None and key.name == NAMESPACE:
+            return _namespace_bounds(self._values.names(query, at=index))
+        return self._defer_comparison("=", node, self._values.times(query, at=index))
+
+    def _bound_like(self, node: exp.Expression) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy a LIKE condition.
 
         A pattern for the namespace limits the scan to the matching namespaces.
@@ -393,15 +287,21 @@ class Predicates:
         pattern = self._folder.fold(node.expression)
         if node.args.get("escape") or not isinstance(pattern, Text):
             return self._match_namespaces(node)
-        text, role = pattern.value, self._role(node.this) if isinstance(node.this, exp.Column) else None
-        if role is not None and role[0] == DELIVER_AT:
-            text = _WILD_BEFORE_YEAR.sub("", text)
-        elif role is not None and not _WILD.search(text):
-            return self._compare("=", node.this, node.expression)
-        found = self._starts_with(node.this, _WILD.split(text)[0])
-        return self._match_namespaces(node) if found is UNKNOWN else found
 
-    def _matches(self, node: exp.Expression) -> Bounds:
+        text = pattern.value
+        key = self._find_role(node.this) if isinstance(node.this, exp.Column) else None
+        if key is not None:
+            if key.name == DELIVER_AT:
+                text = _WILD_BEFORE_YEAR.sub("", text)
+            elif not _WILD.search(text):
+                # Without wildcards, a pattern matches only itself.
+                return self._compare("=", node.this, node.expression)
+
+        prefix, *_ = _WILD.split(text)
+        bounds = self._bound_prefix(node.this, prefix)
+        return self._match_namespaces(node) if bounds is UNKNOWN else bounds
+
+    def _bound_regexp(self, node: exp.Expression) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy a REGEXP_LIKE condition.
 
         A pattern for the namespace limits the scan to the matching namespaces.
@@ -409,12 +309,17 @@ class Predicates:
         A pattern for a timestamp limits the scan by its literal prefix. For example,
         ``REGEXP_LIKE(deliver_at, '^2026-03')`` limits it to March 2026.
         """
-        arguments = node.expressions
+        bounds = UNKNOWN
+
         # The prefix is used only if the call has no flags argument and the pattern contains no "|".
-        pattern = self._folder.fold(arguments[1]) if len(arguments) == 2 else None
-        prefix = _REGEXP_PREFIX.fullmatch(pattern.value) if isinstance(pattern, Text) else None
-        found = UNKNOWN if prefix is None else self._starts_with(arguments[0], prefix[1])
-        return self._match_namespaces(node) if found is UNKNOWN else found
+        if len(node.expressions) == 2:
+            operand, pattern_node = node.expressions
+            pattern = self._folder.fold(pattern_node)
+            match = _REGEXP_PREFIX.fullmatch(pattern.value) if isinstance(pattern, Text) else None
+            if match is not None:
+                bounds = self._bound_prefix(operand, prefix=match[1])
+
+        return self._match_namespaces(node) if bounds is UNKNOWN else bounds
 
     def _match_namespaces(self, condition: exp.Expression) -> Bounds:
         """Return `Bounds` that limit the scan to the existing namespaces that satisfy ``condition``.
@@ -424,89 +329,137 @@ class Predicates:
         """
         if not self._values.can_list_namespaces or condition.find(exp.Query) is not None:
             return UNKNOWN
-        roles = {self._role(column) for column in condition.find_all(exp.Column)}
-        if not roles or not roles <= {(NAMESPACE, True), (NAMESPACE, False)}:
+
+        keys = [self._find_role(column) for column in condition.find_all(exp.Column)]
+        namespace_keys = [key for key in keys if key is not None and key.name == NAMESPACE]
+        if not keys or len(namespace_keys) < len(keys):
             return UNKNOWN
+
+        # The condition is evaluated on the table `namespaces`, whose column is called `name`.
         on_name = condition.transform(lambda node: exp.column("name") if type(node) is exp.Column else node)
         names = self._folder.find_namespaces(on_name)
-        return UNKNOWN if names is None else replace(self._named(names), exact=roles == {(NAMESPACE, True)})
+        if names is None:
+            return UNKNOWN
+        return replace(_namespace_bounds(names), exact=all(key.is_own for key in namespace_keys))
 
-    def _find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
+    def _bound_find_in_set(self, arguments: Sequence[exp.Expression]) -> Bounds:
         """Return the bounds for ``FIND_IN_SET(namespace, 'a,b')``, which are the listed namespaces."""
-        subject = self._subject(strip_parentheses(arguments[0])) if len(arguments) == 2 else None
-        listed = self._folder.fold(arguments[1]) if subject is not None and subject[0] == NAMESPACE else None
-        return self._named(frozenset(listed.value.split(","))) if isinstance(listed, Text) else UNKNOWN
+        if len(arguments) != 2:
+            return UNKNOWN
+        operand, list_node = arguments
+
+        key = self._parse_key_operand(strip_parentheses(operand))
+        if key is None or key.name != NAMESPACE:
+            return UNKNOWN
+
+        listed = self._folder.fold(list_node)
+        if not isinstance(listed, Text):
+            return UNKNOWN
+        return _namespace_bounds(frozenset(listed.value.split(",")))
 
     def _union_branches(
-        self, choices: Sequence[Choice], bounds_for_value: Callable[[exp.Expression], Bounds]
+        self, branches: Sequence[_Branch], bounds_for_value: Callable[[exp.Expression], Bounds]
     ) -> Bounds:
         """Return scan bounds that cover every branch of a conditional expression such as CASE or IF().
 
         ``bounds_for_value`` returns the bounds for one branch's value.
         """
-        found = NEVER_TRUE if choices else UNKNOWN
-        for condition, value in choices:
-            where = TRUE if condition is None else self.bounds(condition)
-            found = self._union(found, where if value is None else where & bounds_for_value(value))
-            if condition is not None and where is TRUE:
+        covered = NEVER_TRUE if branches else UNKNOWN
+        for condition, value in branches:
+            taken = TRUE if condition is None else self.bounds(condition)
+            matching = taken if value is None else taken & bounds_for_value(value)
+            covered = self._union(covered, matching)
+            if condition is not None and taken is TRUE:
                 break  # Later branches are unreachable.
-        return replace(found, exact=False)
 
-    def _starts_with(self, node: exp.Expression, prefix: str) -> Bounds:
+        # The bounds of a branch also include the rows that take an earlier branch.
+        return replace(covered, exact=False)
+
+    def _bound_prefix(self, node: exp.Expression, prefix: str) -> Bounds:
+        """Return the bounds of the rows in which the text of ``node`` starts with ``prefix``."""
         if not prefix:
             return UNKNOWN
-        left = build_call("LEFT", node, exp.Literal.number(len(prefix)))
-        return self._can_hold("=", left, exp.Literal.string(prefix))
+
+        start = build_call("LEFT", node, exp.Literal.number(len(prefix)))
+        return self._defer_comparison("=", start, exp.Literal.string(prefix))
 
     def _compare(self, operator: str, left: exp.Expression, right: exp.Expression) -> Bounds:
+        """Return the bounds of the rows for which ``left operator right`` is TRUE."""
         left, right = strip_parentheses(left), strip_parentheses(right)
-        rows = row(left), row(right)
-        if rows[0] is not None or rows[1] is not None:
-            return self._compare_rows(operator, *rows)
-        subject = self._subject(left)
-        if subject is None:
-            left, right, operator = right, left, _FLIPPED[operator]
-            subject = self._subject(left)
-        if subject is not None:
-            constant = self._folder.fold(right)
-            if isinstance(constant, Null):
-                return NEVER_TRUE
-            subject_name, own = subject
-            found = UNKNOWN if constant is None else self._constrain(subject_name, operator, constant)
-            if subject_name == NAMESPACE and constant is None and operator == "=":
-                # In a join, both sides are namespace columns, and either one may have known values.
-                sides = (right,) if self._subject(right) is None else (right, left)
-                return self._named(next(filter(None, map(self._values.names, sides)), None))
-            if found is not UNKNOWN or subject_name in (NAMESPACE, ID):
-                return found if own else replace(found, exact=False)
-        for side, other, compared in ((left, right, operator), (right, left, _FLIPPED[operator])):
-            choices = _choices(side) or _truth_choices(side)
-            if choices and is_closed(other):
-                return self._union_branches(choices, partial(self._compare_value, compared, other))
-        return self._can_hold(operator, left, right)
+        left_row, right_row = row(left), row(right)
+        if left_row is not None or right_row is not None:
+            return self._compare_rows(operator, left_row, right_row)
 
-    def _compare_value(self, operator: str, constant: exp.Expression, value: exp.Expression) -> Bounds:
-        if is_closed(value):
-            return self._constant(_NODES[operator](this=value.copy(), expression=constant.copy()), False)
-        return self._compare(operator, value, constant)
+        # If either operand is a key column, put it on the left.
+        key = self._parse_key_operand(left)
+        if key is None:
+            left, right = right, left
+            operator = _FLIPPED[operator]
+            key = self._parse_key_operand(left)
 
-    @staticmethod
-    def _named(names: frozenset[str] | None) -> Bounds:
-        return UNKNOWN if names is None else Bounds(Region(dict.fromkeys(names, ALL_TIME), NEVER))
+        if key is not None:
+            bounds = self._compare_key(key, operator, left, right)
+            if bounds is not None:
+                return bounds
 
-    def _can_hold(
-        self, operator: str, one: exp.Expression, other: exp.Expression | Enclosure | None
+        # `IF(x, a, b) = 1` is TRUE only where `a = 1` or `b = 1` is.
+        for operand, other, oriented in ((left, right, operator), (right, left, _FLIPPED[operator])):
+            branches = _list_branches(operand) or _list_truth_branches(operand)
+            if branches and is_closed(other):
+                return self._union_branches(branches, partial(self._compare_branch_value, oriented, other))
+
+        return self._defer_comparison(operator, left, right)
+
+    def _compare_key(
+        self, key: KeyOperand, operator: str, left: exp.Expression, right: exp.Expression
+    ) -> Bounds | None:
+        """Return the bounds for a comparison whose operand ``left`` is ``key``.
+
+        Return None if the key is a time, and only the more general rules of `_compare` may find a bound.
+        """
+        constant = self._folder.fold(right)
+        if isinstance(constant, Null):
+            return NEVER_TRUE
+        if constant is None and key.name == NAMESPACE and operator == "=":
+            return self._bound_namespace_equality(left, right)
+
+        bounds = UNKNOWN if constant is None else self._compare_with_constant(key.name, operator, constant)
+        if bounds is UNKNOWN and key.name not in (NAMESPACE, ID):
+            return None
+        return bounds if key.is_own else replace(bounds, exact=False)
+
+    def _bound_namespace_equality(self, namespace: exp.Expression, other: exp.Expression) -> Bounds:
+        """Return the bounds for ``namespace = other``, where ``other`` is not a constant."""
+        names = self._values.names(other)
+
+        # In a join, both sides are namespace columns, and either one may have known values.
+        if names is None and self._parse_key_operand(other) is not None:
+            names = self._values.names(namespace)
+        return _namespace_bounds(names)
+
+    def _compare_branch_value(self, operator: str, constant: exp.Expression, value: exp.Expression) -> Bounds:
+        """Return the bounds for ``value operator constant``, where ``value`` may be a constant too."""
+        if not is_closed(value):
+            return self._compare(operator, value, constant)
+
+        comparison = _NODES[operator](this=value.copy(), expression=constant.copy())
+        return self._bound_constant(comparison, negated=False)
+
+    def _defer_comparison(
+        self, operator: str, left: exp.Expression, right: exp.Expression | Enclosure | None
     ) -> Bounds:
-        if operator == "<>" or other is None:
+        """Return bounds with a pending condition, for a comparison such as ``YEAR(deliver_at) = 2026``."""
+        if operator == "<>" or right is None:
             return UNKNOWN
-        held = self._enclosures.can_hold(operator, one, other)
-        return UNKNOWN if held is None else Bounds(held=(held,))
 
-    def _known(self, node: exp.Expression) -> Enclosure | None:
-        role = self._role(node) if isinstance(node, exp.Column) else None
-        if role is not None:
-            return PERIOD_ENCLOSURE if role[0] == DELIVER_AT else None
-        return self._values.times(node)
+        condition = self._enclosures.can_hold(operator, left, right)
+        return UNKNOWN if condition is None else Bounds(pending=(condition,))
+
+    def _enclose_column_or_query(self, node: exp.Expression) -> Enclosure | None:
+        key = self._find_role(node) if isinstance(node, exp.Column) else None
+        if key is None:
+            return self._values.times(node)
+        return PERIOD_ENCLOSURE if key.name == DELIVER_AT else None
 
     def _union(self, left: Bounds, right: Bounds) -> Bounds:
         """Return the scan bounds for the OR of two predicates.
@@ -514,15 +467,18 @@ class Predicates:
         If both sides consist only of time conditions that have not been converted to intervals yet, the
         conditions are combined, so that the engine evaluates them in one query.
         """
-        if left is NEVER_TRUE or right is NEVER_TRUE:
-            return right if left is NEVER_TRUE else left
-        if left.held and right.held and replace(left, held=()) == replace(right, held=()) == UNKNOWN:
-            both = [
-                exp.Paren(this=join_with_and([held.condition for held in side.held]))
-                for side in (left, right)
-            ]
-            bounds = all(any(held.bounds for held in side.held) for side in (left, right))
-            return Bounds(held=(PeriodCondition(exp.Or(this=both[0], expression=both[1]), bounds),))
+        if left is NEVER_TRUE:
+            return right
+        if right is NEVER_TRUE:
+            return left
+
+        if _is_only_pending(left) and _is_only_pending(right):
+            either = exp.Or(
+                this=exp.Paren(this=_join_pending(left)), expression=exp.Paren(this=_join_pending(right))
+            )
+            restricts_time = _can_restrict_time(left) and _can_restrict_time(right)
+            return Bounds(pending=(PeriodCondition(either, restricts_time),))
+
         return resolve_pending(left, self._folder) | resolve_pending(right, self._folder)
 
     def _compare_rows(
@@ -530,101 +486,154 @@ class Predicates:
     ) -> Bounds:
         if left is None or right is None or len(left) != len(right) or operator == "<>":
             return UNKNOWN
+
         pairs = list(zip(left, right, strict=True))
         if operator == "=":
-            return _reduce_balanced([TRUE, *(self._compare("=", *pair) for pair in pairs)], and_)
-        # In (a, b) > (c, d), the first pair of columns that differ determines the result.
-        result = self._compare(operator, *pairs[-1])
-        for pair in reversed(pairs[:-1]):
-            result = self._union(self._compare(operator[0], *pair), self._compare("=", *pair) & result)
-        return result
+            equalities = [self._compare("=", *pair) for pair in pairs]
+            return _reduce_balanced([TRUE, *equalities], and_)
 
-    def _subject(self, node: exp.Expression) -> tuple[str, bool] | None:
+        # The first pair that differs determines the result: (a, b) >= (c, d) means
+        # a > c OR (a = c AND b >= d). Build that condition from the inside out.
+        bounds = self._compare(operator, *pairs[-1])
+        for pair in reversed(pairs[:-1]):
+            decided_here = self._compare(_STRICT[operator], *pair)
+            decided_later = self._compare("=", *pair) & bounds
+            bounds = self._union(decided_here, decided_later)
+        return bounds
+
+    def _parse_key_operand(self, node: exp.Expression) -> KeyOperand | None:
         """Identify a comparison operand as a key column or an order-preserving function of deliver_at.
 
-        Returns:
-            The column's role or the function's name, and whether the column belongs to the scanned table. The
-            result is None for any other operand.
+        Return None for any other operand.
         """
-        kind, inside = "", node
+        # The wrapper is the name of a function, or the type to which the column is cast.
+        wrapper = None
+        column = node
         if isinstance(node, exp.Cast) and not node.args["to"].expressions:
-            kind, inside = node.args["to"].this.name, node.this
-        elif function_name(node) in ("DATE", "UNIX_TIMESTAMP") and node.expressions:
-            kind, inside = function_name(node), node.expressions[0]
-        role = self._role(inside) if isinstance(inside, exp.Column) else None
-        if role is None or not kind:
-            return role
-        if role[0] == DELIVER_AT:
-            return (kind, role[1]) if kind in ("DATE", "UNIX_TIMESTAMP") else None
+            wrapper = node.args["to"].this.name
+            column = node.this
+        elif function_name(node) in _TIME_FUNCTIONS and node.expressions:
+            wrapper = function_name(node)
+            column = node.expressions[0]
+
+        key = self._find_role(column) if isinstance(column, exp.Column) else None
+        if key is None or wrapper is None:
+            return key
+        if key.name == DELIVER_AT:
+            return KeyOperand(wrapper, key.is_own) if wrapper in _TIME_FUNCTIONS else None
+
         # Under a binary collation, strings are equal exactly when their bytes are equal.
-        return role if kind == "BINARY" else None
+        return key if wrapper == "BINARY" else None
 
-    def _constrain(self, subject_name: str, operator: str, constant: Constant) -> Bounds:
-        """Return the scan bounds for comparing a key column with a non-NULL constant.
-
-        ``subject_name`` is the name of the column, or "DATE" or "UNIX_TIMESTAMP" if that function is applied
-        to `deliver_at`.
-        """
-        if subject_name in (NAMESPACE, ID):
+    def _compare_with_constant(self, key_name: str, operator: str, constant: Constant) -> Bounds:
+        """Return the bounds for comparing the `KeyOperand` called ``key_name`` with a non-NULL constant."""
+        if key_name in (NAMESPACE, ID):
             text = _as_text(constant)
             if operator != "=" or not isinstance(text, Text):
                 return UNKNOWN
-            if subject_name == ID:
+            if key_name == ID:
                 return Bounds(ids=frozenset({text.value}), exact=True)
             return Bounds(Region({text.value: ALL_TIME}, NEVER), exact=True)
-        if subject_name == "UNIX_TIMESTAMP":
-            return self._seconds(operator, to_number(constant))
-        if subject_name == "DATE" and isinstance(constant, Number) and constant.literal:
+
+        if key_name == "UNIX_TIMESTAMP":
+            return self._compare_unix_time(operator, to_number(constant))
+
+        if key_name == "DATE" and isinstance(constant, Number) and constant.literal:
+            # DATE(deliver_at) = 20260302
             constant = Text(f"{constant.value:f}", literal=False)
-        moment = self._folder.naive(constant)
-        if moment is None or operator == "<>":
+        local_time = self._folder.naive(constant)
+        if local_time is None or operator == "<>":
             return UNKNOWN
-        return self._day(operator, moment) if subject_name == "DATE" else self._moment(operator, moment)
 
-    def _moment(self, operator: str, moment: DateTime) -> Bounds:
-        first, last = get_utc_bounds(moment.naive_us, self._folder.zone)
-        return _time_bounds(_matching_interval(operator, first, last), exact=first == last)
+        if key_name == "DATE":
+            return self._compare_date(operator, local_time)
+        return self._compare_time(operator, local_time)
 
-    def _day(self, operator: str, moment: DateTime) -> Bounds:
-        """Return the bounds for comparing ``DATE(deliver_at)`` with ``moment``."""
-        day = midnight(moment)
-        following, is_whole, found = DateTime(day.naive_us + DAY_US), day.naive_us == moment.naive_us, TRUE
+    def _compare_time(self, operator: str, local_time: DateTime) -> Bounds:
+        """Return the bounds for comparing ``deliver_at`` with ``local_time``."""
+        earliest_us, latest_us = get_utc_bounds(local_time.naive_us, self._folder.zone)
+        intervals = _matching_interval(operator, earliest_us, latest_us)
+        return _time_bounds(intervals, exact=earliest_us == latest_us)
+
+    def _compare_date(self, operator: str, local_time: DateTime) -> Bounds:
+        """Return the bounds for comparing ``DATE(deliver_at)`` with ``local_time``."""
+        day = midnight(local_time)
+        next_day = DateTime(day.naive_us + DAY_US)
+        is_midnight = day.naive_us == local_time.naive_us
+
+        # The bounds include the whole day of `local_time`, except in a strict comparison with midnight.
+        bounds = TRUE
         if operator in ("=", ">", ">="):
-            found &= self._moment(">=", following if operator == ">" and is_whole else day)
+            start = next_day if operator == ">" and is_midnight else day
+            bounds &= self._compare_time(">=", start)
         if operator in ("=", "<", "<="):
-            found &= self._moment("<", day if operator == "<" and is_whole else following)
-        return found if is_whole else replace(found, exact=False)
+            end = day if operator == "<" and is_midnight else next_day
+            bounds &= self._compare_time("<", end)
 
-    def _seconds(self, operator: str, seconds: Decimal | None) -> Bounds:
+        return bounds if is_midnight else replace(bounds, exact=False)
+
+    def _compare_unix_time(self, operator: str, seconds: Decimal | None) -> Bounds:
         """Return the bounds for comparing ``UNIX_TIMESTAMP(deliver_at)`` with ``seconds``."""
-        if seconds is None or operator == "<>" or abs(seconds) > 10**13:
+        if seconds is None or operator == "<>" or abs(seconds) > _MAX_UNIX_S:
             return UNKNOWN
+
         # For a derived table's column, the engine has only the local time, which may be ambiguous.
-        us, setback_us = seconds * 1_000_000, max_clock_setback_us(self._folder.zone)
-        return _time_bounds(
-            _matching_interval(operator, floor(us) - setback_us, ceil(us) + setback_us), exact=False
-        )
+        time_us = seconds * 1_000_000
+        setback_us = max_clock_setback_us(self._folder.zone)
+        earliest_us = floor(time_us) - setback_us
+        latest_us = ceil(time_us) + setback_us
+        return _time_bounds(_matching_interval(operator, earliest_us, latest_us), exact=False)
 
 
-def _choices(node: exp.Expression) -> list[Choice]:
+def _reduce_balanced(parts: list[Bounds], join: Callable[[Bounds, Bounds], Bounds]) -> Bounds:
+    """Combine ``parts`` pairwise with ``join``, as a balanced tree.
+
+    Combining them from left to right would copy all accumulated IDs at every step.
+    """
+    while len(parts) > 1:
+        joined = [join(parts[index], parts[index + 1]) for index in range(0, len(parts) - 1, 2)]
+        if len(parts) % 2:
+            joined.append(parts[-1])
+        parts = joined
+    return parts[0]
+
+
+def _list_branches(node: exp.Expression) -> list[_Branch]:
     """Return the branches of IF(), CASE, IFNULL() or COALESCE(), or [] for any other expression."""
+    branches = []
     match function_name(node), node.expressions:
         case "IF", [condition, then, otherwise]:
-            return [(condition, then), (None, otherwise)]
+            return [_Branch(condition, then), _Branch(None, otherwise)]
         case (("IFNULL" | "COALESCE"), arguments):
-            never_null = next(
-                (at for at, each in enumerate(arguments) if _is_never_null(each)), len(arguments)
-            )
-            return [(None, argument) for argument in arguments[: never_null + 1]]
+            for argument in arguments:
+                branches.append(_Branch(None, argument))
+                if _is_never_null(argument):
+                    break  # Later arguments are unreachable.
+            return branches
+
     if not isinstance(node, exp.Case):
         return []
-    choices: list[Choice] = []
-    for branch in node.args["ifs"]:
-        condition = branch.this
+
+    for when in node.args["ifs"]:
+        condition = when.this
         if node.this is not None:
+            # CASE x WHEN y tests x = y.
             condition = exp.EQ(this=node.this.copy(), expression=condition.copy())
-        choices.append((condition, branch.args["true"]))
-    return [*choices, (None, node.args.get("default") or exp.Null())]
+        branches.append(_Branch(condition, when.args["true"]))
+
+    default = node.args.get("default") or exp.Null()
+    return [*branches, _Branch(None, default)]
+
+
+def _list_truth_branches(node: exp.Expression) -> list[_Branch]:
+    """Return the possible values of a condition that is itself an operand, as in ``(a > b) = 1``.
+
+    The result has the form of a conditional expression's branches: one for TRUE and one for 0. NULL is
+    omitted because no comparison with NULL is TRUE. Return an empty list if ``node`` is not a condition.
+    """
+    if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or function_name(node) == "FIND_IN_SET":
+        return [_Branch(condition=node, value=None), _Branch(condition=None, value=exp.Literal.number(0))]
+    return []
 
 
 def _is_never_null(node: exp.Expression) -> bool:
@@ -632,50 +641,79 @@ def _is_never_null(node: exp.Expression) -> bool:
     column = get_column(node)
     if column is None or column.table.optional:
         return False
+
     table = column.table
     if node.parent_select is not table.block.select and not table.block.is_transparent:
         # The column belongs to an enclosing query, which may evaluate this subquery for a ROLLUP row.
         return False
+
     if table.definition is not None:
         definition = table.definition.column(column.name)
         return definition is not None and not definition.nullable
+
+    # Follow the column of a derived table or CTE to its expression.
     is_recursive = table.with_table is not None and table.with_table.recursive
-    if is_recursive or len(table.result_blocks) != 1 or not table.result_blocks[0].is_transparent:
+    if is_recursive or len(table.result_blocks) != 1:
         return False
-    return _is_never_null(table.result_blocks[0].items[table.columns.index(column.name)])
+    (block,) = table.result_blocks
+    if not block.is_transparent:
+        return False
+    return _is_never_null(block.items[table.columns.index(column.name)])
 
 
-def _truth_choices(node: exp.Expression) -> list[Choice]:
-    """Return the possible values of a condition that is itself an operand, as in ``(a > b) = 1``.
+def resolve_pending(bounds: Bounds, folder: EngineFolder) -> Bounds:
+    """Convert the conditions in ``bounds.pending`` to time intervals, and return the narrowed bounds.
 
-    The result has the form of a conditional expression's branches: one for TRUE and one for 0. NULL is
-    omitted because no comparison with NULL is TRUE. Return an empty list if ``node`` is not a condition.
-    """
-    if isinstance(node, (exp.Predicate, exp.Connector, exp.Not)) or function_name(node) == "FIND_IN_SET":
-        return [(node, None), (None, exp.Literal.number(0))]
-    return []
-
-
-def resolve_pending(found: Bounds, folder: EngineFolder) -> Bounds:
-    """Convert the conditions in ``found.held`` to time intervals, and return the narrowed bounds.
-
-    The conditions are dropped if they cannot restrict `deliver_at`, or if ``found`` already has both a lower
+    The conditions are dropped if they cannot restrict `deliver_at`, or if ``bounds`` already has both a lower
     and an upper time bound.
     """
-    if not found.held:
-        return found
-    rest = replace(found, held=())
-    if not any(held.bounds for held in found.held) or found.region.bounds_both_ends:
-        return rest
-    periods = folder.periods(join_with_and([held.condition for held in found.held]))
+    if not bounds.pending:
+        return bounds
+
+    resolved = replace(bounds, pending=())
+    if not _can_restrict_time(bounds) or bounds.region.bounds_both_ends:
+        return resolved
+
+    periods = folder.periods(_join_pending(bounds))
     if periods is None:
-        return rest
+        return resolved
+
     intervals: Intervals = NEVER
-    for first_us, end_us in periods:
-        lo = MIN_TIMESTAMP_US if first_us == FULL_PERIOD[0] else get_utc_bounds(first_us, folder.zone)[0]
-        hi = MAX_TIMESTAMP_US if end_us == FULL_PERIOD[1] else get_utc_bounds(end_us - 1, folder.zone)[1] + 1
-        intervals = union_intervals(intervals, interval(lo, hi))
-    return rest & _time_bounds(intervals, exact=False)
+    for period in periods:
+        intervals = union_intervals(intervals, _convert_to_utc(period, folder.zone))
+    return resolved & _time_bounds(intervals, exact=False)
+
+
+def _convert_to_utc(period: Period, zone: tzinfo) -> Intervals:
+    """Return the interval that contains every timestamp whose local time is in ``period``.
+
+    If the period extends to an end of the searched timeline, the interval is unbounded on that side.
+    """
+    local_start_us, local_end_us = period
+    timeline_start_us, timeline_end_us = FULL_PERIOD
+
+    start_us = MIN_TIMESTAMP_US
+    if local_start_us != timeline_start_us:
+        start_us, _ = get_utc_bounds(local_start_us, zone)
+
+    end_us = MAX_TIMESTAMP_US
+    if local_end_us != timeline_end_us:
+        _, last_us = get_utc_bounds(local_end_us - 1, zone)
+        end_us = last_us + 1
+
+    return interval(start_us, end_us)
+
+
+def _is_only_pending(bounds: Bounds) -> bool:
+    return bool(bounds.pending) and replace(bounds, pending=()) == UNKNOWN
+
+
+def _can_restrict_time(bounds: Bounds) -> bool:
+    return any(pending.restricts_time for pending in bounds.pending)
+
+
+def _join_pending(bounds: Bounds) -> exp.Expression:
+    return join_with_and([pending.condition for pending in bounds.pending])
 
 
 def _as_text(constant: Constant) -> Constant:
@@ -688,15 +726,29 @@ def _as_text(constant: Constant) -> Constant:
         return constant
 
 
+def _namespace_bounds(names: frozenset[str] | None) -> Bounds:
+    if names is None:
+        return UNKNOWN
+    return Bounds(Region(named=dict.fromkeys(names, ALL_TIME), others=NEVER))
+
+
 def _time_bounds(intervals: Intervals, *, exact: bool) -> Bounds:
-    return Bounds(Region({}, intervals), exact=exact)
+    return Bounds(Region(named={}, others=intervals), exact=exact)
 
 
-def _matching_interval(operator: str, first: int, last: int) -> Intervals:
+def _matching_interval(operator: str, earliest_us: int, latest_us: int) -> Intervals:
     """Return the timestamps that satisfy a comparison with a possibly ambiguous local time.
 
-    ``first`` and ``last`` are the earliest and latest UTC timestamps that the local time can represent.
+    The local time can represent the UTC timestamps from ``earliest_us`` to ``latest_us``, inclusive.
+    ``operator`` must not be ``<>``.
     """
-    least = {"=": first, ">=": first, ">": first + 1}.get(operator, MIN_TIMESTAMP_US)
-    end = {"=": last + 1, "<=": last + 1, "<": last}.get(operator, MAX_TIMESTAMP_US)
-    return interval(least, end)
+    match operator:
+        case "<":
+            return interval(MIN_TIMESTAMP_US, latest_us)
+        case "<=":
+            return interval(MIN_TIMESTAMP_US, latest_us + 1)
+        case ">":
+            return interval(earliest_us + 1, MAX_TIMESTAMP_US)
+        case ">=":
+            return interval(earliest_us, MAX_TIMESTAMP_US)
+    return interval(earliest_us, latest_us + 1)

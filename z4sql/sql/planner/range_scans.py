@@ -17,19 +17,13 @@ from z4sql.sql.catalog.z4_tables import (
 )
 from z4sql.sql.planner.analysis import Analyzer, ConditionAnalysis
 from z4sql.sql.planner.analysis_cache import AnalysisCache
+from z4sql.sql.planner.bounds import ALL_TIME, DELIVER_AT, NEVER, Bounds, Region
 from z4sql.sql.planner.exemptions import is_preview, lists_namespaces
 from z4sql.sql.planner.filters import Filter, QueryFilters
 from z4sql.sql.planner.missing_bounds import list_missing_bounds
 from z4sql.sql.planner.optimizer import find_states, get_clause_value
 from z4sql.sql.planner.plan import TablePlan
-from z4sql.sql.planner.predicates import (
-    ALL_TIME,
-    DELIVER_AT,
-    NEVER,
-    Bounds,
-    Region,
-    resolve_pending,
-)
+from z4sql.sql.planner.predicates import resolve_pending
 from z4sql.sql.planner.requests import (
     ANY_TIME,
     MIN_TIMESTAMP_US,
@@ -162,10 +156,14 @@ class RangeScanPlanner:
         # `id = 'A' AND id = 'B'` leaves no ID to look up.
         ranges = () if bounds.ids == frozenset() else bounds.region.ranges()
 
-        needles = [analysis.needle for analysis in analyses if analysis.needle is not None]
+        substring_filters = [
+            analysis.substring_filter for analysis in analyses if analysis.substring_filter is not None
+        ]
         implied = [index for index, analysis in enumerate(analyses) if analysis.is_implied]
         # A view by state adds a condition that is not among `analyses`.
-        covers_conditions = all(analysis.bounds.exact or analysis.needle is not None for analysis in analyses)
+        covers_conditions = all(
+            analysis.bounds.exact or analysis.substring_filter is not None for analysis in analyses
+        )
         exact_with_needles = covers_conditions and _get_state_view(table) is None
 
         return TablePlan(
@@ -173,7 +171,7 @@ class RangeScanPlanner:
             table=filter_.definition,
             alias=table.alias.lower(),
             ranges=ranges,
-            needles=tuple(dict.fromkeys(needles)),
+            needles=tuple(dict.fromkeys(substring_filters)),
             ids=bounds.ids,
             exact=bounds.exact and bounds.ids is None,
             exact_with_needles=exact_with_needles,

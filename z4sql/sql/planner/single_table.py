@@ -12,13 +12,9 @@ from sqlglot import exp
 from z4sql.mysql.binder.bind import BoundQuery, QueryBlock, list_item
 from z4sql.mysql.binder.origins import table_column
 from z4sql.mysql.parser.nodes import function_name, strip_parentheses
+from z4sql.sql.planner.bounds import DELIVER_AT, ID, NAMESPACE
 from z4sql.sql.planner.optimizer import get_clause_value, parse_member
 from z4sql.sql.planner.plan import BATCH_ROWS, KeyAggregate, Plan, Shortcut, TablePlan
-from z4sql.sql.planner.predicates import (
-    DELIVER_AT,
-    ID,
-    NAMESPACE,
-)
 from z4sql.sql.planner.requests import (
     TimeRange,
     TopN,

@@ -19,7 +19,7 @@ from z4sql.mysql.parser.nodes import SOURCE_SPAN
 from z4sql.mysql.parser.tokens import RESERVED_KEYWORDS, strip_leading_comments
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.sql.catalog.views import ALL_TASKS, BROWSING_VIEWS
-from z4sql.sql.planner.predicates import DELIVER_AT, NAMESPACE
+from z4sql.sql.planner.bounds import DELIVER_AT, NAMESPACE
 
 _WIDEST_BOUNDS: Final = {NAMESPACE: "namespace LIKE '%'", DELIVER_AT: "deliver_at >= '1900-01-01'"}
 """For each column, a condition that counts as a bound and is true for every task, in every time zone."""
@@ -99,19 +99,23 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
         references: The table references that lack a filter.
         text: The text of the statement.
     """
-    first, table = references[0], references[0].table.definition
+    first, *later = references
+    table = first.table.definition
     assert table is not None
+
     problem = f"Query on {first.display_name} requires a filter on {' and '.join(first.missing)}"
     listed = ", ".join(f'"{branch}"' for branch in first.branches)
     branches = f" in every branch of OR; missing in: {listed}" if listed else ""
-    views = " or ".join(sorted({ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}))
+
+    view_names = {ALL_TASKS.name, BROWSING_VIEWS.get(table.name, ALL_TASKS.name)}
+    views = " or ".join(sorted(view_names))
     advice = f". Use the table search to find a task, the view {views} to browse, or see HELP 'bounds'"
 
     corrected = None
     if len(references) > _MAX_REPORTED_REFERENCES:
-        others = f"; and for {len(references) - 1} more"
+        others = f"; and for {len(later)} more"
     else:
-        others = "".join(f"; and for {other.display_name} {other.hint}" for other in references[1:])
+        others = "".join(f"; and for {other.display_name} {other.hint}" for other in later)
         corrected = _correct_query(references, text)
 
     # The corrections are listed from the most to the least complete, and the first that fits is used.
@@ -120,8 +124,11 @@ def unbounded(references: Sequence[UnboundedReference], text: str) -> Unbounded:
     if corrected:
         corrections.insert(0, f"{_NARROWING_ADVICE}. Suggested query: {corrected}")
 
-    messages = (problem + detail + advice + one for one in corrections for detail in (branches, ""))
-    fitting = (one for one in messages if len(one.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
+    # The branches are omitted before a less complete correction is tried.
+    messages = (
+        problem + detail + advice + correction for correction in corrections for detail in (branches, "")
+    )
+    fitting = (message for message in messages if len(message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES)
     return Unbounded(next(fitting), corrected)
 
 
@@ -155,6 +162,7 @@ def _correct_query(references: Sequence[UnboundedReference], text: str) -> str |
         edits += _extend_condition(owner, " AND ".join(conditions))
     edits.sort(key=attrgetter("start"))
 
+    # Apply the last edit first, so that the offsets of the others remain valid.
     for edit in reversed(edits):
         text = text[: edit.start] + edit.replacement + text[edit.end :]
     return strip_leading_comments(text).rstrip(" \t\r\n;")
@@ -247,16 +255,22 @@ def _can_wrap(table: TableReference) -> bool:
 def _list_hidden_columns(table: TableReference) -> list[str]:
     """Return the columns of ``table`` that the query names and that ``*`` omits."""
     names = {column.name.lower() for column in _find_columns(table)}
-    joins = table.block.select.find_all(exp.Join)
-    names.update(one.name.lower() for join in joins for one in join.args.get("using") or ())
+    for join in table.block.select.find_all(exp.Join):
+        using = join.args.get("using") or ()
+        names.update(column.name.lower() for column in using)
+
     in_star = {column.name for column in table.visible if column.is_in_star}
     return sorted(name for name in names - in_star if table.column(name) is not None)
 
 
 def _find_columns(table: TableReference) -> list[exp.Column]:
     """Return the nodes of the query that refer to a column of ``table``."""
-    nodes = table.block.select.find_all(exp.Column)
-    return [node for node in nodes if (column := get_column(node)) is not None and column.table is table]
+    nodes = []
+    for node in table.block.select.find_all(exp.Column):
+        column = get_column(node)
+        if column is not None and column.table is table:
+            nodes.append(node)
+    return nodes
 
 
 def _quote_name(name: str) -> str:

@@ -63,17 +63,27 @@ def parse_match(node: exp.Expr) -> ValueMatch | None:
 
 def find_matches(table: TableReference) -> list[ValueMatch]:
     """Return the matches on ``table`` that occur in its conditions."""
-    found = (parse_match(node) for condition in conditions(table) for node in condition.walk())
-    return [match for match in found if match is not None and match.table is table]
+    matches = []
+    for condition in conditions(table):
+        for node in condition.walk():
+            match = parse_match(node)
+            if match is not None and match.table is table:
+                matches.append(match)
+    return matches
 
 
 def has_other_condition(table: TableReference) -> bool:
     """Return whether a WHERE or ON clause uses the column ``value`` of ``table`` outside a match."""
-    return any(
-        _find_table(node) is table
-        and not isinstance(node.find_ancestor(exp.Where, exp.Join, exp.Select), exp.Select)
-        for node in table.block.select.walk(prune=lambda node: parse_match(node) is not None)
-    )
+    # The walk does not enter matches, so it finds only the other uses of the column.
+    for node in table.block.select.walk(prune=lambda node: parse_match(node) is not None):
+        if _find_table(node) is not table:
+            continue
+
+        # The nearest of these is the SELECT itself for a use in another clause, such as the select list.
+        clause = node.find_ancestor(exp.Where, exp.Join, exp.Select)
+        if not isinstance(clause, exp.Select):
+            return True
+    return False
 
 
 def _build_match(
@@ -82,11 +92,16 @@ def _build_match(
     table = _find_table(_strip_own_collation(column))
     if table is None:
         return None
+
     constants = list(map(_strip_own_collation, operands))
     if not constants or not all(map(_is_plain_constant, constants)):
         return None
+
     spellings = [spelling for constant in constants for spelling in _spell_constant(constant)]
-    return ValueMatch(table, spellings[:1] if is_pattern else spellings, is_pattern)
+    if is_pattern:
+        # A match has only one pattern, so use the likeliest spelling.
+        spellings = spellings[:1]
+    return ValueMatch(table, spellings, is_pattern)
 
 
 def _strip_own_collation(node: exp.Expression) -> exp.Expression:
@@ -99,8 +114,13 @@ def _strip_own_collation(node: exp.Expression) -> exp.Expression:
 
 def _find_table(node: exp.Expr) -> TableReference | None:
     """Return the reference to ``search`` if ``node`` is its column ``value``."""
-    column = get_column(node) if isinstance(node, exp.Column) and list_item(node) is None else None
-    return column.table if column and column.table.view is SEARCH and column.name == VALUE else None
+    if not isinstance(node, exp.Column) or list_item(node) is not None:
+        return None
+
+    column = get_column(node)
+    if column is None or column.table.view is not SEARCH or column.name != VALUE:
+        return None
+    return column.table
 
 
 def _is_plain_constant(node: exp.Expression) -> bool:
@@ -112,7 +132,9 @@ def format_number(node: exp.Expression) -> str | None:
     """Return a numeric literal as it was typed, with its sign and zeros, or None for any other node."""
     sign = "+" if node.meta.get(HAS_PLUS_SIGN) else ""
     if isinstance(node, exp.Neg):
-        sign, node = "-", node.this
+        sign = "-"
+        node = node.this
+
     if not isinstance(node, exp.Literal) or node.is_string:
         return None
     return (sign + node.name).removeprefix("--")  # The value of a user variable can be negative itself.
@@ -129,22 +151,28 @@ def _spell_constant(node: exp.Expression) -> list[exp.Expression]:
 
 
 def _spell_number(typed: str) -> list[str]:
-    """Return a numeric literal and the equal integer and float, starting with the likeliest spelling."""
-    nearest = float(typed)
-    if math.isinf(nearest):
+    """Return a numeric literal and the equal integer and float, starting with the likeliest spelling.
+
+    For example, ``007`` gives "007", "7" and "7.0", and ``7e0`` gives "7", "7.0" and "7e0".
+    """
+    nearest_float = float(typed)
+    if math.isinf(nearest_float):
         return [typed]
+
     is_double = "e" in typed.lower()
-    equal = []
-    if nearest == 0:
-        equal += ["0", "0.0", "-0.0"]
+    equivalents = []
+    if nearest_float == 0:
+        equivalents += ["0", "0.0", "-0.0"]
     else:
         # Neighboring IDs of 19 digits have the same nearest float, so the comparisons must be exact.
         exact = Decimal(typed)
         if exact == int(exact):
-            equal.append(str(int(exact)))
-        if is_double or exact == Decimal(repr(nearest)):
-            equal.append(repr(nearest))
+            equivalents.append(str(int(exact)))
+        if is_double or exact == Decimal(repr(nearest_float)):
+            equivalents.append(repr(nearest_float))
+
     if typed.lstrip("+-").startswith("0."):
-        equal.append(typed.replace("0.", "."))  # The parser may have added the zero.
+        equivalents.append(typed.replace("0.", "."))  # The parser may have added the zero.
+
     # Some drivers send every number as a double, including an integer.
-    return [*equal, typed] if is_double else [typed, *equal]
+    return [*equivalents, typed] if is_double else [typed, *equivalents]

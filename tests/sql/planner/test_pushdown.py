@@ -186,3 +186,14 @@ def test_every_table_reference_gets_an_engine_relation_name() -> None:
     named = {table.relation: table.definition.name for table in tables if table.definition is not None}
     assert sorted(named.values()) == ["namespaces", "tasks"]
     assert {named[source] for source in planned(sql)[0].references} == {"tasks"}
+
+
+@pytest.mark.parametrize("operand", ["(deliver_at)", "(DATE(deliver_at))"])
+def test_long_in_list_is_still_evaluated_when_its_operand_has_parentheses(operand: str) -> None:
+    """The range from the smallest to the largest value also contains the days that are not listed."""
+    days = ", ".join(["20220401"] * 1_000 + ["20220420"])
+    table = only(f"SELECT id FROM tasks WHERE namespace = 'a' AND {operand} IN ({days})")
+
+    assert len(table.ranges) == 1
+    assert not table.exact
+    assert table.implied == (0,)

@@ -243,7 +243,10 @@ class Predicates:
 
         low = to_expression(Number(min(numbers)))
         high = to_expression(Number(max(numbers)))
-        return self._compare(">=", node, low) & self._compare("<=", node, high)
+        bounds = self._compare(">=", node, low) & self._compare("<=", node, high)
+
+        # The bounds also include the values between the listed ones.
+        return replace(bounds, exact=False)
 
     def _bound_in_query(self, node: exp.Expression, query: exp.Expression) -> Bounds:
         """Return scan bounds for ``node IN (query)``, where ``node`` is one operand or a row of them."""

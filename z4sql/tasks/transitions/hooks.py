@@ -15,7 +15,7 @@ from z4sql.tasks.formats.keys import (
 )
 from z4sql.tasks.formats.record import Record, metadata_json, new_record
 from z4sql.tasks.formats.terms import PENDING_TERMS
-from z4sql.tasks.transitions.creation import count_new_tasks
+from z4sql.tasks.transitions.new_tasks import NO_ORDER, charge_quotas, count_new_tasks, store_tasks
 from z4sql.tasks.transitions.quotas import extend_to_hook
 from z4sql.tasks.transitions.state import Tables
 from z4sql.tasks.transitions.table import get_id_key
@@ -30,8 +30,11 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
     settings = tables.namespaces.get_settings(namespace_of_task(task_key))
     if settings is None or not settings.on_dead:
         return
-    namespace, (now_us, clock_us) = decode_namespace(task_key), tables.now
+
+    namespace = decode_namespace(task_key)
     extend_to_hook(tables, namespace.encode())
+
+    now_us, clock_us = tables.now
     metadata = build_hook_metadata(
         namespace,
         format_key_id(get_id_key(task_key, dead)),
@@ -39,16 +42,23 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
         dead.extras.get(Extra.UNIQUE_KEY, b"").decode(),
         dead.last_error.decode(errors="replace"),
     )
-    payload, text = tables.tasks.read_payload(task_key, dead), metadata_json(metadata)
+    payload = tables.tasks.read_payload(task_key, dead)
     data = new_record(
-        created_at_us=now_us, due_us=now_us, metadata_text=text, payload=payload, request_id=b""
+        created_at_us=now_us,
+        due_us=now_us,
+        metadata_text=metadata_json(metadata),
+        payload=payload,
+        request_id=b"",
     )
+
     ns_prefix = namespace_prefix((namespace + HOOK_SUFFIX).encode())
     key = ns_prefix + encode_suffix(clock_us, tables.sequences.take(1))
-    tables.tasks.add([key], [data], [b""])
-    tables.search.add([key], [PENDING_TERMS])
+    payloads = {}
     if dead.has_external_payload:
-        tables.tasks.put_large_payload(key, payload)
+        payloads[key] = payload
+        # The copy is not part of the command, so the size of the log entry does not bound it.
         tables.tasks.unwritten_bytes += len(payload)
-    tables.quotas.count(key, 1, len(text) + len(payload))
+
+    charge_quotas(tables, [key], [data])
+    store_tasks(tables, [key], [data], orders=[NO_ORDER], terms=[PENDING_TERMS], payloads=payloads)
     count_new_tasks(tables, {ns_prefix: 1}, now_us)

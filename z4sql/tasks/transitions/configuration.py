@@ -46,12 +46,14 @@ def set_namespace(tables: Tables, command: pb.SetNamespace) -> bytes:
     """
     ns_prefix = namespace_prefix(command.namespace.encode())
     check_records(tables, ns_prefix)
+
     change = {field.name: value for field, value in command.ListFields() if field.name not in _NOT_SETTINGS}
     targets = [namespace_prefix(target.encode()) for target in command.targets]
     try:
         settings = tables.namespaces.change(tables.batch, ns_prefix, change, tables.now, targets)
     except InvalidTask as error:
-        return _INVALID + json.dumps([STORED_NAMES.get(error.field, error.field), error.problem]).encode()
+        field_name = STORED_NAMES.get(error.field, error.field)
+        return _INVALID + json.dumps([field_name, error.problem]).encode()
     return _CHANGED + encode_settings(settings)
 
 
@@ -68,12 +70,11 @@ def settings_outcome(result: bytes) -> NamespaceSettings:
         raise RequestIdReused("request_id: already used for a different request; use a new request ID")
     if result.startswith(_CHANGED):
         return decode_settings(result.removeprefix(_CHANGED))
-    name, problem = json.loads(result.removeprefix(_INVALID))
+
     # The stored text is replicated state, so it is reworded here instead of in the state machine.
-    raise InvalidTask(
-        FIELD_NAMES.get(name, name),
-        problem.replace("the least", "the minimum").replace("the greatest", "the maximum"),
-    )
+    stored_name, problem = json.loads(result.removeprefix(_INVALID))
+    problem = problem.replace("the least", "the minimum").replace("the greatest", "the maximum")
+    raise InvalidTask(FIELD_NAMES.get(stored_name, stored_name), problem)
 
 
 def delete_namespace(tables: Tables, command: pb.DeleteNamespace) -> bytes:
@@ -81,18 +82,25 @@ def delete_namespace(tables: Tables, command: pb.DeleteNamespace) -> bytes:
 
     Return `NAMESPACE_DELETED`, `NAMESPACE_HAS_SCHEDULES` or `NAMESPACE_HAS_DATA`.
     """
-    ns_prefix, batch = namespace_prefix(command.namespace.encode()), tables.batch
+    ns_prefix = namespace_prefix(command.namespace.encode())
+    batch = tables.batch
+
     # Schedules are deleted first, so that they create no more tasks.
     if not tables.schedules.clear(ns_prefix):
         return NAMESPACE_HAS_SCHEDULES
-    if (
-        any(tables.counters.counts(ns_prefix).values())
-        or not tables.requests.clear(batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS)
-        or not tables.lanes.delete_namespace(ns_prefix, _MAX_DELETED_KEYS)
-    ):
+    if any(tables.counters.counts(ns_prefix).values()):
         return NAMESPACE_HAS_DATA
+
+    # Each of these steps deletes a limited number of keys, and reports whether it is complete.
+    if not tables.requests.clear(batch, UNIQUE + ns_prefix, _MAX_DELETED_KEYS):
+        return NAMESPACE_HAS_DATA
+    if not tables.lanes.delete_namespace(ns_prefix, _MAX_DELETED_KEYS):
+        return NAMESPACE_HAS_DATA
+
     if ns_prefix in tables.namespaces:
-        tables.history.record(ns_prefix, "namespace_deleted", {}, tables.history.count_purged(ns_prefix))
+        purged_count = tables.history.count_purged(ns_prefix)
+        tables.history.record(ns_prefix, "namespace_deleted", {}, purged_count)
+
     tables.archives.delete_namespace(ns_prefix)
     tables.holds.delete_namespace(batch, ns_prefix)
     tables.counters.delete_namespace(batch, ns_prefix)
@@ -106,22 +114,23 @@ def set_limit(tables: Tables, limit: pb.SetLimit) -> None:
     Raises:
         QuotaExceeded: If the key or its namespace is new and does not fit into a quota.
     """
-    ns_prefix, name = namespace_prefix(limit.namespace.encode()), limit_key_lane(limit.limit_key)
-    sets_limit = bool(limit.rate_limit or limit.burst) or (
-        limit.HasField("max_concurrency") and limit.max_concurrency >= 0
-    )
-    adds_record = sets_limit and not tables.lanes.is_counted(ns_prefix, name)
+    ns_prefix = namespace_prefix(limit.namespace.encode())
+    lane_name = limit_key_lane(limit.limit_key)
+
+    # None leaves a limit unchanged. A negative concurrency, or a rate or burst of 0, removes the limit.
+    max_concurrency = limit.max_concurrency if limit.HasField("max_concurrency") else None
+    rate_limit = limit.rate_limit if limit.HasField("rate_limit") else None
+    burst = limit.burst if limit.HasField("burst") else None
+
+    sets_concurrency = max_concurrency is not None and max_concurrency >= 0
+    sets_limit = sets_concurrency or bool(rate_limit or burst)
+    adds_record = sets_limit and not tables.lanes.is_counted(ns_prefix, lane_name)
     check_records(tables, ns_prefix, 1 if adds_record else 0)
     tables.namespaces.ensure_exist(tables.batch, {ns_prefix}, tables.now.monotonic_us)
-    before = tables.lanes.read_limits(ns_prefix, name)
-    tables.lanes.set_limits(
-        ns_prefix,
-        name,
-        limit.max_concurrency if limit.HasField("max_concurrency") else None,
-        limit.rate_limit if limit.HasField("rate_limit") else None,
-        limit.burst if limit.HasField("burst") else None,
-    )
-    after = tables.lanes.read_limits(ns_prefix, name)
+
+    before = tables.lanes.read_limits(ns_prefix, lane_name)
+    tables.lanes.set_limits(ns_prefix, lane_name, max_concurrency, rate_limit, burst)
+    after = tables.lanes.read_limits(ns_prefix, lane_name)
     tables.history.record_values(ns_prefix, "limit_changed", before, after, limit_key=limit.limit_key)
 
 
@@ -142,11 +151,13 @@ def register_member(tables: Tables, member: pb.RegisterMember) -> None:
 
 def create_shard(tables: Tables, command: pb.CreateShard) -> None:
     """Record the creation of a child shard, unless it exists."""
-    if all(created.shard != command.shard for created in tables.created_shards):
-        membership = decode_membership(command.membership)
-        created = CreatedShard(ShardId(command.shard), tables.index, tables.term, membership)
-        tables.batch.put(SHARD_PREFIX + b"%d" % command.shard, created.encode())
-        tables.created_shards = (*tables.created_shards, created)
+    if any(created.shard == command.shard for created in tables.created_shards):
+        return
+
+    membership = decode_membership(command.membership)
+    created = CreatedShard(ShardId(command.shard), tables.index, tables.term, membership)
+    tables.batch.put(SHARD_PREFIX + b"%d" % command.shard, created.encode())
+    tables.created_shards = (*tables.created_shards, created)
 
 
 def set_clock(tables: Tables, command: pb.SetClock) -> None:

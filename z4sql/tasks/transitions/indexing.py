@@ -16,11 +16,15 @@ def start_index(tables: Tables, secret: bytes) -> None:
 
 def index_tasks(tables: Tables, command: pb.IndexTasks) -> None:
     """Store the digests of the tasks whose content is still the one that the leader has read."""
-    search, task_keys = tables.search, command.task_keys[:]
+    search = tables.search
     if search.state is None:
         return
+
+    task_keys = command.task_keys[:]
     found = tables.tasks.find_many(task_keys)
     for task_key, data, slot, terms in zip(task_keys, found, command.slots, command.terms, strict=True):
+        # A task whose content has changed since the leader read it has another slot.
         if data is not None and search.find_slot(task_key) == slot:
             search.update(task_key, Record(data), terms)
+
     search.state.backfilled_key = max(search.state.backfilled_key, command.backfilled_key)

@@ -47,66 +47,81 @@ def lease(tables: Tables, command: pb.Lease) -> bytes:
     not leased if its create was a duplicate, was rejected or is in another entry. If the command uses
     positions, its result ends with the first sequence number of the create command.
     """
-    token = tables.sequences.take(len(command.task_keys))
+    first_token = tables.sequences.take(len(command.task_keys))
     if not command.has_new_tasks:
-        return lease_result(_lease_tasks(tables, command, command.task_keys[:], token))
-    first = tables.sequences.first_created
-    task_keys = [resolve_new_key(task_key, first) for task_key in command.task_keys]
-    return lease_result([*_lease_tasks(tables, command, task_keys, token), first])
+        tokens = _lease_tasks(tables, command, command.task_keys[:], first_token)
+        return lease_result(tokens)
+
+    first_sequence = tables.sequences.first_created
+    task_keys = [resolve_new_key(task_key, first_sequence) for task_key in command.task_keys]
+    tokens = _lease_tasks(tables, command, task_keys, first_token)
+    return lease_result([*tokens, first_sequence])
 
 
-def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], token: int) -> list[int]:
+def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], first_token: int) -> list[int]:
     """Lease the tasks with the given keys, and return their tokens.
 
     A task is leased only if its due time still matches the one in the command and has been reached. The task
-    at position N in the command receives the token ``token + N``. The result contains 0 for each task that
-    was not leased.
+    at position N in the command receives the token ``first_token + N``. The result contains 0 for each task
+    that was not leased.
     """
-    owner, until_us = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES), command.lease_until_us
+    owner = truncate_utf8(command.owner, MAX_LEASE_OWNER_BYTES)
+    until_us = command.lease_until_us
+    stamp_us, clock_us = tables.now
+    limited_namespaces = tables.lanes.limited
+
+    # The leased records are collected and stored together, without being decoded.
     tokens = [0] * len(task_keys)
-    taken: dict[bytes, bytes] = {}
+    leased: dict[bytes, bytes] = {}
     old_index_entries: list[bytes] = []
     expired: set[bytes] = set()
     counted: set[bytes] = set()
-    limited, (stamp_us, clock_us) = tables.lanes.limited, tables.now
+
     items = zip(task_keys, tables.tasks.find_many(task_keys), command.next_attempt_at_us, strict=True)
-    for ordinal, (task_key, found, next_attempt_at_us) in enumerate(items):
-        if found is None or task_key in taken or task_key in expired:
+    for position, (task_key, found, due_us) in enumerate(items):
+        # If the command repeats a key, `found` is the record from before the earlier item changed it.
+        if found is None or task_key in leased or task_key in expired:
             continue
-        is_callback = found[FLAGS_AT] & FLAG_AWAITS_BATCH
-        data = _release_if_due(tables, task_key, next_attempt_at_us) if is_callback else found
-        record = apply_lease(
-            data,
-            next_attempt_at_us,
-            token + ordinal,
-            owner=owner,
-            until_us=until_us,
-            stamp_us=stamp_us,
-            clock_us=clock_us,
-        )
+
+        awaits_batch = found[FLAGS_AT] & FLAG_AWAITS_BATCH
+        data = _release_if_due(tables, task_key, due_us) if awaits_batch else found
         flags = data[FLAGS_AT]
         order = decode_order(data) if flags & FLAG_EXTRAS else b""
-        if record is None:
-            if order and expire_if_overdue(tables, task_key, Record(data)):
+
+        # This only computes the new record. The limits below may still reject the lease.
+        token = first_token + position
+        leased_data = apply_lease(
+            data, due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, clock_us=clock_us
+        )
+        if leased_data is None:
+            if not order:
+                continue
+            # An overdue task or an outdated index entry would block the tasks that follow in its lane.
+            if expire_if_overdue(tables, task_key, Record(data)):
                 expired.add(task_key)
-            elif order:
+            else:
                 tables.lanes.mark_for_reindex(task_key, order)
             continue
-        is_limited = bool(limited) and namespace_of_task(task_key) in limited
+
+        is_limited = bool(limited_namespaces) and namespace_of_task(task_key) in limited_namespaces
         if (is_limited or order) and not tables.lanes.start(task_key, data, order):
             continue
         if is_limited:
             # Update the count now, because the limit check for the next task depends on it.
             tables.tasks.count([task_key], State.SCHEDULED, State.LEASED)
             counted.add(task_key)
-        taken[task_key] = record
-        tokens[ordinal] = token + ordinal
+
+        leased[task_key] = leased_data
+        tokens[position] = token
+        # For a task with a priority or a lane, `LaneTable` removes the old entries.
         if not order:
-            old_index_entries.append(
-                index_key(get_index_prefix(State.SCHEDULED, flags), task_key, next_attempt_at_us)
-            )
-    tables.tasks.put_encoded(taken, old_index_entries, DUE, time_bytes(until_us))
-    tables.tasks.count(taken.keys() - counted if counted else taken, State.SCHEDULED, State.LEASED)
+            index = get_index_prefix(State.SCHEDULED, flags)
+            old_index_entries.append(index_key(index, task_key, due_us))
+
+    tables.tasks.put_encoded(leased, old_index_entries, DUE, time_bytes(until_us))
+    uncounted = leased.keys() - counted if counted else leased
+    tables.tasks.count(uncounted, State.SCHEDULED, State.LEASED)
+
     terms = pb.LeaseTerms(
         granted_us=stamp_us,
         length_us=until_us - stamp_us,
@@ -120,24 +135,19 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], toke
     return tokens
 
 
-def _release_if_due(tables: Tables, task_key: bytes, next_attempt_at_us: int) -> bytes:
+def _release_if_due(tables: Tables, task_key: bytes, due_us: int) -> bytes:
     """Unblock a task that waits for a batch, if the task is due and the batch has finished.
 
     Return the task's record, whether or not it was changed.
     """
     data = tables.tasks.find(task_key)  # An earlier item of the same command may have released it.
     assert data is not None
-    leased = apply_lease(
-        data,
-        next_attempt_at_us,
-        0,
-        owner=b"",
-        until_us=0,
-        stamp_us=tables.now.monotonic_us,
-        clock_us=tables.now.clock_us,
-    )
-    return (
-        tables.tasks.release_callback(task_key, data)
-        if leased and data[FLAGS_AT] & FLAG_AWAITS_BATCH
-        else data
-    )
+    if not data[FLAGS_AT] & FLAG_AWAITS_BATCH:
+        return data
+
+    # A trial lease, whose record is discarded, shows whether the task is due and has not expired.
+    stamp_us, clock_us = tables.now
+    trial = apply_lease(data, due_us, 0, owner=b"", until_us=0, stamp_us=stamp_us, clock_us=clock_us)
+    if trial is None:
+        return data
+    return tables.tasks.release_callback(task_key, data)

@@ -34,11 +34,13 @@ class RevokedLeases:
 
     def open(self, store: Store) -> None:
         """Load the revoked leases from ``store``."""
-        found = store.scan(REVOKED, prefix_end(REVOKED))
-        self.leases = {
-            int.from_bytes(strip_kind(key)): pb.RevokedLease.FromString(value) for key, value in found
-        }
+        self.leases = {}
+        for key, value in store.scan(REVOKED, prefix_end(REVOKED)):
+            token = int.from_bytes(strip_kind(key))
+            self.leases[token] = pb.RevokedLease.FromString(value)
         self.counts = Counter(namespace_of_task(lease.task_key) for lease in self.leases.values())
+
+        # After a failed write, some of the new revocations have not happened.
         self._new &= self.leases.keys()
 
     def begin(self, batch: Batch) -> None:
@@ -53,7 +55,9 @@ class RevokedLeases:
         """
         if record.state != State.LEASED:
             return
-        lease = self.leases[record.lease_token] = pb.RevokedLease(
+
+        token = record.lease_token
+        lease = pb.RevokedLease(
             task_key=task_key,
             order=record.order,
             until_us=record.lease_until_us,
@@ -61,8 +65,11 @@ class RevokedLeases:
             kind=kind,
             at_us=at_us,
         )
-        self._batch.put(REVOKED + record.lease_token.to_bytes(8), lease.SerializeToString())
-        self._new.add(record.lease_token)
+        self.leases[token] = lease
+        self._batch.put(REVOKED + token.to_bytes(8), lease.SerializeToString())
+        self._new.add(token)
+
+        # The task frees its concurrency slots when it stops being leased, so the lease takes its own.
         self.counts[namespace_of_task(task_key)] += 1
         self._lanes.occupy(task_key, lease.order)
 
@@ -71,15 +78,18 @@ class RevokedLeases:
         lease = self.leases.pop(token)
         self._batch.delete(REVOKED + token.to_bytes(8))
         self._new.discard(token)
+
         ns_prefix = namespace_of_task(lease.task_key)
         self.counts[ns_prefix] -= 1
         self._effects.recounted.add(ns_prefix)
         if not self.counts[ns_prefix]:
             del self.counts[ns_prefix]
+
         self._lanes.ended(lease.task_key, lease.order)
         self._grants.end({token: lease.task_key}, self._lanes.now.monotonic_us)
 
     def take_new(self) -> set[int]:
         """Return the tokens of the leases that were revoked since the last call. Ended leases are omitted."""
-        new, self._new = self._new, set()
+        new = self._new
+        self._new = set()
         return new

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from functools import partial
 
 from z4sql.proto.failures import ReasonKind
 from z4sql.proto.fields import AUTOMATIC_PREFIX
@@ -42,11 +41,17 @@ def set_schedule(tables: Tables, command: pb.SetSchedule) -> None:
 
 def record_manual_run(tables: Tables, create: pb.CreateTasks, result: bytes, sequence: int) -> None:
     """Add a manual run to the history, if its command has created a task with the number ``sequence``."""
+    if not created_count(create, result):
+        return
     # The result of a repeated request has an earlier sequence number.
-    if created_count(create, result) and CREATED.unpack_from(result)[1] == sequence:
-        keys = [create.task_keys[0] + SEQUENCE.pack(sequence)]
-        name = json.loads(Record(create.records[0]).metadata)["schedule"]
-        tables.history.record_tasks("schedule_run", keys, keys, detail={"schedule": name})
+    _, first_sequence, _ = CREATED.unpack_from(result)
+    if first_sequence != sequence:
+        return
+
+    task_key = create.task_keys[0] + SEQUENCE.pack(sequence)
+    metadata = json.loads(Record(create.records[0]).metadata)
+    detail = {"schedule": metadata["schedule"]}
+    tables.history.record_tasks("schedule_run", [task_key], [task_key], detail=detail)
 
 
 def run_when_due(tables: Tables, command: pb.Command) -> bytes:
@@ -54,16 +59,22 @@ def run_when_due(tables: Tables, command: pb.Command) -> bytes:
 
     Do nothing if the schedule's next run time no longer matches the command, or if a quota is exhausted.
     """
-    create, occurrence = command.create_tasks, command.create_tasks.occurrence
+    create = command.create_tasks
+    occurrence = create.occurrence
     if not tables.schedules.is_next(occurrence):
         return encode_outcome(command, CreateOutcome.STALE)
+
     ns_prefix = namespace_prefix(occurrence.namespace.encode())
-    if not has_space(tables, ns_prefix, len(create.records), sum(map(task_size, create.records))):
+    size_bytes = sum(map(task_size, create.records))
+    if not has_space(tables, ns_prefix, len(create.records), size_bytes):
         return encode_outcome(command, CreateOutcome.OVER_QUOTA)
+
     superseded_id = _supersede_retry(tables, create)
     result = create_tasks(tables, command)
+
     tables.schedules.advance(occurrence, created_count(create, result))
-    tables.schedules.record(occurrence, [*_list_outcomes(tables, create, result, superseded_id)])
+    outcomes = list(_list_outcomes(tables, create, result, superseded_id))
+    tables.schedules.record(occurrence, outcomes)
     return result
 
 
@@ -74,17 +85,23 @@ def _supersede_retry(tables: Tables, create: pb.CreateTasks) -> str:
     """
     if not create.unique_tasks:
         return ""
-    name = read_unique_key(create.records[0])
-    holder = key_holder(tables, namespace_of_new_task(create.task_keys[0]), name)
+
+    # The previous task is the one that holds the unique key of the new run.
+    unique_key = read_unique_key(create.records[0])
+    holder = key_holder(tables, namespace_of_new_task(create.task_keys[0]), unique_key)
     if holder is None or holder.record is None or not holder.waits:
         return ""
+
     record = Record(holder.record)
     now_us = tables.now.clock_us if record.flags & FLAG_BY_CLOCK else tables.now.monotonic_us
-    if record.last_attempt_at_us == NONE or record.next_attempt_at_us <= now_us:
+    was_attempted = record.last_attempt_at_us != NONE
+    is_due = record.next_attempt_at_us <= now_us
+    if not was_attempted or is_due:
         return ""
     # A sleeping task has not failed, and canceling it would drop its remaining steps.
     if find_wake_us(record) is not None:
         return ""
+
     reason = AUTOMATIC_PREFIX + "superseded by its schedule"
     tables.history.author = pb.Author(reason=reason, kind=ReasonKind.AUTOMATIC)
     change_task(tables, pb.ChangeTask(id_key=holder.id_key, kind=pb.ChangeTask.CANCEL))
@@ -98,21 +115,35 @@ def _list_outcomes(
 
     Each entry records that a run was created, skipped, missed or superseded. The oldest entry is first.
     """
-    outcome = partial(pb.ScheduleHistory.Outcome, at_us=tables.now.clock_us, count=1)
+    outcome = pb.ScheduleHistory.Outcome
+    clock_us = tables.now.clock_us
     if superseded_id:
-        yield outcome(kind="superseded", task_id=superseded_id)
+        yield outcome(kind="superseded", at_us=clock_us, count=1, task_id=superseded_id)
     if create.occurrence.missed:
-        yield outcome(kind="missed", count=create.occurrence.missed)
-    first, items = CREATED.unpack_from(result)[1], item_outcomes(create, result)
-    for position, task_key in enumerate(create.task_keys):
+        yield outcome(kind="missed", at_us=clock_us, count=create.occurrence.missed)
+
+    # A result without items means that all tasks were created.
+    _, first_sequence, _ = CREATED.unpack_from(result)
+    items = item_outcomes(create, result)
+    for position, partial_key in enumerate(create.task_keys):
         if not items or items[position] == ItemOutcome.CREATED:
-            id_key = task_key + SEQUENCE.pack(first + position)
-            yield outcome(kind="created", at_us=deliver_at_of(id_key), task_id=format_key_id(id_key))
-        elif items[position] == ItemOutcome.KNOWN:
-            name = read_unique_key(create.records[position])
-            ns_prefix = namespace_of_new_task(task_key)
-            if holder := tables.unique_keys.holder(ns_prefix, name, tables.now.monotonic_us):
-                task_id = format_key_id(holder.id_key)
-                cause = "waiting" if holder.waits else "running"
-                is_replaced = create.unique_tasks[position].on_existing == pb.UniqueTask.REPLACE
-                yield outcome(kind="created" if is_replaced else cause, task_id=task_id)
+            id_key = partial_key + SEQUENCE.pack(first_sequence + position)
+            yield outcome(kind="created", at_us=deliver_at_of(id_key), count=1, task_id=format_key_id(id_key))
+            continue
+        if items[position] != ItemOutcome.KNOWN:
+            continue
+
+        # An earlier task holds the unique key, so this run has replaced that task or was skipped.
+        ns_prefix = namespace_of_new_task(partial_key)
+        unique_key = read_unique_key(create.records[position])
+        holder = tables.unique_keys.holder(ns_prefix, unique_key, tables.now.monotonic_us)
+        if holder is None:
+            continue
+
+        if create.unique_tasks[position].on_existing == pb.UniqueTask.REPLACE:
+            kind = "created"
+        elif holder.waits:
+            kind = "waiting"
+        else:
+            kind = "running"
+        yield outcome(kind=kind, at_us=clock_us, count=1, task_id=format_key_id(holder.id_key))

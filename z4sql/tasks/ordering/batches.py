@@ -13,16 +13,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from z4sql.proto.fields import Extra
-from z4sql.tasks.formats.keys import (
-    namespace_prefix,
-)
+from z4sql.tasks.formats.keys import namespace_prefix
 from z4sql.tasks.formats.model import BatchResult
-from z4sql.tasks.formats.record import (
-    FINISHED,
-    Record,
-    State,
-    encode_lane,
-)
+from z4sql.tasks.formats.record import FINISHED, Record, State, encode_lane
 
 _PROGRESS: Final = struct.Struct("<QQqq?4Q")
 """The binary layout of a batch's `BatchProgress` counters."""
@@ -64,8 +57,14 @@ class BatchProgress:
         return cls(unfinished, stored, started_at_us, changed_at_us, is_reported, finished)
 
     def encode(self) -> bytes:
-        times = (self.started_at_us, self.changed_at_us)
-        return _PROGRESS.pack(self.unfinished, self.stored, *times, self.is_reported, *self.result)
+        return _PROGRESS.pack(
+            self.unfinished,
+            self.stored,
+            self.started_at_us,
+            self.changed_at_us,
+            self.is_reported,
+            *self.result,
+        )
 
     @property
     def result(self) -> BatchResult:
@@ -78,10 +77,13 @@ class BatchProgress:
         of finished tasks are reset.
         """
         if not self.changed_at_us or (self.is_reported and not self.unfinished):
-            self.finished, self.started_at_us = dict.fromkeys(self.finished, 0), now_us
+            self.finished = dict.fromkeys(self.finished, 0)
+            self.started_at_us = now_us
+
         self.unfinished += 1
         self.stored += 1
-        self.changed_at_us, self.is_reported = now_us, False
+        self.changed_at_us = now_us
+        self.is_reported = False
 
     def update_member(self, record: Record, now_us: int) -> None:
         """Update the batch's counters for a task that has just finished or has been redriven."""
@@ -101,10 +103,13 @@ class BatchProgress:
         An unfinished task is counted as canceled, unless another task replaces it.
         """
         self.stored -= 1
-        if record.was_state not in FINISHED:
-            self.unfinished -= 1
-            self.finished[State.CANCELED] += not is_replaced
-            self.changed_at_us = now_us
+        if record.was_state in FINISHED:
+            return
+
+        self.unfinished -= 1
+        if not is_replaced:
+            self.finished[State.CANCELED] += 1
+        self.changed_at_us = now_us
 
     def is_obsolete(self, now_us: int) -> bool:
         """Return True if the counters can be deleted, provided that no task waits for the batch.
@@ -123,4 +128,5 @@ def batch_lane(batch: bytes, scope: bytes) -> bytes:
 def locate_batch(ns_prefix: bytes, member: Record) -> tuple[bytes, bytes]:
     """Return the key prefix and the name of the lane that counts ``member``, a task of ``ns_prefix``."""
     scope = member.scope
-    return namespace_prefix(scope) if scope else ns_prefix, batch_lane(member.extras[Extra.BATCH], scope)
+    owner = namespace_prefix(scope) if scope else ns_prefix
+    return owner, batch_lane(member.extras[Extra.BATCH], scope)

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftcore import Batch, Store
-from z4sql.tasks.formats.keys import (
-    LANE,
-)
+from z4sql.tasks.formats.keys import LANE
 from z4sql.tasks.ordering.lanes import Lane, read_lane
 from z4sql.tasks.ordering.queues import Queue
 
@@ -29,9 +27,12 @@ class LaneCache:
     def __init__(self) -> None:
         self.store: Store
         self.batch: Batch
+
+        # These dictionaries are sets with a deterministic order, which is the same on every replica.
         self.changed: dict[Lane, None] = {}
         self.grown: dict[Queue, None] = {}
         self.touched: dict[Lane, None] = {}
+
         self._lanes: dict[bytes, Lane] = {}
 
     def open(self, store: Store) -> None:
@@ -45,6 +46,8 @@ class LaneCache:
         self.batch = batch
         self.changed.clear()
         self.grown.clear()
+
+        # Lanes can be evicted only here, where none of them has unwritten changes.
         if len(self._lanes) > _MAX_CACHED_LANES:
             self._lanes.clear()
 
@@ -63,6 +66,8 @@ class LaneCache:
         """Return a lane, and mark it to be saved."""
         lane = self._lanes.get(ns_prefix + name) or self._load(ns_prefix, name)
         self.changed[lane] = None
+
+        # The lane will be saved anyway, so its counts can include the tasks that were only appended.
         if lane.latest:
             lane.count_latest()
         return lane
@@ -80,11 +85,15 @@ class LaneCache:
                 batch.put(lane.key, value)
             else:
                 batch.delete(lane.key)
+
+            # A home has its lists of gates instead of queues of tasks.
             for queue in lane.gates or lane.queues.values():
                 queue.written()
+
         for queue in self.grown:
             queue.written()
 
     def _load(self, ns_prefix: bytes, name: bytes) -> Lane:
-        lane = self._lanes[ns_prefix + name] = read_lane(self.store, ns_prefix, name)
+        lane = read_lane(self.store, ns_prefix, name)
+        self._lanes[ns_prefix + name] = lane
         return lane

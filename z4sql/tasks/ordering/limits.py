@@ -36,11 +36,14 @@ class Limits(NamedTuple):
     @classmethod
     @lru_cache(maxsize=1_024)
     def of(cls, max_concurrency: int | None, rate_limit: float | None, burst: int | None = None) -> Limits:
-        """Create a `Limits` from user settings. ``rate_limit`` is in tasks per second, and None means
-        unset.
+        """Create a `Limits` from user settings, in which None means unset.
+
+        ``rate_limit`` is in tasks per second.
         """
+        if max_concurrency is None:
+            max_concurrency = UNLIMITED
         interval_us = round(_SECOND_US / rate_limit) if rate_limit else 0
-        return cls(UNLIMITED if max_concurrency is None else max_concurrency, interval_us, burst or 1)
+        return cls(max_concurrency, interval_us, burst or 1)
 
     @classmethod
     def of_namespace(cls, settings: NamespaceSettings) -> Limits:
@@ -54,7 +57,9 @@ class Limits(NamedTuple):
         This tolerance implements the burst size. At high rates, it is at least `SLACK_US`.
         """
         burst_us = (self.burst - 1) * self.interval_us
-        return SLACK_US if self.interval_us < SLACK_US and burst_us < SLACK_US else burst_us
+        if self.interval_us < SLACK_US and burst_us < SLACK_US:
+            return SLACK_US
+        return burst_us
 
     @property
     def late_us(self) -> int:
@@ -68,8 +73,13 @@ class Limits(NamedTuple):
         the current time. The stored time is ignored if it is more than `late_us` in the past, or if it is
         left over from a lower rate limit.
         """
-        is_relevant = -self.late_us <= stored_us - stamp_us <= self.interval_us + self.slack_us
-        return stored_us if is_relevant and self.interval_us else 0
+        if not self.interval_us:
+            return 0
+
+        # Under the current limits, a start moves the next start at most this far into the future.
+        max_ahead_us = self.interval_us + self.slack_us
+        is_relevant = -self.late_us <= stored_us - stamp_us <= max_ahead_us
+        return stored_us if is_relevant else 0
 
     def capacity(self, running: int, next_start_us: int, stamp_us: int) -> int:
         """Return how many more tasks the limits allow to start at the time ``stamp_us``.
@@ -79,17 +89,23 @@ class Limits(NamedTuple):
         free = self.max_concurrency - running
         if not self.interval_us:
             return free
+
+        # A task may start while the next start is at most `slack_us` ahead, and each start adds one interval.
         ahead_us = max(self.next_start_us(next_start_us, stamp_us) - stamp_us, 0)
-        in_time = (self.slack_us - ahead_us) // self.interval_us + 1
-        return min(free, in_time)
+        allowed_by_rate = (self.slack_us - ahead_us) // self.interval_us + 1
+        return min(free, allowed_by_rate)
 
     def after_start_us(self, next_start_us: int, stamp_us: int) -> int:
         """Return the earliest start time of the next task, given that one task starts at ``stamp_us``.
 
         Return 0 if there is no rate limit.
         """
+        if not self.interval_us:
+            return 0
+
+        # Counting from the planned start keeps the pace if the task starts a little early or late.
         start_us = self.next_start_us(next_start_us, stamp_us) or stamp_us
-        return start_us + self.interval_us if self.interval_us else 0
+        return start_us + self.interval_us
 
 
 NO_LIMITS: Final = Limits()

@@ -63,6 +63,9 @@ class Queue:
 
     The object caches the first tasks of the queue, and tracks changes that are not yet written to the store.
 
+    The key ``_end`` divides the queue. Below it, ``ahead`` alone has the current tasks. From ``_end`` on, the
+    current tasks are those in the store, corrected by ``unwritten``.
+
     Attributes:
         head: The first task, as of the end of the last command.
         index_entry: The first task's key in the due-time index, or empty if that task is not indexed.
@@ -83,15 +86,16 @@ class Queue:
     )
 
     def __init__(self, lane: bytes, number: int) -> None:
-        """Create an empty queue, whose storage keys start with the prefix ``lane`` and the byte
-        ``number``.
-        """
-        self.prefix, self.upper_bound = lane + bytes((number,)), lane + bytes((number + 1,))
+        """Create an empty queue, whose keys start with the prefix ``lane`` and the byte ``number``."""
         self.number = number
+        self.prefix = lane + bytes((number,))
+        self.upper_bound = lane + bytes((number + 1,))
+
         self.head: Item | None = None
         self.index_entry = b""
         self.encoded: bytes | None = None
         """The cached result of `encode`, or None if it must be recomputed."""
+
         self.ahead: list[Item] = []
         self._end = self.upper_bound
         self.last: bytes | None = b""
@@ -105,12 +109,17 @@ class Queue:
     @classmethod
     def decode(cls, lane: bytes, ns_prefix: bytes, value: bytes) -> Queue:
         """Return the queue whose head `encode` has stored as ``value``. Later tasks are read on demand."""
-        number, index, time, sort_key, waiting = _HEAD.unpack(value)
+        number, index, index_time, tail, head_value = _HEAD.unpack(value)
         queue = cls(lane, number)
-        queue.head = (queue.prefix + sort_key, waiting)
-        queue.ahead, queue._end = [queue.head], key_after(queue.head[0])
+
+        head_key = queue.prefix + tail
+        queue.head = (head_key, head_value)
+        queue.ahead = [queue.head]
+        queue._end = key_after(head_key)
+
         if index != _NOT_INDEXED:
-            queue.index_entry = index + level_prefix(ns_prefix, waiting[0]) + time + suffix_of(sort_key)
+            level_number, _, _, _ = WAITING_VALUE.unpack(head_value)
+            queue.index_entry = index + level_prefix(ns_prefix, level_number) + index_time + suffix_of(tail)
         return queue
 
     def begin_unread(self) -> None:
@@ -118,6 +127,7 @@ class Queue:
         self._end = self.prefix
 
     def add(self, key: bytes, value: bytes) -> None:
+        """Track an entry that the caller has added to the write batch."""
         ahead = self.ahead
         if key >= self._end:
             self.unwritten[key] = value
@@ -127,33 +137,43 @@ class Queue:
             ahead.append((key, value))
 
     def remove(self, key: bytes) -> None:
-        ahead = self.ahead
+        """Track an entry that the caller has deleted in the write batch."""
         if key == self.last:
             self.last = None
+
+        # Usually, the first task leaves the queue, which needs no search.
+        ahead = self.ahead
         if ahead and ahead[0][0] == key:
             del ahead[0]
         elif key >= self._end:
             self.unwritten[key] = None
         else:
-            at = bisect_left(ahead, (key,))
-            if at < len(ahead) and ahead[at][0] == key:
-                del ahead[at]
+            position = bisect_left(ahead, (key,))
+            if position < len(ahead) and ahead[position][0] == key:
+                del ahead[position]
 
     def encode(self) -> bytes:
+        """Serialize the head for the lane's record, and cache the result. An empty queue stores nothing."""
         if self.head is None:
             self.encoded = b""
-        else:
-            (key, task_key), index_entry = self.head, self.index_entry
-            index, time = kind_of(index_entry), encoded_time_of(index_entry)
-            self.encoded = _HEAD.pack(self.number, index, time, tail_of_entry(key), task_key)
+            return self.encoded
+
+        # Without an index entry, `index` and `index_time` are empty, and `pack` pads them with zero bytes.
+        # That yields `_NOT_INDEXED`.
+        key, value = self.head
+        index = kind_of(self.index_entry)
+        index_time = encoded_time_of(self.index_entry)
+        self.encoded = _HEAD.pack(self.number, index, index_time, tail_of_entry(key), value)
         return self.encoded
 
     def written(self) -> None:
         """Clear the pending changes and shrink the cache. Call this after the changes have been written."""
         self.unwritten.clear()
+
         if len(self.ahead) > 2 * _READ_AHEAD:
             del self.ahead[_READ_AHEAD:]
-            self._end = key_after(self.ahead[-1][0])
+            last_cached_key, _ = self.ahead[-1]
+            self._end = key_after(last_cached_key)
 
     def read_last(self, store: Store) -> int:
         """Load the key of the queue's last task, and return that task's arrival number.
@@ -163,17 +183,29 @@ class Queue:
         """
         with closing(store.scan(self.prefix, self.upper_bound, backwards=True)) as scan:
             self.last, value = next(scan, (b"", b""))
-        return WAITING_VALUE.unpack(value)[3] if value else 0
+        if not value:
+            return 0
+
+        arrival_number: int
+        _, _, _, arrival_number = WAITING_VALUE.unpack(value)
+        return arrival_number
 
     def find_last(self, store: Store) -> bytes:
         """Find, cache and return the last key of the queue, including unwritten changes."""
-        known = [self.ahead[-1][0]] if self.ahead else [b""]
+        # The last key is the last cached one, an unwritten one, or the last stored one that has not changed.
+        candidates = [b""]
+        if self.ahead:
+            last_cached_key, _ = self.ahead[-1]
+            candidates.append(last_cached_key)
+
         if self._end < self.upper_bound:
             unwritten = self.unwritten
-            known += [key for key, value in unwritten.items() if value is not None and key >= self._end]
+            candidates += [key for key, value in unwritten.items() if value is not None and key >= self._end]
             with closing(store.keys(self._end, self.upper_bound, backwards=True)) as keys:
-                known += islice((key for key in keys if key not in unwritten), 1)
-        self.last = max(known)
+                unchanged = (key for key in keys if key not in unwritten)
+                candidates.append(next(unchanged, b""))
+
+        self.last = max(candidates)
         return self.last
 
     def first(self, store: Store) -> Item | None:
@@ -183,12 +215,23 @@ class Queue:
         return self.ahead[0] if self.ahead else None
 
     def _read(self, store: Store) -> None:
-        unwritten, begin = self.unwritten, self._end
-        with closing(store.scan(begin, self.upper_bound)) as scan:
-            stored = list(islice((item for item in scan if item[0] not in unwritten), _READ_AHEAD))
-        self._end = self.upper_bound if len(stored) < _READ_AHEAD else key_after(stored[-1][0])
-        fresh = ((key, value) for key, value in unwritten.items() if value is not None)
-        self.ahead = sorted([*stored, *(item for item in fresh if begin <= item[0] < self._end)])
+        """Fill the empty cache with the next stored tasks, and with the unwritten tasks in the same range."""
+        unwritten = self.unwritten
+        start = self._end
+        with closing(store.scan(start, self.upper_bound)) as scan:
+            unchanged = ((key, value) for key, value in scan if key not in unwritten)
+            items = list(islice(unchanged, _READ_AHEAD))
+
+        if len(items) < _READ_AHEAD:
+            self._end = self.upper_bound
+        else:
+            last_key, _ = items[-1]
+            self._end = key_after(last_key)
+
+        for key, value in unwritten.items():
+            if value is not None and start <= key < self._end:
+                items.append((key, value))
+        self.ahead = sorted(items)
 
 
 def split_index_entry(key: bytes) -> tuple[bytes, int]:
@@ -199,4 +242,5 @@ def split_index_entry(key: bytes) -> tuple[bytes, int]:
 def is_waiting_task_due(value: bytes, now: ClusterMoment) -> bool:
     """Return True if the queue entry of a waiting task shows that the task is due."""
     _, by_clock, at_us, _ = WAITING_VALUE.unpack(value)
-    return bool(at_us <= (now.clock_us if by_clock else now.monotonic_us))
+    now_us = now.clock_us if by_clock else now.monotonic_us
+    return bool(at_us <= now_us)

@@ -42,10 +42,12 @@ class TombstoneMerger:
 
         Only the thread that applies entries may call this, because a concurrent insert could be deleted.
         """
+        # Every write adds rows to the active memtable, so their number grows until a new one replaces it.
         previous_rows = self._memtable_rows
         self._memtable_rows = store.property_int("rocksdb.num-entries-active-mem-table") or 0
         if self._memtable_rows > previous_rows:
             return
+
         # Merging is optional. The store records any damage, and the caller's write reports other failures.
         with suppress(StorageError):
             batch = Batch()
@@ -61,16 +63,27 @@ def _cover_gaps(store: Store, batch: Batch, kind: bytes, lo: bytes) -> bytes:
     for _ in range(_STEPS_PER_KIND):
         rows, is_complete = store.read_first(lo, hi, _ROWS_PER_STEP, max_skipped=_MIN_GAP_ROWS)
         if is_complete:
-            return kind
+            return kind  # The next search starts again at the first key of this kind.
+
+        if len(rows) == _ROWS_PER_STEP:
+            last_key, _ = rows[-1]
+            if kind == LANE:
+                lo = key_after(last_key)
+            else:
+                # Tombstones accumulate at the front of a queue or a level, so skip the rest of a long one.
+                lo = prefix_of_entry(last_key) + AFTER_ALL_TIMES
+            continue
+
+        # The read stopped at a gap. Cover the range from the last row before it to the first row after it.
         if rows:
-            lo = key_after(rows[-1][0])
-        if len(rows) < _ROWS_PER_STEP:
-            rows, is_complete = store.read_first(lo, hi, 1, max_skipped=_UNLIMITED)
-            batch.delete_range(lo, hi if is_complete else rows[0][0])
-            if is_complete:
-                return kind
-            lo = key_after(rows[0][0])
-        elif kind != LANE:
-            # Tombstones accumulate at the front of a queue or a level, so skip the rest of a long one.
-            lo = prefix_of_entry(rows[-1][0]) + AFTER_ALL_TIMES
+            last_key, _ = rows[-1]
+            lo = key_after(last_key)
+        following, is_complete = store.read_first(lo, hi, 1, max_skipped=_UNLIMITED)
+        if is_complete:
+            batch.delete_range(lo, hi)
+            return kind
+
+        next_key, _ = following[0]
+        batch.delete_range(lo, next_key)
+        lo = key_after(next_key)
     return lo

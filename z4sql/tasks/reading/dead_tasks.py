@@ -15,8 +15,10 @@ from z4sql.tasks.formats.summaries import SEPARATOR, UNCLASSIFIED
 from z4sql.tasks.tables.counters import decoded_counts
 
 _DEAD: Final = SEPARATOR + STATE_NAMES[State.DEAD].encode() + SEPARATOR
+"""The bytes that follow the task ID in the summary of a dead task."""
 _STEP_ROWS: Final = 256
 _SUMMARIES_PER_ROW: Final = 10
+"""The number of summaries after which `DeadTasks.scan` includes a task even if it is not dead."""
 
 
 class DeadTasks:
@@ -30,17 +32,21 @@ class DeadTasks:
 
     def prepare_check(self, namespace: str) -> Callable[[], bool]:
         """Return a function for a thread, which tests whether each currently dead task has a summary."""
+        # The scan is opened here and not in the thread, so that it sees the same state as the counter.
         ns_prefix = namespace_prefix(namespace.encode())
-        total = decoded_counts(self._store.get(COUNTER + ns_prefix))[State.DEAD]
+        dead_count = decoded_counts(self._store.get(COUNTER + ns_prefix))[State.DEAD]
         summaries = self._store.scan(SUMMARY + ns_prefix, SUMMARY + ns_prefix + b"\xff")
 
         def check() -> bool:
             found = 0
             with closing(summaries):
-                while found < total and (step := list(islice(summaries, _STEP_ROWS))):
-                    found += sum(summary.startswith(_DEAD, ID_CHARACTERS) for _, summary in step)
+                while found < dead_count:
+                    rows = list(islice(summaries, _STEP_ROWS))
+                    if not rows:
+                        break
+                    found += sum(summary.startswith(_DEAD, ID_CHARACTERS) for _, summary in rows)
                     time.sleep(0)  # Release the GIL to the event loop.
-            return found == total
+            return found == dead_count
 
         return check
 
@@ -50,11 +56,14 @@ class DeadTasks:
         Some other tasks are included, so that the caller can stop after a bounded amount of work.
         """
         with closing(self._store.scan(SUMMARY + strip_kind(lo), SUMMARY + strip_kind(hi))) as summaries:
-            for number, (key, summary) in enumerate(summaries, 1):
+            for number, (summary_key, summary) in enumerate(summaries, 1):
                 may_be_dead = summary == UNCLASSIFIED or summary.startswith(_DEAD, ID_CHARACTERS)
-                is_included = may_be_dead or not number % _SUMMARIES_PER_ROW
-                if is_included and (record := self._store.get(TASK + strip_kind(key))):
-                    yield TASK + strip_kind(key), record
+                if not may_be_dead and number % _SUMMARIES_PER_ROW != 0:
+                    continue
+
+                key = TASK + strip_kind(summary_key)
+                if record := self._store.get(key):
+                    yield key, record
 
     def skip_others(self, from_key: bytes, to_key: bytes) -> bytes | None:
         """Return a task key before which a range has no dead task, or None if it has none at all."""

@@ -41,14 +41,15 @@ class StaleRun(NamedTuple):
 
 
 def list_stale_runs(store: Store) -> list[StaleRun]:
-    rows = store.scan(FREED, FREED + b"\xff" * 5)
-    return [
-        StaleRun._make((*runs.FREED_VALUE.unpack(row), int.from_bytes(strip_kind(key)))) for key, row in rows
-    ]
+    stale_runs = []
+    for key, value in store.scan(FREED, FREED + b"\xff" * 5):
+        freed, since = runs.FREED_VALUE.unpack(value)
+        stale_runs.append(StaleRun(freed, since, run=int.from_bytes(strip_kind(key))))
+    return stale_runs
 
 
 def count_pending(store: Store, limit: int | None = None) -> dict[str, int]:
-    """Return the number of tasks whose terms are pending, for up to ``limit`` namespaces that have any."""
+    """Return the number of tasks whose digests are pending, for up to ``limit`` namespaces that have any."""
     start = MARKED + PENDING_TERMS
     rows = islice(store.scan(start, start + b"\xff\xff"), limit)
     return {namespace_name(key.removeprefix(start)).decode(): int.from_bytes(count) for key, count in rows}
@@ -57,7 +58,9 @@ def count_pending(store: Store, limit: int | None = None) -> dict[str, int]:
 def open_lookup(store: Store, namespaces: Iterable[str], clauses: Sequence[Collection[int]]) -> Lookup | None:
     """Prepare a `Lookup`, or return None if the index is incomplete or there are no clauses."""
     state = runs.IndexState.read(store)
-    return Lookup(store, state, namespaces, clauses) if state and not state.missing and clauses else None
+    if not state or state.missing or not clauses:
+        return None
+    return Lookup(store, state, namespaces, clauses)
 
 
 @dataclass(slots=True)
@@ -73,7 +76,11 @@ class _Clause:
         return len(self.slots) + len(self.whole_runs) * runs.RUN_SLOTS
 
     def scan_slots(self) -> Iterator[int]:
-        yield from (slot for slot in sorted(self.slots) if slot // runs.RUN_SLOTS not in self.whole_runs)
+        for slot in sorted(self.slots):
+            # The slots of a whole run follow below, and must not be yielded twice.
+            if slot // runs.RUN_SLOTS not in self.whole_runs:
+                yield slot
+
         for run in sorted(self.whole_runs):
             yield from range(run * runs.RUN_SLOTS, (run + 1) * runs.RUN_SLOTS)
 
@@ -98,16 +105,23 @@ class Lookup:
         self.snapshot = store.snapshot()
         self._state = state
         self._prefixes = {namespace_prefix(name.encode()) for name in namespaces}
-        unused = {
-            int.from_bytes(mark, "little")
-            for mark in runs.COUNTED_MARKS
-            if not any(store.get(MARKED + mark + prefix) for prefix in self._prefixes)
-        }
-        arrays = [np.fromiter({PENDING, *clause} - unused, np.uint64) for clause in clauses]
-        self._clauses = [_Clause(digests, state.choose_buckets(digests)) for digests in arrays]
+
+        # A pending task may match any clause. A mark that no task of the namespaces has need not be searched.
+        unused_marks = set()
+        for mark in runs.COUNTED_MARKS:
+            if not any(store.get(MARKED + mark + prefix) for prefix in self._prefixes):
+                unused_marks.add(int.from_bytes(mark, "little"))
+
+        self._clauses: list[_Clause] = []
+        for alternatives in clauses:
+            digests = np.fromiter({PENDING, *alternatives} - unused_marks, np.uint64)
+            self._clauses.append(_Clause(digests, state.choose_buckets(digests)))
+
+        # A scan sees the rows as they were when it was opened, so these agree with the snapshot.
+        buckets = {bucket for clause in self._clauses for bucket in clause.buckets.tolist()}
         self._buckets = {
             bucket: store.scan(runs.bucket_key(bucket, 0), runs.bucket_key(bucket, state.open_run))
-            for bucket in {bucket for clause in self._clauses for bucket in clause.buckets.tolist()}
+            for bucket in buckets
         }
         self._open_run = store.scan(*runs.bound_run(state.open_run))
 
@@ -123,26 +137,39 @@ class Lookup:
 
     def scan_keys(self) -> Iterator[bytes]:
         """Yield the keys of any number of matching tasks."""
-        yield from self.read_keys(self._match_buckets(math.inf, _release_gil).scan_slots())
+        best = self._match_buckets(math.inf, _release_gil)
+        yield from self.read_keys(best.scan_slots())
 
     def read_keys(self, slots: Iterable[int], check: Callable[[], None] = _release_gil) -> Iterator[bytes]:
         """Yield the keys of the matching tasks in ``slots`` and in the run that is not packed yet."""
+        # A slot that has been freed has no row.
         packed = ((key, self.snapshot.get(key) or b"") for key in map(runs.slot_key, slots))
-        fewest = min((one.digests for one in self._clauses), key=len)
-        probes = [encode_digests([digest]) for digest in fewest.tolist()]
+
+        # A matching slot contains a digest of every clause, so the shortest clause serves as a cheap filter.
+        fewest_digests = min((clause.digests for clause in self._clauses), key=len)
+        probes = [encode_digests([digest]) for digest in fewest_digests.tolist()]
+
         for step in chain(_divide(packed), _divide(self._open_run)):
             check()
             if len(probes) <= _MAX_PROBES:
                 rows = _select_containing(step.values(), probes)
             else:
                 rows = {row for row in step.values() if row}
-            if not rows:
-                continue
-            task_keys, terms = runs.split_slots(rows)
-            digests, owners = runs.flatten_terms(terms)
-            matches = (owners[np.isin(digests, one.digests, kind="sort")].tolist() for one in self._clauses)
-            found = (task_keys[row] for row in set.intersection(*map(set, matches)))
-            yield from (key for key in found if namespace_of_task(key) in self._prefixes)
+            if rows:
+                yield from self._match_slots(rows)
+
+    def _match_slots(self, rows: Collection[bytes]) -> list[bytes]:
+        """Return the task keys in the slots that belong to the namespaces and match every clause."""
+        task_keys, encoded_digests = runs.split_slots(rows)
+        digests, row_numbers = runs.flatten_terms(encoded_digests)
+
+        rows_by_clause: list[set[int]] = []
+        for clause in self._clauses:
+            is_wanted = np.isin(digests, clause.digests, kind="sort")
+            rows_by_clause.append(set(row_numbers[is_wanted].tolist()))
+
+        found = [task_keys[number] for number in set.intersection(*rows_by_clause)]
+        return [task_key for task_key in found if namespace_of_task(task_key) in self._prefixes]
 
     def _match_buckets(self, max_slots: float, check: Callable[[], None]) -> _Clause:
         """Add matches to each clause until it has more than ``max_slots``. Return the one with the fewest."""
@@ -150,10 +177,14 @@ class Lookup:
         for bucket, scan in self._buckets.items():
             clauses = [clause for clause in self._clauses if bucket in clause.buckets]
             for rows in _divide(scan):
-                if not (clauses := [clause for clause in clauses if clause.count_slots() <= max_slots]):
+                clauses = [clause for clause in clauses if clause.count_slots() <= max_slots]
+                if not clauses:
                     break
+
                 for clause in clauses:
-                    hashes = runs.hash_digests(clause.digests[clause.buckets == bucket, None], salts)
+                    # As a column, the digests broadcast to one hash for each digest and namespace.
+                    digest_column = clause.digests[clause.buckets == bucket, None]
+                    hashes = runs.hash_digests(digest_column, salts)
                     slots, whole_runs = runs.match_entries(rows, hashes.ravel())
                     clause.slots.update(slots)
                     clause.whole_runs.update(whole_runs)
@@ -164,16 +195,21 @@ class Lookup:
 def _select_containing(rows: Collection[bytes], probes: Sequence[bytes]) -> set[bytes]:
     """Return the rows that contain any of ``probes``. Most probes occur in none, so test all rows first."""
     joined = b"".join(rows)
-    return {row for probe in probes if probe in joined for row in rows if probe in row}
+    occurring = [probe for probe in probes if probe in joined]
+    return {row for probe in occurring for row in rows if probe in row}
 
 
 def _divide(rows: Iterable[Item]) -> Iterator[dict[bytes, bytes]]:
     """Divide rows into steps of bounded size."""
-    step, size_bytes = {}, 0
+    step: dict[bytes, bytes] = {}
+    size_bytes = 0
     for key, value in rows:
         step[key] = value
-        if (size_bytes := size_bytes + len(value)) >= _STEP_BYTES or len(step) == _STEP_ROWS:
+        size_bytes += len(value)
+        if size_bytes >= _STEP_BYTES or len(step) == _STEP_ROWS:
             yield step
-            step, size_bytes = {}, 0
+            step = {}
+            size_bytes = 0
+
     if step:
         yield step

@@ -1,0 +1,34 @@
+"""Tests that the different ways of reading the due-time index agree."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from tests.tasks.task_log import TaskLog, opened
+from z4sql.tasks.commands.lifecycle import LifecycleCommands
+from z4sql.tasks.formats.model import NewTask, id_key
+from z4sql.tasks.ordering.due import Due, DueReader
+from z4sql.tasks.transitions.leasing import lease_outcome
+from z4sql.tasks.transitions.settlement import SettleKind, Settlement
+
+MINUTE_US = 60_000_000
+
+
+def test_grouped_task_is_not_counted_as_due_during_its_backoff(tmp_path: Path) -> None:
+    log = TaskLog()
+    commands = LifecycleCommands(log.builder)
+    with closing(opened(tmp_path / "state")) as machine:
+        (task_id,) = log.create(machine, [NewTask("n", group="g")]).ids
+        task_key = id_key("n", task_id)
+        lease = commands.lease("worker", log.now_us + MINUTE_US, [Due(task_key, log.now_us, 0, None)])
+        (token,) = lease_outcome(log.execute_command(machine, lease))
+        retry_us = log.now_us + MINUTE_US
+        log.execute_command(
+            machine, commands.settle([Settlement(task_key, token, SettleKind.NACK, retry_us)])
+        )
+
+        reader = DueReader(machine.store)
+        for until_us, expected in ((retry_us - 1, 0), (retry_us, 1)):
+            assert list(reader.count_due_in_steps(b"n", None, until_us)) == [expected]
+            assert reader.count_due(b"n", until_us) == expected

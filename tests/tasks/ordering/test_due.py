@@ -32,3 +32,16 @@ def test_grouped_task_is_not_counted_as_due_during_its_backoff(tmp_path: Path) -
         for until_us, expected in ((retry_us - 1, 0), (retry_us, 1)):
             assert list(reader.count_due_in_steps(b"n", None, until_us)) == [expected]
             assert reader.count_due(b"n", until_us) == expected
+
+
+def test_expiry_of_a_blocked_task_is_not_a_due_time(tmp_path: Path) -> None:
+    log = TaskLog()
+    with closing(opened(tmp_path / "state")) as machine:
+        first_us = log.now_us + 2 * MINUTE_US
+        member = NewTask("n", batch="b", deliver_at_us=first_us)
+        callback = NewTask("n", after_batch="b", expire_at_us=log.now_us + MINUTE_US)
+        log.create(machine, [member, callback])
+
+        reader = DueReader(machine.store)
+        assert reader.first_waiting_us(b"n") == first_us
+        assert reader.first_waiting_by_namespace() == {b"n": first_us}

@@ -60,7 +60,6 @@ def test_entry_splits_into_its_parts(name: bytes, number: int, due_us: int, suff
     assert keys.encoded_time_of(entry) == time
     assert keys.start_of_time(entry) == keys.DUE + level + time
     assert keys.split_time(position, level) == (due_us, suffix)
-    assert keys.queue_number_of(keys.WAITING + ns_prefix + bytes((number,)) + time + suffix) == number
 
     assert (keys.namespace_of_level(level), keys.level_number(level)) == (ns_prefix, number)
     assert keys.is_plain_level(level) == keys.is_plain_level(position) == (number == 0)

@@ -99,10 +99,14 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
     with zstd.open(target, "wb", options=_COMPRESSION) as archive:
 
         def add(name: str, size_bytes: int, chunks: Iterable[bytes]) -> None:
-            member = tarfile.TarInfo(name)
-            member.size, member.mode = size_bytes, 0o600
-            archive.write(member.tobuf(tarfile.PAX_FORMAT))
-            digest, written_bytes = sha256(), 0
+            """Write one tar entry: its header, its content, and padding up to the end of a block."""
+            header = tarfile.TarInfo(name)
+            header.size = size_bytes
+            header.mode = 0o600
+            archive.write(header.tobuf(tarfile.PAX_FORMAT))
+
+            digest = sha256()
+            written_bytes = 0
             for chunk in chunks:
                 digest.update(chunk)
                 written_bytes += archive.write(chunk)
@@ -110,18 +114,24 @@ def write_backup(target: BinaryIO, info: BackupInfo, files: Iterable[StateFile])
                 raise InvalidBackup(
                     f"cannot back up {name}: expected {size_bytes} bytes, got {written_bytes}"
                 )
+
             archive.write(bytes(-size_bytes % tarfile.BLOCKSIZE))
             sums.append(f"{digest.hexdigest()}  {name}\n")
 
-        text = json.dumps(asdict(info), indent=1).encode()
-        add(_INFO, len(text), (text,))
+        description = json.dumps(asdict(info), indent=1).encode()
+        add(_INFO, len(description), (description,))
+
         for file in files:
             add(file.name, file.size_bytes, file.chunks)
             total_bytes += file.size_bytes
-        text = "".join(sums).encode()
-        add(_SUMS, len(text), (text,))
+
+        checksums = "".join(sums).encode()
+        add(_SUMS, len(checksums), (checksums,))
+
+        # Two blocks of zeros end a tar archive. The padding after them completes the last record.
         archive.write(bytes(2 * tarfile.BLOCKSIZE))
         archive.write(bytes(-archive.tell() % _RECORD_BYTES))
+
     return total_bytes
 
 
@@ -138,42 +148,63 @@ def read_backup(source: BinaryIO, into: Path | None = None) -> BackupInfo:
     """
     if into is not None:
         into.mkdir()
-    sums: dict[str, str] = {}
-    info: BackupInfo | None = None
+
     try:
         with (
             zstd.open(source) as plain,
             tarfile.open(fileobj=plain, mode="r|", bufsize=_RECORD_BYTES) as archive,
         ):
-            checked: BackupInfo | None = None
-            for member in archive:
-                content = archive.extractfile(member)
-                if checked is not None:
-                    break
-                if content is None or "/" in member.name or member.name.startswith("."):
-                    raise InvalidBackup(f"is not a valid backup: unexpected entry {member.name!r}")
-                if member.name == _SUMS:
-                    checked = _verify_checksums(info, sums, content.read(_MAX_SMALL_BYTES).decode())
-                elif info is None:
-                    data = content.read(_MAX_SMALL_BYTES)
-                    sums[member.name] = sha256(data).hexdigest()
-                    info = BackupInfo.decode(data)
-                else:
-                    sums[member.name] = _copy_and_hash(content, None if into is None else into / member.name)
-            else:
-                if checked is not None and not plain.read(1):
-                    return checked
+            info, has_extra_entry = _read_entries(archive, into)
+            if info is not None and not has_extra_entry and not plain.read(1):
+                return info
     except (zstd.ZstdError, tarfile.TarError, EOFError, ValueError, TypeError) as problem:
         raise InvalidBackup(f"cannot be read as a backup: {problem}") from problem
-    raise InvalidBackup(
-        "is truncated: the checksum file is missing"
-        if checked is None
-        else "has unexpected data after the end of the backup"
-    )
+
+    if info is None:
+        raise InvalidBackup("is truncated: the checksum file is missing")
+    raise InvalidBackup("has unexpected data after the end of the backup")
+
+
+def _read_entries(archive: tarfile.TarFile, into: Path | None) -> tuple[BackupInfo | None, bool]:
+    """Read and verify the entries of a backup, and extract the state files unless `into` is None.
+
+    Returns:
+        The description, or None if the checksum file is missing, and whether an entry follows that file.
+    """
+    sums: dict[str, str] = {}
+    info: BackupInfo | None = None
+    verified_info: BackupInfo | None = None
+    for entry in archive:
+        content = archive.extractfile(entry)
+        if verified_info is not None:
+            return verified_info, True
+
+        # A name must not be able to refer to a file outside `into`.
+        if content is None or "/" in entry.name or entry.name.startswith("."):
+            raise InvalidBackup(f"is not a valid backup: unexpected entry {entry.name!r}")
+
+        if entry.name == _SUMS:
+            checksums = content.read(_MAX_SMALL_BYTES).decode()
+            verified_info = _verify_checksums(info, sums, checksums)
+        elif info is None:
+            # The first entry is the description.
+            description = content.read(_MAX_SMALL_BYTES)
+            sums[entry.name] = sha256(description).hexdigest()
+            info = BackupInfo.decode(description)
+        else:
+            target = None if into is None else into / entry.name
+            sums[entry.name] = _copy_and_hash(content, target)
+
+    return verified_info, False
 
 
 def _verify_checksums(info: BackupInfo | None, sums: dict[str, str], text: str) -> BackupInfo:
-    expected = {name: digest for digest, _, name in (line.partition("  ") for line in text.splitlines())}
+    """Return `info` if the computed digests `sums` equal those in `text`, the content of ``SHA256SUMS``."""
+    expected: dict[str, str] = {}
+    for line in text.splitlines():
+        digest, _, name = line.partition("  ")
+        expected[name] = digest
+
     if info is None or expected.keys() != sums.keys():
         raise InvalidBackup("is damaged: its files do not match the checksum list")
     for name, digest in sums.items():
@@ -185,7 +216,8 @@ def _verify_checksums(info: BackupInfo | None, sums: dict[str, str], text: str) 
 def _copy_and_hash(content: IO[bytes], target: Path | None) -> str:
     """Return the hexadecimal SHA-256 digest of `content`, and copy it to `target` unless that is None."""
     digest = sha256()
-    with nullcontext() if target is None else target.open("xb") as written:
+    output = nullcontext() if target is None else target.open("xb")
+    with output as written:
         while data := content.read(_RECORD_BYTES):
             digest.update(data)
             if written is not None:

@@ -25,6 +25,7 @@ from raftcore import (
     Entry,
     EntryKind,
     Index,
+    Member,
     MemoryTable,
     NodeId,
     ShardId,
@@ -112,8 +113,10 @@ def describe_remedy(problem: BaseException | None) -> str:
             "; this peer may hold acknowledged writes that the cluster has lost. Keep a copy of both data "
             "directories, run `z4t remove-peer`, start it with empty directories, and run `z4t add-peer`"
         )
+
     if not isinstance(problem, Corrupt | DataLost):
         return ""
+
     condition = "is damaged" if isinstance(problem, Corrupt) else "is incomplete or inconsistent"
     return (
         f"; this peer's data {condition} and was not modified. If the other peers have a majority, "
@@ -131,21 +134,40 @@ def preserve_ownership(*directories: Path) -> Iterator[None]:
     did not exist, the owner of its nearest existing parent is used. Nothing happens unless this process runs
     as root.
     """
-    installed_paths = []
-    for directory in directories if os.geteuid() == 0 else ():
-        new_directory = existing = directory.absolute()
-        while not existing.exists():
-            new_directory, existing = existing, existing.parent
-        installed_paths.append((new_directory, existing.stat()))
+    trees: list[tuple[Path, os.stat_result]] = []
+    if os.geteuid() == 0:
+        trees = [_find_owner(directory) for directory in directories]
+
     try:
         yield
     finally:
-        for new_directory, owner in installed_paths:
-            for path in (new_directory, *new_directory.rglob("*")) if new_directory.exists() else ():
-                if path.name != _LOST_AND_FOUND and path.lstat().st_uid == 0:
-                    # In a container, root may not be allowed to chown, and some file systems have no owners.
-                    with suppress(OSError):
-                        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
+        for top, owner in trees:
+            _reassign_root_files(top, owner)
+
+
+def _find_owner(directory: Path) -> tuple[Path, os.stat_result]:
+    """Return the top of the tree that writing to `directory` can change, and the status that names its owner.
+
+    If `directory` exists, it provides both. Otherwise, the top is the outermost missing directory of its
+    path, and the status is that of the top's parent.
+    """
+    top = existing = directory.absolute()
+    while not existing.exists():
+        top = existing
+        existing = existing.parent
+    return top, existing.stat()
+
+
+def _reassign_root_files(top: Path, owner: os.stat_result) -> None:
+    """Assign each root-owned file in the tree `top` to the user and the group of `owner`."""
+    if not top.exists():
+        return
+
+    for path in (top, *top.rglob("*")):
+        if path.name != _LOST_AND_FOUND and path.lstat().st_uid == 0:
+            # In a container, root may not be allowed to chown, and some file systems have no owners.
+            with suppress(OSError):
+                os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 @dataclass(slots=True, frozen=True)
@@ -207,9 +229,12 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
     """
     for directory in (state_dir, log_dir):
         _check_empty(directory)
+
+    # A pipe can be read only once, so it cannot be verified in advance.
     if file.is_file():
         with file.open("rb") as source:
             _check_version(read_backup(source))
+
     new_directories = [directory for directory in (state_dir, log_dir) if not directory.exists()]
     try:
         for directory in (state_dir, log_dir):
@@ -220,6 +245,7 @@ def restore(file: Path, state_dir: Path, log_dir: Path, *, now_us: int, paused: 
         for directory in new_directories:
             with suppress(OSError):
                 directory.rmdir()
+
         if isinstance(problem, StorageError):
             raise RecoveryError(f"{problem}; nothing was restored") from problem
         raise
@@ -275,6 +301,7 @@ def _new_log(directory: Path) -> Iterator[RocksLogStore]:
     While the store is open, no peer can start in that directory.
     """
     _check_empty(directory)
+
     try:
         with closing(RocksLogStore(directory)) as store:
             yield store
@@ -296,23 +323,19 @@ def _install_backup(
         _check_version(info)
         shards = _split_by_shard(staging)
         _verify_stores(staging, shards)
+
         seed, due = _prepare_state(staging / str(TASKS), info, now_us, paused=paused)
         sync_tree(staging)
+
         for shard in shards:
-            copy = staging / str(shard)
-            installed_paths.append(state_directory(state_dir, shard, FIRST_NODE))
+            unpacked = staging / str(shard)
+            destination = state_directory(state_dir, shard, FIRST_NODE)
+            installed_paths.append(destination)
             if shard == TASKS:
-                copy.rename(installed_paths[-1])
-                continue
-            keys = KvShard.machine(state_dir, shard, FIRST_NODE)
-            keys.open()
-            keys.install(copy)
-            if shard == REGISTRY:
-                # A peer drained in the old cluster must not affect a new peer with the same name.
-                group = encode_group([build_delete_hosts_command(keys)])
-                keys.apply([Entry(Term(1), Index(keys.applied + 1), EntryKind.COMMANDS, group)])
-                keys.sync()
-            keys.close()
+                unpacked.rename(destination)
+            else:
+                _install_kv_shard(unpacked, state_dir, shard)
+
         sync_directory(state_dir)
         log.set_seed(seed)
     except BaseException:
@@ -322,7 +345,24 @@ def _install_backup(
         raise
     finally:
         shutil.rmtree(staging, ignore_errors=True)
+
     return RestoreResult(info, due)
+
+
+def _install_kv_shard(unpacked: Path, state_dir: Path, shard: ShardId) -> None:
+    """Install the files in `unpacked` as the state of a key-value shard."""
+    machine = KvShard.machine(state_dir, shard, FIRST_NODE)
+    machine.open()
+    machine.install(unpacked)
+
+    if shard == REGISTRY:
+        # A peer drained in the old cluster must not affect a new peer with the same name.
+        commands = encode_group([build_delete_hosts_command(machine)])
+        entry = Entry(Term(1), Index(machine.applied + 1), EntryKind.COMMANDS, commands)
+        machine.apply([entry])
+        machine.sync()
+
+    machine.close()
 
 
 def _check_version(info: BackupInfo) -> None:
@@ -339,13 +379,17 @@ def _split_by_shard(staging: Path) -> list[ShardId]:
 
     Return the shard IDs, with the task shard last.
     """
-    found = set()
-    for path in [path for path in staging.iterdir() if path.is_file()]:
+    files = [path for path in staging.iterdir() if path.is_file()]
+    shards = set()
+    for path in files:
         shard, name = parse_backup_name(path.name)
-        found.add(shard)
-        (staging / str(shard)).mkdir(exist_ok=True)
-        path.rename(staging / str(shard) / name)
-    return sorted(found, reverse=True)
+        shards.add(shard)
+
+        shard_dir = staging / str(shard)
+        shard_dir.mkdir(exist_ok=True)
+        path.rename(shard_dir / name)
+
+    return sorted(shards, reverse=True)
 
 
 def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) -> tuple[Seed, int]:
@@ -362,16 +406,21 @@ def _prepare_state(state: Path, info: BackupInfo, now_us: int, *, paused: bool) 
                 f"invalid backup: its state is at log index {machine.applied_index}, expected "
                 f"{info.applied_index}"
             )
+
         monotonic_us = now_us - machine.clock.offset_us
         builder = CommandBuilder(
             lambda: monotonic_us, lambda: machine.clock_us, lambda: machine.cluster_version
         )
         _release_all_leases(machine, builder, paused=paused)
-        machine.prepare_bootstrap(FIRST_NODE, Index(machine.applied_index + _MAX_LATER_ENTRIES))
+
+        start_index = Index(machine.applied_index + _MAX_LATER_ENTRIES)
+        machine.prepare_bootstrap(FIRST_NODE, start_index)
         due = sum(DueReader(machine.store).count_due(name, monotonic_us) for name in _namespaces(machine))
         machine.sync()
-        clusters = (info.cluster_id, *info.former_cluster_ids)
-        return Seed(machine.applied_index, Term(machine.applied_term), clusters), due
+
+        former_cluster_ids = (info.cluster_id, *info.former_cluster_ids)
+        seed = Seed(machine.applied_index, Term(machine.applied_term), former_cluster_ids)
+        return seed, due
 
 
 def _release_all_leases(machine: TaskMachine, builder: CommandBuilder, *, paused: bool) -> None:
@@ -384,9 +433,11 @@ def _release_all_leases(machine: TaskMachine, builder: CommandBuilder, *, paused
         # This also makes timed pauses indefinite.
         pause = SettingsChange(paused=True, paused_until_us=0)
         _apply(machine, [builder.set_namespace(name.decode(), pause) for name in _namespaces(machine)])
+
     for name in _namespaces(machine):
         for leased in _release_batches(machine, name):
             _apply(machine, [lifecycle.settle(leased)])
+
     # A revoked lease would block its group and its concurrency slot until its deadline.
     while revoked := list(islice(machine.tables.revoked.leases.items(), _MAX_EXAMINED)):
         releases = [Settlement(lease.task_key, token, SettleKind.RELEASE) for token, lease in revoked]
@@ -411,7 +462,9 @@ def _release_batches(machine: TaskMachine, namespace: bytes) -> Iterator[list[Se
 
 
 def _apply(machine: TaskMachine, commands: list[bytes]) -> None:
-    term, index = Term(machine.applied_term), Index(machine.applied_index + 1)
+    """Apply `commands` as the next log entry, without writing them to a log."""
+    term = Term(machine.applied_term)
+    index = Index(machine.applied_index + 1)
     machine.apply([Entry(term, index, EntryKind.COMMANDS, encode_group(commands))])
 
 
@@ -426,22 +479,30 @@ def inspect_survivor(state_dir: Path, log_dir: Path) -> Survivor:
         RecoveryError: If the peer is running or has no usable data.
     """
     with _open_stores(state_dir, log_dir) as (store, machine, identity):
-        node = dict(identity.replicas)[TASKS]
+        replicas = dict(identity.replicas)
+        node = replicas[TASKS]
         log = store.recover(TASKS, node, machine.applied_index, _MAX_TAIL_BYTES)
-        members = log.configs[-1][1].members if log.configs else ()
+
+        others: list[Member] = []
+        if log.configs:
+            _, membership = log.configs[-1]
+            others = [member for member in membership.members if member.id != node]
+
         created = _created_shards(store, state_dir, identity)
+        log_states = store.watermarks().logs.values()
+        # The log may hold writes that are newer than the state.
+        last_write_us = max([machine.clock_us, *map(_stamp_us, log.tail)])
+
         return Survivor(
             name=identity.name,
             cluster_id=identity.cluster_id,
             is_removed=identity.is_removed,
-            others=tuple(sorted(member.name for member in members if member.id != node)),
-            addresses=tuple(member.address for member in members if member.id != node),
-            lacking=tuple(name for shard, name in created.items() if shard not in dict(identity.replicas)),
+            others=tuple(sorted(member.name for member in others)),
+            addresses=tuple(member.address for member in others),
+            lacking=tuple(name for shard, name in created.items() if shard not in replicas),
             last_index=max(log.last_index, log.applied),
-            has_lost_entries=any(
-                log_state.repair_target != NO_LOG for log_state in store.watermarks().logs.values()
-            ),
-            clock_us=machine.clock.to_wall_clock(max([machine.clock_us, *map(_stamp_us, log.tail)])),
+            has_lost_entries=any(log_state.repair_target != NO_LOG for log_state in log_states),
+            clock_us=machine.clock.to_wall_clock(last_write_us),
         )
 
 
@@ -453,6 +514,7 @@ def _created_shards(store: RocksLogStore, state_dir: Path, identity: HostIdentit
     node = dict(identity.replicas).get(REGISTRY)
     if node is None:
         return {}
+
     with closing(KvShard.machine(state_dir, REGISTRY, node, MemoryTable)) as registry:
         applied = registry.open() or init_applied_index(registry, identity, REGISTRY)
         log = store.recover(REGISTRY, node, applied, _MAX_TAIL_BYTES)
@@ -473,24 +535,30 @@ async def find_live_members(
     transport = GrpcTransport(
         GrpcTransportConfig(found.name, address="", listen="", client_tls=tls, secrets=lambda: peer_tokens)
     )
-    responses = await probe_addresses(transport, dict.fromkeys((*found.addresses, *addresses)))
-    if rejecting := [response.address for response in responses if response.is_rejected]:
+    distinct_addresses = dict.fromkeys((*found.addresses, *addresses))
+    responses = await probe_addresses(transport, distinct_addresses)
+
+    rejecting = [response.address for response in responses if response.is_rejected]
+    if rejecting:
         raise RecoveryError(
             f"cannot authenticate to the running peer at {' and '.join(rejecting)}. Run this command with "
             "the same settings as `z4 server`, including the access file with the peer_token"
         )
+
+    # To a client without TLS, a peer that requires TLS appears to be down. Its certificate shows otherwise.
     unreachable = [response.address for response in responses if response.host is None]
     if tls is None:
-        certificates = await asyncio.gather(
-            *(asyncio.to_thread(fetch_certificate, address) for address in unreachable)
-        )
-        if tls_addresses := [
+        fetches = [asyncio.to_thread(fetch_certificate, address) for address in unreachable]
+        certificates = await asyncio.gather(*fetches)
+        tls_addresses = [
             address for address, certificate in zip(unreachable, certificates, strict=True) if certificate
-        ]:
+        ]
+        if tls_addresses:
             raise RecoveryError(
                 f"a peer that uses TLS may still be running at {' and '.join(tls_addresses)}. "
                 "Run this command with the same settings as `z4 server`, including the certificates"
             )
+
     hosts = [response.host for response in responses if response.host is not None]
     return sorted({host.name for host in hosts if host.cluster_id == found.cluster_id and host.leader})
 
@@ -507,15 +575,16 @@ def create_single_peer_cluster(state_dir: Path, log_dir: Path, address: str) -> 
         RecoveryError: If the peer is running or its data is unusable.
     """
 
-    def applied(shard: ShardId, node: NodeId) -> Index:
+    def read_applied_index(shard: ShardId, node: NodeId) -> Index:
         if shard == TASKS:
             return machine.applied_index
-        with closing(KvShard.machine(state_dir, shard, node)) as other:
-            return other.open() or init_applied_index(other, identity, shard)
+        with closing(KvShard.machine(state_dir, shard, node)) as kv_machine:
+            return kv_machine.open() or init_applied_index(kv_machine, identity, shard)
 
     with _open_stores(state_dir, log_dir) as (store, machine, identity):
-        force_new_cluster(store, applied, address)
-        _skip_lost_indexes(store, machine, dict(identity.replicas)[TASKS])
+        force_new_cluster(store, read_applied_index, address)
+        task_node = dict(identity.replicas)[TASKS]
+        _skip_lost_indexes(store, machine, task_node)
 
 
 def _skip_lost_indexes(store: RocksLogStore, machine: TaskMachine, node: NodeId) -> None:
@@ -529,13 +598,17 @@ def _skip_lost_indexes(store: RocksLogStore, machine: TaskMachine, node: NodeId)
         except Stalled:
             machine.sync()
     machine.sync()
+
+    # The skip is recorded like the installation of a snapshot, which writes to the log and to the state.
     # If this process is killed between the two writes, the peer finds the pending installation at startup.
     meta = store.describe(TASKS, node, machine.applied_index, id="")
     meta = replace(meta, index=Index(meta.index + _MAX_LATER_ENTRIES))
     store.begin_install(TASKS, node, meta)
     store.sync()
+
     machine.skip_to(meta.index)
     machine.sync()
+
     store.install(TASKS, node, meta)
     store.sync()
 
@@ -549,17 +622,21 @@ def _open_stores(state_dir: Path, log_dir: Path) -> Iterator[tuple[RocksLogStore
     """
     try:
         recorded = WatermarkFile(state_dir / WATERMARK_FILE).read()
-        if not (log_dir / "CURRENT").exists() and not (
-            recorded and any(map(Path.is_file, log_dir.glob("*")))
-        ):
+        has_log = (log_dir / "CURRENT").exists()
+        if not has_log and recorded:
+            # The watermarks show that this peer had a log, so any remaining file counts as a damaged log.
+            has_log = any(path.is_file() for path in log_dir.glob("*"))
+        if not has_log:
             raise StorageError(
                 f"no Raft log found in {log_dir}; check that the disk is mounted and that this is the "
                 "peer's log directory"
             )
+
         with closing(open_log_store(log_dir, recorded, accept_loss=True)) as store:
             identity = store.identity()
             if identity is None:
                 raise StorageError(f"cannot recover from {log_dir}: this peer never joined a cluster")
+
             node = dict(identity.replicas)[TASKS]
             machine = TaskMachine(state_directory(state_dir, TASKS, node))
             check_state(machine, store, identity, TASKS, node)
@@ -571,6 +648,9 @@ def _open_stores(state_dir: Path, log_dir: Path) -> Iterator[tuple[RocksLogStore
 
 
 def _stamp_us(entry: Entry) -> int:
+    """Return the timestamp of the newest command in a log entry, or 0 if it is not an entry of commands."""
     if entry.kind != EntryKind.COMMANDS:
         return 0
-    return max(command_pb.Command.FromString(bytes(data)).stamp_us for data in decode_group(entry.data))
+
+    commands = (command_pb.Command.FromString(bytes(data)) for data in decode_group(entry.data))
+    return max(command.stamp_us for command in commands)

@@ -15,6 +15,7 @@ from raftcore import (
     MembershipError,
     OutcomeUnknown,
     PeerRejected,
+    ReplicaStatus,
     UnknownMember,
     Unreachable,
 )
@@ -32,6 +33,7 @@ from z4sql.server.rpc.methods import Context, Methods
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.faults import FaultSwitches
 from z4sql.tasks.formats.model import MemberAddresses
+from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.reading.search import count_pending
 from z4sql.versions import NEWEST, RELEASE
 
@@ -69,7 +71,7 @@ class Admin:
         self._registry = context.registry
         self._reports = context.reports
         self._reconciler = reconciler
-        self._host_watch = host_monitor
+        self._host_monitor = host_monitor
         self._upgrade = upgrade
         self._faults = faults
 
@@ -118,26 +120,59 @@ class Admin:
             max_cluster_version=NEWEST,
             faults=self._faults.describe(),
         )
-        status, reader = self._host.status(), self._state.reader()
+
+        status = self._host.status()
+        reader = self._state.reader()
         if status is None or (reader is None and not self._host.is_halted()):
             info.not_member_reason = self._host.not_member_reason
             return info
+
         info.log_damage = self._host.log_damage
-        info.term, info.commit_index, info.applied_index = status.term, status.commit, status.applied
+        info.term = status.term
+        info.commit_index = status.commit
+        info.applied_index = status.applied
         info.cluster_version = 0 if reader is None else self._builder.cluster_version()
-        if (machine := self._state.machine) is not None and (index := machine.tables.search.state):
-            info.search_index.missing_tasks = index.missing
-            info.search_index.pause_reason = self._reports.describe_indexing_pause()
-            if (store := self._state.store()) is not None:
-                pending = count_pending(store, _MAX_PENDING_NAMESPACES)
-                info.search_index.pending_tasks = sum(pending.values())
+        self._fill_search_index(info)
         set_timestamp(info.now, self._clock.now_us())
-        reading = self._host_watch.latest
-        if reading is not None:
-            info.host.CopyFrom(_host_status(reading))
+
+        sample = self._host_monitor.latest
+        if sample is not None:
+            info.host.CopyFrom(_host_status(sample))
             info.host.max_queued_commands = self._host.config.limits.max_queued_commands
-        hosts, draining = self._registry.hosts(), self._registry.draining()
-        lags = {lag.node: lag for lag in reading.report.followers} if reading is not None else {}
+
+        self._fill_members(info, status, reader, sample)
+        info.shards.extend(self._describe_shards())
+        return info
+
+    def _fill_search_index(self, info: pb.ClusterInfo) -> None:
+        """Add the progress of the search index to `info`, if this peer has an index."""
+        machine = self._state.machine
+        if machine is None:
+            return
+        index = machine.tables.search.state
+        if not index:
+            return
+
+        info.search_index.missing_tasks = index.missing
+        info.search_index.pause_reason = self._reports.describe_indexing_pause()
+
+        store = self._state.store()
+        if store is not None:
+            pending = count_pending(store, _MAX_PENDING_NAMESPACES)
+            info.search_index.pending_tasks = sum(pending.values())
+
+    def _fill_members(
+        self,
+        info: pb.ClusterInfo,
+        status: ReplicaStatus,
+        reader: TaskReader | None,
+        sample: HostSample | None,
+    ) -> None:
+        """Add the members to `info` in the order of their names, and identify the leader."""
+        hosts = self._registry.hosts()
+        draining = self._registry.draining()
+        lags = {lag.node: lag for lag in sample.report.followers} if sample is not None else {}
+
         for member in sorted(status.membership.members, key=lambda item: item.name):
             server = info.members.add(
                 id=member.name,
@@ -145,24 +180,28 @@ class Admin:
                 voter=member.id in status.membership.voters,
                 match_index=status.match.get(member.id, 0),
             )
+
             if (lag := lags.get(member.id)) is not None:
-                server.lag_entries, server.last_contact_ms = lag.entries, lag.last_contact_ms
+                server.lag_entries = lag.entries
+                server.last_contact_ms = lag.last_contact_ms
                 server.needs_snapshot = lag.needs_snapshot
             if (report := self._reports.of(member.name)) is not None:
                 server.report.CopyFrom(report)
+
             server.tags.extend(hosts.get(member.name, HostRecord()).tags)
             server.draining = member.name in draining
             server.clock_ahead_ms = self._host.time.skewed_clocks.get(member.name, 0) // 1000
+
             addresses = None if reader is None else reader.member(member.name)
             if addresses is not None:
                 server.service_address = addresses.service_address
                 server.sql_address = addresses.sql_address
                 server.version = self._upgrade.releases.get(member.name, addresses.version)
+
             if member.id == status.leader:
-                info.leader_id, info.leader_address = member.name, member.address
+                info.leader_id = member.name
+                info.leader_address = member.address
                 info.leader_service_address = server.service_address
-        info.shards.extend(self._describe_shards())
-        return info
 
     def _describe_shards(self) -> list[pb.Shard]:
         problems = describe_membership_problems(self._reconciler.divergence)
@@ -186,6 +225,7 @@ class Admin:
             raise invalid(
                 "member_address", f"invalid address {request.member_address!r} (expected HOST:PORT)"
             )
+
         if request.member_id == self._name or request.member_address == self._host.config.address:
             raise CallError(
                 StatusCode.INVALID_ARGUMENT,
@@ -198,10 +238,9 @@ class Admin:
             raise invalid(
                 "member_id", f"cannot add {request.member_id}: it is already a member. Remove it first"
             )
-        await self._change(
-            self._reconciler.add_member(request.member_id, request.member_address, _time_left(context)),
-            "add member",
-        )
+
+        adding = self._reconciler.add_member(request.member_id, request.member_address, _time_left(context))
+        await self._change(adding, "add member")
         return Empty()
 
     async def remove_member(self, request: pb.RemoveClusterMemberRequest, context: Context) -> Empty:
@@ -218,6 +257,7 @@ class Admin:
                 f"cannot move leadership to {request.member_id} because it is draining. Run `z4t drain "
                 f"{request.member_id} --undo` first",
             )
+
         timeout_s = min(_time_left(context), _TRANSFER_TIMEOUT_S)
         moving = self._host.transfer_leadership(request.member_id or None, timeout_s)
         leader = await self._change(moving, "move leadership")
@@ -234,13 +274,16 @@ class Admin:
             request.metrics_address,
             request.version,
         )
+
         reader = self._state.reader()
         if reader is not None and reader.member(member.name) == member:
             return Empty()
+
         await self._forwarding.execute(lambda: self._builder.register_member(member), time_left_s(context))
         return Empty()
 
     async def _change(self, change: Awaitable[T], description: str) -> T:
+        """Await a change of the membership or the leader, and convert its errors into those of the API."""
         try:
             return await change
         except UnknownMember as error:
@@ -248,13 +291,10 @@ class Admin:
         except (Unreachable, PeerRejected) as error:
             raise CallError(StatusCode.FAILED_PRECONDITION, f"member_address: {error}") from None
         except (MembershipError, OutcomeUnknown) as error:
-            message = f"cannot {description}: {error}"
-            code = (
-                StatusCode.DEADLINE_EXCEEDED
-                if isinstance(error, OutcomeUnknown)
-                else StatusCode.FAILED_PRECONDITION
-            )
-            raise CallError(code, message, reason="MEMBERSHIP_REJECTED") from None
+            code = StatusCode.FAILED_PRECONDITION
+            if isinstance(error, OutcomeUnknown):
+                code = StatusCode.DEADLINE_EXCEEDED
+            raise CallError(code, f"cannot {description}: {error}", reason="MEMBERSHIP_REJECTED") from None
 
 
 def _check_name(name: str) -> None:
@@ -262,8 +302,10 @@ def _check_name(name: str) -> None:
         raise invalid("member_id", f"must be 1 to {_MAX_NAME_BYTES} bytes long")
 
 
-def _host_status(reading: HostSample) -> pb.HostStatus:
-    shares, status, report = reading.shares, reading.status, reading.report
+def _host_status(sample: HostSample) -> pb.HostStatus:
+    shares = sample.shares
+    status = sample.status
+    report = sample.report
     return pb.HostStatus(
         raft_loop_ratio=shares.raft_loop,
         applying_ratio=shares.applying,
@@ -277,10 +319,13 @@ def _host_status(reading: HostSample) -> pb.HostStatus:
         log_last_index=report.last_index,
         log_bytes=report.log_bytes,
         snapshot_bytes=report.snapshot_bytes,
-        log_fsync_p99_us=round(reading.sync_s * 1e6),
+        log_fsync_p99_us=round(sample.sync_s * 1e6),
     )
 
 
 def _time_left(context: Context) -> float:
+    """Return the timeout of a change in seconds, which leaves 0.2 s to respond before the call's deadline."""
     left_s = context.time_remaining()
-    return CHANGE_TIMEOUT_S if left_s is None else max(0.1, min(left_s, CHANGE_TIMEOUT_S) - 0.2)
+    if left_s is None:
+        return CHANGE_TIMEOUT_S
+    return max(0.1, min(left_s, CHANGE_TIMEOUT_S) - 0.2)

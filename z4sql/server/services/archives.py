@@ -29,7 +29,7 @@ from z4sql.urls import strip_credentials
 
 _PAGE_SIZE: Final = 500
 _DAY_US: Final = 86_400_000_000
-_SET: Final = ("location", "after", "file", "cluster_id")
+_WRITABLE_FIELDS: Final = ("location", "after", "file", "cluster_id")
 """The fields of the Archive message that the archiver can change through SetArchive."""
 
 
@@ -68,10 +68,11 @@ class Archives:
                 "must be empty, or the relative path of a temporary archive file that matches the pattern "
                 f"{format_folder_name(update.namespace)}/day=YYYY-MM-DD/_*.part",
             )
+
         update.location = strip_credentials(update.location)
         archive = None
         if update.location:
-            archive = command_pb2.Archive(**{name: getattr(update, name) for name in _SET})
+            archive = command_pb2.Archive(**{name: getattr(update, name) for name in _WRITABLE_FIELDS})
 
         def build_command() -> bytes:
             if archive is not None:
@@ -80,7 +81,9 @@ class Archives:
 
         if require_open(self._state.reader()).settings(update.namespace) is None:
             raise namespace_not_found(update.namespace)
-        if await self._forwarding.execute_change(build_command, context) != SET:
+
+        result = await self._forwarding.execute_change(build_command, context)
+        if result != SET:
             raise CallError(
                 StatusCode.FAILED_PRECONDITION,
                 f"cannot update the archive of namespace {update.namespace!r}: another archiver has changed "
@@ -98,6 +101,8 @@ class Archives:
         """
         limit = page_limit(request.page_size, _PAGE_SIZE)
         max_examined = MAX_PAGE_SIZE if request.may_omit_plain_done else limit
+
+        # `end` is the position up to which nothing more can finish, or None if more tasks follow `found`.
         reader = require_open(self._state.reader())
         found, end = reader.finishes(request.namespace, request.after, max_examined)
         if end is not None and reader.has_finishes_after(request.namespace, end):
@@ -107,20 +112,28 @@ class Archives:
                 await self._forwarding.execute(lambda: commands.retire((), ()), time_left_s(context))
             reader = require_open(self._state.reader())
             found, end = reader.finishes(request.namespace, request.after, max_examined)
-        clock, after, day = reader.clock(), request.after, None
+
+        clock = reader.clock()
+        after = request.after
+        page_day: int | None = None
         response = pb.ReadFinishedResponse()
         async for item in TimeSliced(found):
             if request.may_omit_plain_done and is_plain_done(Record(item.record)):
                 after = item.position
                 continue
+
             task_day = clock.to_wall_clock(position_us(item.position)) // _DAY_US
-            if len(response.tasks) == limit or (day is not None and task_day != day):
-                end = None
+            starts_new_day = page_day is not None and task_day != page_day
+            if len(response.tasks) == limit or starts_new_day:
+                end = None  # The next page starts with this task.
                 break
+
             task = response.tasks.add()
             fill_task(task, Delivery(item.task_id, item.task_key, item.record, item.payload, 0, clock))
             fill_history(task, Record(item.record), clock)
-            after, day = item.position, task_day
+            after = item.position
+            page_day = task_day
+
         response.after = after if end is None else end
         response.is_end = end is not None
         return response
@@ -135,6 +148,6 @@ class Archives:
         archive = require_open(self._state.reader()).archive(namespace)
         message = pb.Archive(namespace=namespace)
         if archive is not None:
-            for name in (*_SET, "revision"):
+            for name in (*_WRITABLE_FIELDS, "revision"):
                 setattr(message, name, getattr(archive, name))
         return message

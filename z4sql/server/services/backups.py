@@ -90,23 +90,30 @@ class Backups:
             CallError: UNAVAILABLE if this peer has no state yet, or if a shard cannot be obtained.
         """
         data = await context.read()
-        only = ShardId(parse(pb.BackupRequest, data).shard if isinstance(data, bytes) else 0)
-        replica = self._directory / secrets.token_hex(8)
-        replicas = {} if only else {TASKS: replica}
+        only = ShardId(0)  # 0 selects all shards.
+        if isinstance(data, bytes):
+            only = ShardId(parse(pb.BackupRequest, data).shard)
+
+        # Each directory is listed before it is created, so that it is deleted even if its checkpoint fails.
+        task_checkpoint = self._directory / secrets.token_hex(8)
+        checkpoints = {} if only else {TASKS: task_checkpoint}
         try:
             # The task shard comes first, because it records which other shards exist.
             await self._is_current(TASKS)
-            index = Index(0) if only else await self._host.checkpoint(replica)
+            index = Index(0) if only else await self._host.checkpoint(task_checkpoint)
+
             created = [each.shard for each in self._host.created_shards()]
-            current = set(compress(created, await asyncio.gather(*map(self._catch_up, created))))
+            caught_up = await asyncio.gather(*map(self._catch_up, created))
+            current = set(compress(created, caught_up))
             for shard in created:
                 if only in (0, shard) and self._has_state(shard):
-                    replicas[shard] = replica.with_name(f"{replica.name}-{shard}")
-                    await self._host.checkpoint(replicas[shard], shard)
+                    checkpoints[shard] = task_checkpoint.with_name(f"{task_checkpoint.name}-{shard}")
+                    await self._host.checkpoint(checkpoints[shard], shard)
             self._require_intact(only)
+
             # An empty replica either belongs to an empty store or is still being filled. In the latter case
             # it is not current.
-            present = replicas.keys() | current
+            present = checkpoints.keys() | current
             missing = [shard for shard in created if shard not in present]
             has_leader = self._host.leader() is not None
             if (only and only not in present) or (has_leader and REGISTRY in missing):
@@ -116,29 +123,42 @@ class Backups:
                     "or use another peer",
                     retry_ms=1_000,
                 )
+
+            # A single shard has no description, because another peer relays it as a part of its own backup.
             if only:
-                await _send(_parts(replicas), context)
+                await _send(_parts(checkpoints), context)
                 return
-            info = pb.BackupInfo(
-                version=RELEASE,
-                cluster_id=self._host.cluster_id,
-                former_cluster_ids=self._host.former_cluster_ids,
-                server_id=self._name,
-                applied_index=index,
-                cluster_version=self._state.cluster_version(),
-            )
-            await context.write(pb.BackupPart(info=info).SerializeToString())
-            await _send(_parts(replicas), context)
-            names = NAMES | {shard: wanted.name for shard, wanted in self._registry.shards().items()}
-            for shard in missing:
-                # Without a leader, a surviving peer's empty replica will never be filled, so skip the shard.
-                if shard in names and (has_leader or self._host.status(shard) is None):
-                    await self._forward(shard, names[shard], context)
+
+            await context.write(self._encode_info(index))
+            await _send(_parts(checkpoints), context)
+            await self._forward_missing(missing, context, has_leader=has_leader)
         except RaftError as error:
             raise from_raft(error) from None
         finally:
-            for directory in replicas.values():
+            for directory in checkpoints.values():
                 await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
+
+    def _encode_info(self, applied_index: Index) -> bytes:
+        """Return the first message of a backup, which describes it."""
+        info = pb.BackupInfo(
+            version=RELEASE,
+            cluster_id=self._host.cluster_id,
+            former_cluster_ids=self._host.former_cluster_ids,
+            server_id=self._name,
+            applied_index=applied_index,
+            cluster_version=self._state.cluster_version(),
+        )
+        return pb.BackupPart(info=info).SerializeToString()
+
+    async def _forward_missing(self, missing: list[ShardId], context: Context, *, has_leader: bool) -> None:
+        """Relay from other peers the shards that this peer cannot provide."""
+        created_names = {shard: desired.name for shard, desired in self._registry.shards().items()}
+        names = NAMES | created_names
+
+        for shard in missing:
+            # Without a leader, a surviving peer's empty replica will never be filled, so skip the shard.
+            if shard in names and (has_leader or self._host.status(shard) is None):
+                await self._forward(shard, names[shard], context)
 
     def _require_intact(self, only: ShardId) -> None:
         """Raise `StateDamaged` if the local replica of a shard to back up is damaged.
@@ -164,12 +184,13 @@ class Backups:
         return True
 
     async def _is_current(self, shard: ShardId) -> bool:
+        """Wait briefly until the local replica of `shard` is up to date, and return whether it is."""
         if self._host.status(shard) is None:
             return False
+
         try:
-            await self._host.barrier(
-                _CURRENT_S if self._host.leader(shard) is None else _LEADER_WAIT_S, shard
-            )
+            timeout_s = _CURRENT_S if self._host.leader(shard) is None else _LEADER_WAIT_S
+            await self._host.barrier(timeout_s, shard)
         except RaftError:
             return False
         return True
@@ -194,16 +215,19 @@ class Backups:
             try:
                 with suppress(asyncio.InvalidStateError):  # The call has ended. Reading it reports why.
                     await call.write(pb.BackupRequest(shard=shard).SerializeToString())
+
                 while (part := await call.read()) is not grpc.aio.EOF:
                     has_started = True
                     await context.write(part)
                 if await call.code() is StatusCode.OK:
                     return
             except grpc.aio.AioRpcError as error:
+                # The client has a part of the files, so another peer can no longer take over.
                 if has_started:
                     raise CallError.from_forwarded(error) from None
             finally:
                 call.cancel()
+
         raise CallError(
             StatusCode.UNAVAILABLE,
             f"cannot back up shard {name}: no peer with a replica of it is reachable. Check `z4t shard list`",
@@ -226,15 +250,16 @@ def _is_blank(machine: StateMachine) -> bool:
     return isinstance(machine, KvMachine) and machine.is_blank
 
 
-def _parts(replicas: Mapping[ShardId, Path]) -> Iterator[bytes]:
-    """Yield the files in the checkpoint directories `replicas` as encoded BackupPart messages.
+def _parts(checkpoints: Mapping[ShardId, Path]) -> Iterator[bytes]:
+    """Yield the files in the directories `checkpoints` as encoded BackupPart messages.
 
     For each file, a message with its name and size is followed by messages with its content.
     """
-    for shard, directory in replicas.items():
+    for shard, directory in checkpoints.items():
         for path in sorted(directory.iterdir()):
             file = pb.BackupFile(name=format_backup_name(shard, path.name), size_bytes=path.stat().st_size)
             yield pb.BackupPart(file=file).SerializeToString()
+
             with path.open("rb") as content:
                 while data := content.read(_CHUNK_BYTES):
                     yield pb.BackupPart(content=data).SerializeToString()
@@ -251,11 +276,13 @@ async def _send(parts: Iterator[bytes], context: Context) -> None:
         CallError: DEADLINE_EXCEEDED if the client reads nothing for `_READ_TIMEOUT_S` seconds.
     """
     loop = asyncio.get_running_loop()
-    free_at_s = loop.time()
+    next_send_s = loop.time()
     with ThreadPoolExecutor(1, "backup") as reader:
-        incoming = loop.run_in_executor(reader, next, parts, b"")
-        while part := await incoming:
-            incoming = loop.run_in_executor(reader, next, parts, b"")
+        # `next` returns empty bytes after the last message.
+        next_part = loop.run_in_executor(reader, next, parts, b"")
+        while part := await next_part:
+            next_part = loop.run_in_executor(reader, next, parts, b"")
+
             try:
                 async with asyncio.timeout(_READ_TIMEOUT_S):
                     await context.write(part)
@@ -264,6 +291,9 @@ async def _send(parts: Iterator[bytes], context: Context) -> None:
                     StatusCode.DEADLINE_EXCEEDED,
                     f"backup timed out: the client read no data for {_READ_TIMEOUT_S:.0f} seconds",
                 ) from None
-            free_at_s = max(loop.time(), free_at_s + len(part) / _BYTES_PER_S)
-            if (pause_s := free_at_s - loop.time()) > 0:
+
+            # A slow write earns no credit, so the rate never exceeds `_BYTES_PER_S` afterward.
+            next_send_s = max(loop.time(), next_send_s + len(part) / _BYTES_PER_S)
+            pause_s = next_send_s - loop.time()
+            if pause_s > 0:
                 await asyncio.sleep(pause_s)

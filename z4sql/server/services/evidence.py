@@ -60,7 +60,9 @@ class EvidenceReader:
         self, reader: TaskReader, leases: Mapping[int, grants.LeaseGrant], grant: Grant, now_us: int
     ) -> None:
         """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
-        self.reader, self.clock, self.now = reader, reader.clock(), to_datetime(now_us)
+        self.reader = reader
+        self.clock = reader.clock()
+        self.now = to_datetime(now_us)
         self._leases = leases
         self._grant = grant
         self._now_us = now_us
@@ -74,6 +76,7 @@ class EvidenceReader:
         """Return a task, or None if it does not exist or the user may not read it."""
         if not self._grant.allows(namespace):
             return None
+
         request = pb.GetTaskRequest(namespace=namespace, task_id=task_id)
         try:
             found = read_task(self.reader, request, self._now_us, self._grant.allows)
@@ -90,81 +93,136 @@ class EvidenceReader:
             if lane not in self._blockers:
                 self._blockers[lane] = self._find_blocker(task)
             blocker = self._blockers[lane]
-        holder_id = task.unique_key and self.reader.find_id(task.namespace, task.unique_key)
-        parent_id = task.metadata.get("parent_id")
+
+        holder_id = self.reader.find_id(task.namespace, task.unique_key) if task.unique_key else None
+        lease = self._read_lease(task) if task.state == "leased" else None
+        same_cause = self._count_same_cause(task) if task.error_fingerprint else None
+        blocker_lease = self._read_lease(blocker) if blocker else None
+
+        parent = None
+        if parent_id := task.metadata.get("parent_id"):
+            parent = self.read(task.metadata.get("parent_namespace", ""), parent_id)
+
+        key_holder = None
+        if holder_id and holder_id != task.id:
+            key_holder = self.read(task.namespace, holder_id)
+
         return Evidence(
-            lease=(task.state == "leased" and self._read_lease(task)) or OpenLease(),
-            same_cause=self._count_same_cause(task) if task.error_fingerprint else None,
+            lease=lease or OpenLease(),
+            same_cause=same_cause,
             blocker=blocker,
-            blocker_lease=self._read_lease(blocker) if blocker else None,
-            parent=self.read(task.metadata.get("parent_namespace", ""), parent_id) if parent_id else None,
-            key_holder=self.read(task.namespace, holder_id) if holder_id and holder_id != task.id else None,
+            blocker_lease=blocker_lease,
+            parent=parent,
+            key_holder=key_holder,
             is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
         )
 
     def _is_key_paused(self, task: Task) -> bool:
         lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))
-        return lane.limits(self.reader.settings(task.namespace)).max_concurrency == 0
+        settings = self.reader.settings(task.namespace)
+        return lane.limits(settings).max_concurrency == 0
 
     @cached_property
     def _tokens(self) -> Mapping[bytes, Mapping[bytes, int]]:
         """The token of each open lease by namespace prefix and task key, oldest first."""
         found: dict[bytes, dict[bytes, int]] = defaultdict(dict)
-        for token, grant in self._leases.items():
-            found[grant.message.ns_prefix][grant.get_task_key(token)] = token
+        for token, batch in self._leases.items():
+            found[batch.message.ns_prefix][batch.get_task_key(token)] = token
         return found
 
     @cached_property
     def _namespaces(self) -> list[str]:
+        """The names of the namespaces that have tasks and that the user may read."""
         counts = self.reader.counts_of_namespaces()
         return [name for name in counts if self._grant.allows(name) and any(counts[name].values())]
 
     def _read_lease(self, task: Task) -> OpenLease | None:
+        """Describe the open lease of a task, or return None if it has none."""
         key = _to_key(task.namespace, task)
-        token, (data,) = self._tokens[namespace_of_task(key)].get(key), self.reader.records_at([key])
+        token = self._tokens[namespace_of_task(key)].get(key)
+        (data,) = self.reader.records_at([key])
         if token is None or data is None:
             return None
-        terms, settings = self._leases[token].terms, self.reader.settings(task.namespace)
-        limits_ms = terms.timeout_ms, settings.attempt_timeout_ms if settings else 0
+
+        terms = self._leases[token].terms
+        settings = self.reader.settings(task.namespace)
+
+        # The shorter timeout applies, and 0 means that there is none.
+        namespace_timeout_ms = settings.attempt_timeout_ms if settings else 0
+        timeouts = [timedelta(milliseconds=ms) for ms in (terms.timeout_ms, namespace_timeout_ms) if ms]
+
+        # Until its start is reported, an attempt has the time of its lease. A recent lease proves nothing,
+        # because its start may not have been replicated yet.
         started_by_us = self._now_us - self.clock.offset_us - _START_DELAY_US
-        is_unstarted = Record(data).last_attempt_at_us == terms.granted_us < started_by_us
+        has_lease_time = Record(data).last_attempt_at_us == terms.granted_us
+        is_unstarted = has_lease_time and terms.granted_us < started_by_us
+
         return OpenLease(
             is_buffered=task.state == "leased" and terms.report_start and is_unstarted,
             is_polled=terms.is_unary,
-            timeout=min((timedelta(milliseconds=one) for one in limits_ms if one), default=None),
+            timeout=min(timeouts, default=None),
         )
 
     def _count_same_cause(self, task: Task) -> SameCause | None:
-        own, fingerprint = _to_key(task.namespace, task), task.error_fingerprint
-        (name, rows), is_complete, wanted = self._small_namespace, True, fingerprint.encode()
-        if name != task.namespace:
-            total = sum(self.reader.counts(task.namespace).values())
-            rows = self.reader.records_around(own, total if total <= _SMALL_NAMESPACE_TASKS else _NEIGHBORS)
-            if is_complete := len(rows) >= total:
-                self._small_namespace = task.namespace, rows
+        """Count the other tasks that have failed with the same fingerprint, or return None if none has."""
+        own_key = _to_key(task.namespace, task)
+        fingerprint = task.error_fingerprint
+        encoded_fingerprint = fingerprint.encode()
+        rows, is_complete = self._read_neighbors(task.namespace, own_key)
+
         times_us = []
         for key, data in rows:
-            if key != own and has_in_extras(data, wanted):
-                if key not in self._first_failures_us:
-                    failures = read_failures(Record(data), self.clock)
-                    self._first_failures_us[key] = {one.fingerprint: one.first_at_us for one in failures}
-                if at_us := self._first_failures_us[key].get(fingerprint):
-                    times_us.append(at_us)
-        return SameCause(len(times_us), to_datetime(min(times_us)), is_complete) if times_us else None
+            # Searching the encoded record avoids decoding the failures of most tasks.
+            if key == own_key or not has_in_extras(data, encoded_fingerprint):
+                continue
+
+            if key not in self._first_failures_us:
+                failures = read_failures(Record(data), self.clock)
+                self._first_failures_us[key] = {one.fingerprint: one.first_at_us for one in failures}
+            if at_us := self._first_failures_us[key].get(fingerprint):
+                times_us.append(at_us)
+
+        if not times_us:
+            return None
+        return SameCause(len(times_us), to_datetime(min(times_us)), is_complete)
+
+    def _read_neighbors(self, namespace: str, task_key: bytes) -> tuple[list[_Row], bool]:
+        """Return the tasks around ``task_key``, and whether they are all the tasks of the namespace."""
+        cached_namespace, cached_rows = self._small_namespace
+        if cached_namespace == namespace:
+            return cached_rows, True
+
+        total = sum(self.reader.counts(namespace).values())
+        per_side = total if total <= _SMALL_NAMESPACE_TASKS else _NEIGHBORS
+        rows = self.reader.records_around(task_key, per_side)
+
+        is_complete = len(rows) >= total
+        if is_complete:
+            self._small_namespace = namespace, rows
+        return rows, is_complete
 
     def _find_blocker(self, task: Task) -> Task | None:
-        for key, data in self._list_blockers(task)[:1]:
-            blocker = self.read(decode_namespace(key), decode_task_id(key, data))
-            settings = blocker and self.reader.settings(blocker.namespace)
-            if blocker and settings and settings.is_paused(self._now_us):
-                return replace(blocker, blocked_by="its namespace is paused")
-            return blocker
-        return None
+        """Return the most relevant task that blocks a scheduled task, or None if none is found."""
+        rows = self._list_blockers(task)
+        if not rows:
+            return None
+
+        key, data = rows[0]
+        blocker = self.read(decode_namespace(key), decode_task_id(key, data))
+        if blocker is None:
+            return None
+
+        settings = self.reader.settings(blocker.namespace)
+        if settings and settings.is_paused(self._now_us):
+            return replace(blocker, blocked_by="its namespace is paused")
+        return blocker
 
     def _list_blockers(self, task: Task) -> list[_Row]:
         """Return the tasks that block a scheduled task, starting with the most relevant one."""
         stored = self.reader.get(task.namespace, task.id, with_payload=False)
-        lane, settings = stored and self.reader.read_lane(stored), self.reader.settings(task.namespace)
+        lane = self.reader.read_lane(stored) if stored else None
+        settings = self.reader.settings(task.namespace)
+
         # A running task blocks no others through a rate limit, or through a concurrency limit of 0.
         match task.blocker_kind:
             case "batch":
@@ -172,9 +230,11 @@ class EvidenceReader:
             case "group" if lane and (head := find_group_head(self.reader, lane)):
                 return self._read_rows([head])
             case "group":
-                return _select(task, self._read_leased(self._list_scope(task)), Extra.GROUP, task.group)
+                leased = self._read_leased(self._list_scope(task))
+                return _select(task, leased, Extra.GROUP, task.group)
             case "limit_key" if lane and 0 < lane.limits(settings).max_concurrency <= lane.running:
-                return _select(task, self._read_leased([task.namespace]), Extra.LIMIT_KEY, task.limit_key)
+                leased = self._read_leased([task.namespace])
+                return _select(task, leased, Extra.LIMIT_KEY, task.limit_key)
             case "namespace" if settings and settings.max_concurrency:
                 is_full = settings.max_concurrency <= self.reader.counts(task.namespace)[State.LEASED]
                 return self._read_leased([task.namespace]) if is_full else []
@@ -183,43 +243,62 @@ class EvidenceReader:
     def _list_unfinished_members(self, callback: Task) -> list[_Row]:
         """Search around a callback for the members of its batch. Those that have failed come first."""
         names = self._list_scope(callback)
-        rows = [
-            (key, data)
-            for name in names
-            for key, data in self.reader.records_around(_to_key(name, callback), _MAX_SEARCHED // len(names))
-            if data[STATE_AT] not in FINISHED
-        ]
-        members = _select(callback, rows, Extra.BATCH, callback.after_batch)
-        return sorted(members, key=lambda row: not Record(row[1]).last_error)
+        per_side = _MAX_SEARCHED // len(names)
+
+        unfinished: list[_Row] = []
+        for name in names:
+            rows = self.reader.records_around(_to_key(name, callback), per_side)
+            unfinished += [(key, data) for key, data in rows if data[STATE_AT] not in FINISHED]
+
+        members = _select(callback, unfinished, Extra.BATCH, callback.after_batch)
+        return sorted(members, key=_has_no_error)
 
     def _list_scope(self, task: Task) -> list[str]:
         """Return the readable namespaces that share the task's group and batches, starting with its own."""
-        shared = (
-            (name for name in self._namespaces if matches_pattern(name, task.scope)) if task.scope else ()
-        )
-        return list(dict.fromkeys([task.namespace, *shared]))[:_MAX_NAMESPACES]
+        names = [task.namespace]
+        if task.scope:
+            for name in self._namespaces:
+                if matches_pattern(name, task.scope) and name != task.namespace:
+                    names.append(name)
+        return names[:_MAX_NAMESPACES]
 
     def _read_leased(self, names: Sequence[str]) -> list[_Row]:
+        """Return at most `_MAX_SEARCHED` tasks that have open leases in these namespaces."""
         keys = (key for name in names for key in self._tokens[namespace_prefix(name.encode())])
         return self._read_rows(list(islice(keys, _MAX_SEARCHED)))
 
     def _read_rows(self, keys: Sequence[bytes]) -> list[_Row]:
-        return [(key, data) for key, data in zip(keys, self.reader.records_at(keys), strict=True) if data]
+        records = self.reader.records_at(keys)
+        return [(key, data) for key, data in zip(keys, records, strict=True) if data]
+
+
+def _has_no_error(row: _Row) -> bool:
+    _, data = row
+    return not Record(data).last_error
 
 
 def _select(task: Task, rows: Sequence[_Row], field: Extra, name: str) -> list[_Row]:
     """Return the rows that share the group, the batch or the limit key ``name`` with ``task``."""
+    encoded_name = name.encode()
     selected = []
     for key, data in rows:
-        if has_in_extras(data, name.encode()) and (record := Record(data)).extras.get(field) == name.encode():
-            # Within one namespace, only batches are separated by their scopes.
-            is_local = field is not Extra.BATCH and decode_namespace(key) == task.namespace
-            if is_local or record.scope == task.scope.encode():
-                selected.append((key, data))
+        # Searching the encoded record avoids decoding the optional fields of most tasks.
+        if not has_in_extras(data, encoded_name):
+            continue
+        record = Record(data)
+        if record.extras.get(field) != encoded_name:
+            continue
+
+        # Within one namespace, only batches are separated by their scopes.
+        is_local = field is not Extra.BATCH and decode_namespace(key) == task.namespace
+        if is_local or record.scope == task.scope.encode():
+            selected.append((key, data))
+
     return selected
 
 
 def _to_key(namespace: str, task: Task) -> bytes:
     """Return the key that a task has, or would have, in a namespace."""
-    suffix = encode_suffix(to_epoch_us(task.deliver_at), parse_id(task.id)[1])
+    _, sequence = parse_id(task.id)
+    suffix = encode_suffix(to_epoch_us(task.deliver_at), sequence)
     return namespace_prefix(namespace.encode()) + suffix

@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, groupby
+from operator import itemgetter
 from typing import Final
 
 from z4sql.access.users import Grant
@@ -59,12 +60,17 @@ class Explainer:
             CallError: If this peer has no task data.
             RaftError: If a snapshot is replacing the data.
         """
-        rows, ordered = [], sorted(tasks)
+        ordered = sorted(tasks)
         explained = await self.explain(ordered, grant, read_index)
-        for (namespace, task_id), (task, (lines, remedy)) in zip(ordered, explained, strict=True):
-            key = {"namespace": namespace, "task_id": task_id, "state": task and task.state}
-            numbered = enumerate(filter(None, [*lines, remedy]), 1)
-            rows += [{**key, "line": number, "explanation": text} for number, text in numbered]
+
+        rows = []
+        for (namespace, task_id), (task, explanation) in zip(ordered, explained, strict=True):
+            shared = {"namespace": namespace, "task_id": task_id, "state": task.state if task else None}
+            lines, remedy = explanation
+            texts = [text for text in (*lines, remedy) if text]
+            for number, text in enumerate(texts, start=1):
+                rows.append({**shared, "line": number, "explanation": text})
+
         return LiveRows(rows)
 
     async def _catch_up(self, read_index: int) -> bool:
@@ -72,6 +78,7 @@ class Explainer:
         has_applied = 0 < read_index <= self._state.applied_index()
         if has_applied and self._host.contact_gap_us() == 0 and not self._host.stall:
             return True
+
         try:
             await self._forwarding.catch_up(LocalCall((), _CATCH_UP_TIMEOUT_S))
         except CallError:
@@ -82,29 +89,41 @@ class Explainer:
         self, tasks: Sequence[tuple[str, str]], grant: Grant, read_index: int = 0
     ) -> list[_Explained]:
         """Return each task, or None if it does not exist, and its explanation. See `list_rows`."""
-        has_leader = await self._catch_up(read_index)
-        found = await self._live.rows("consumers", list(dict(tasks))) if has_leader else None
+        consumers: LiveRows | None = None
+        if await self._catch_up(read_index):
+            namespaces = list(dict.fromkeys(namespace for namespace, _ in tasks))
+            consumers = await self._live.rows("consumers", namespaces)
+
         async with self._thread:
-            leases = machine.tables.grants.by_token.copy() if (machine := self._state.machine) else {}
+            # The thread needs a copy, because the leases change while it runs.
+            machine = self._state.machine
+            leases = machine.tables.grants.by_token.copy() if machine else {}
             source = EvidenceReader(require_open(self._state.reader()), leases, grant, self._clock.now_us())
+
+            # The iterator is lazy, so the work happens in `_take_slice`.
             pending = chain.from_iterable(
-                _explain_all(source, name, [key[1] for key in keys], found)
-                for name, keys in groupby(tasks, lambda task: task[0])
+                _explain_all(source, namespace, [task_id for _, task_id in pairs], consumers)
+                for namespace, pairs in groupby(tasks, itemgetter(0))
             )
             explained: list[_Explained] = []
             while len(explained) < len(tasks):
                 explained += await asyncio.to_thread(_take_slice, pending)
-        if found is not None:
+
+        if consumers is not None:
             return explained
-        return [
-            (task, text.warn_of_missing_leader(is_cause=task is not None and task.state == "scheduled"))
-            for task, text in explained
-        ]
+
+        # The leader was not reached, either to catch up or to list the consumers.
+        warned: list[_Explained] = []
+        for task, explanation in explained:
+            is_scheduled = task is not None and task.state == "scheduled"
+            warned.append((task, explanation.warn_of_missing_leader(is_cause=is_scheduled)))
+        return warned
 
 
 def _take_slice(pending: Iterator[_Explained]) -> list[_Explained]:
     """Compute the next explanations for about `_SLICE_S` seconds of CPU time."""
-    explained, until_s = [], time.thread_time() + _SLICE_S
+    explained = []
+    until_s = time.thread_time() + _SLICE_S
     for one in pending:
         explained.append(one)
         if time.thread_time() >= until_s:
@@ -120,37 +139,54 @@ def _explain_all(
     for task_id in task_ids:
         with suppress(InvalidTask):
             suffixes.add(encode_suffix(*parse_id(task_id)))
+
     try:
         namespace = _read_namespace(source, name)
     except InvalidTask as problem:
-        yield from [(None, Explanation([to_line(f"The namespace {problem.problem}.")])) for _ in task_ids]
+        for _ in task_ids:
+            yield None, Explanation([to_line(f"The namespace {problem.problem}.")])
         return
+
     changes = NamespaceHistory(source.reader, source.clock, name, suffixes)
-    now, consumers = source.now, None
-    if connected and not connected.is_truncated:
-        rows = (row for row in connected.rows if row["namespace"] == name)
-        consumers = [
-            ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"]) for row in rows
-        ]
+    consumers = _list_consumers(connected, name)
+
     for task_id in task_ids:
         try:
             due_us, sequence = parse_id(task_id)
         except InvalidTask as problem:
             yield None, Explanation([to_line(f"This is not the ID of a z4 task: an ID {problem.problem}.")])
             continue
+
         history = TaskHistory(changes, encode_suffix(due_us, sequence))
-        if (task := source.read(name, task_id)) is None:
+        task = source.read(name, task_id)
+        if task is None:
+            # An ID can encode a time outside the range of delivery times.
             due_at = to_datetime(min(max(due_us, MIN_DELIVER_AT_US), MAX_DELIVER_AT_US))
-            lines = explain_missing(task_id.upper(), due_at, namespace, history, now)
+            lines = explain_missing(task_id.upper(), due_at, namespace, history, source.now)
             yield None, Explanation(lines)
         else:
-            case = Situation(task, namespace, now, history, consumers, source.collect(task))
-            yield task, explain(case)
+            situation = Situation(task, namespace, source.now, history, consumers, source.collect(task))
+            yield task, explain(situation)
+
+
+def _list_consumers(connected: LiveRows | None, namespace: str) -> list[ConnectedConsumer] | None:
+    """Return the consumers of a namespace, or None if the rows are unavailable or incomplete."""
+    if connected is None or connected.is_truncated:
+        return None
+
+    return [
+        ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
+        for row in connected.rows
+        if row["namespace"] == namespace
+    ]
 
 
 def _read_namespace(source: EvidenceReader, name: str) -> Namespace | None:
-    if (settings := source.reader.settings(name)) is None:
+    settings = source.reader.settings(name)
+    if settings is None:
         return None
+
     message = namespace_message(name, settings, source.clock)
-    message.archive = archive.location if (archive := source.reader.archive(name)) else ""
+    archive = source.reader.archive(name)
+    message.archive = archive.location if archive else ""
     return Namespace._from_message(message)

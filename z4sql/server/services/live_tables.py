@@ -82,13 +82,21 @@ class LiveTables:
         if request.table not in _TABLES:
             known = ", ".join(_TABLES)
             raise CallError(StatusCode.INVALID_ARGUMENT, f"table: must be one of {known}", field="table")
+
         matches = compile_patterns(request.namespaces or (WILDCARD,))
-        rows, is_truncated = await self._own_rows(
-            request.table, lambda name: request.namespace in ("", name) and matches(name)
-        )
+
+        def is_wanted(name: str) -> bool:
+            return request.namespace in ("", name) and matches(name)
+
+        rows, is_truncated = await self._own_rows(request.table, is_wanted)
+
+        # Halve the number of rows until they fit into a response.
         count = len(rows)
-        while len(text := json.dumps(rows[:count])) > _MAX_RESPONSE_BYTES and not request.allow_large:
+        text = json.dumps(rows)
+        while len(text) > _MAX_RESPONSE_BYTES and not request.allow_large:
             count //= 2
+            text = json.dumps(rows[:count])
+
         return pb.GetRowsResponse(rows=text, is_truncated=is_truncated or count < len(rows))
 
     async def rows(self, table: str, patterns: Sequence[str]) -> LiveRows | None:
@@ -98,6 +106,9 @@ class LiveTables:
         leader, ``members`` is built from this peer's own view.
         """
         matches = compile_patterns(patterns)
+        if table == "members":
+            return await self._fetch_members()
+
         try:
             match table:
                 case "metrics":
@@ -105,9 +116,8 @@ class LiveTables:
                 case "backlog":
                     return LiveRows(await self._backlog_rows(matches))
                 case "quotas":
-                    return LiveRows([_build_quota_row(one) for one in self._quotas.read_all().values()])
-                case "members":
-                    rows = (await self._fetch_from_leader(table, ())).rows
+                    quotas = self._quotas.read_all().values()
+                    return LiveRows([_build_quota_row(quota) for quota in quotas])
                 case _ if not patterns:
                     return LiveRows([])
                 case _:
@@ -116,10 +126,17 @@ class LiveTables:
                     rows, is_truncated = await self._fetch_from_leader(table, sent)
                     return LiveRows([row for row in rows if matches(row["namespace"])], is_truncated)
         except (CallError, RaftError):
-            if table != "members":
-                return None
+            return None
+
+    async def _fetch_members(self) -> LiveRows:
+        """Return the ``members`` table as the leader sees it, or else as this peer sees it."""
+        try:
+            rows, _ = await self._fetch_from_leader("members", ())
+        except (CallError, RaftError):
             rows = self._member_rows()
-        return LiveRows(await asyncio.gather(*map(self._with_applied, rows)))
+
+        completed = await asyncio.gather(*map(self._with_applied, rows))
+        return LiveRows(completed)
 
     async def _fetch_from_leader(self, table: str, patterns: Sequence[str]) -> LiveRows:
         request = pb.GetRowsRequest(table=table, allow_large=True, namespaces=patterns)
@@ -131,17 +148,21 @@ class LiveTables:
         rows: list[Row] = []
         deadline_s = time.monotonic() + MAX_WAIT_S
         async for name in TimeSliced(self._state.scan_namespaces()):
-            if is_wanted(name) and not is_pattern(name) and (reader := self._state.reader()):
-                running_tasks = reader.counts(name)[State.LEASED]
-                now_us = self._clock.now_us() - self._state.offset_us()
-                due_tasks = await self._due_counter.count(name, now_us, deadline_s)
-                rows.append({"namespace": name, "due_tasks": due_tasks, "running_tasks": running_tasks})
+            if not is_wanted(name) or is_pattern(name):
+                continue
+            reader = self._state.reader()
+            if reader is None:
+                continue
+
+            running_tasks = reader.counts(name)[State.LEASED]
+            monotonic_us = self._clock.now_us() - self._state.offset_us()
+            due_tasks = await self._due_counter.count(name, monotonic_us, deadline_s)
+            rows.append({"namespace": name, "due_tasks": due_tasks, "running_tasks": running_tasks})
+
         return rows
 
     async def _with_applied(self, row: Row) -> Row:
-        """Add a member's applied log index to its `row` of the ``members`` table, querying the member if
-        needed.
-        """
+        """Return a `row` of ``members`` with the member's applied log index, or NULL if that is unknown."""
         address = row["service_address"]
         applied: int | None = None
         if row["id"] == self._name:
@@ -162,6 +183,7 @@ class LiveTables:
     async def _own_rows(self, table: str, is_wanted: Callable[[str], bool]) -> LiveRows:
         match table:
             case "members":
+                # A member has no namespace, so only a request for all namespaces selects it.
                 return LiveRows(self._member_rows() if is_wanted("") else [])
             case "consumers":
                 return await self._consumer_rows(is_wanted)
@@ -169,52 +191,70 @@ class LiveTables:
                 return await self._lease_rows(is_wanted)
 
     def _member_rows(self) -> list[Row]:
-        status, reader = self._host.status(), self._state.reader()
+        status = self._host.status()
+        reader = self._state.reader()
         if status is None or reader is None:
             return []
+
+        readers = self._registry.readers()
         rows: list[Row] = []
-        is_leader, readers = status.role is Role.LEADER, self._registry.readers()
         for member in sorted(status.membership.members, key=lambda item: item.name):
-            role = "reader" if member.name in readers else "learner"
             if member.id in status.membership.voters:
                 role = "leader" if member.id == status.leader else "follower"
+            else:
+                role = "reader" if member.name in readers else "learner"
+
+            # Only the leader knows how far the logs of the other members extend.
+            match_index: int | None = None
+            if member.name == self._name:
+                match_index = status.last_index
+            elif status.role is Role.LEADER:
+                match_index = status.match.get(member.id)
+            lag_entries = None if match_index is None else max(0, status.last_index - match_index)
+
             report = self._reports.of(member.name)
-            matched = status.match.get(member.id) if is_leader else None
-            own = member.name == self._name
-            if own:
-                matched = status.last_index
+            state = "" if report is None else report.state
+
             addresses = reader.member(member.name)
+            version = self._upgrade.releases.get(member.name)
+            if not version and addresses:
+                version = addresses.version
+
             rows.append(
                 {
                     "id": member.name,
                     "role": role,
                     "term": status.term,
-                    "match_index": matched,
-                    "lag_entries": None if matched is None else max(0, status.last_index - matched),
+                    "match_index": match_index,
+                    "lag_entries": lag_entries,
                     "peer_address": member.address,
                     "service_address": addresses.service_address if addresses else None,
                     "sql_address": addresses.sql_address if addresses else None,
                     "metrics_address": addresses.metrics_address if addresses else None,
-                    "version": self._upgrade.releases.get(member.name)
-                    or (addresses.version if addresses else None)
-                    or None,
-                    "state": None if report is None else report.state or None,
+                    "version": version or None,
+                    "state": state or None,
                 }
             )
+
         return rows
 
     async def _consumer_rows(self, is_wanted: Callable[[str], bool]) -> LiveRows:
         """Return a row per consumer and namespace. Consumers with the most namespaces come last."""
-        rows: list[Row] = []
-        by_scope: dict[frozenset[str], list[str]] = {}
-        sizes = {
-            one: sum(map(len, one.namespaces.matches.values()))
-            async for one in TimeSliced(self._dispatcher.consumers)
+        namespace_counts = {
+            consumer: sum(len(names) for names in consumer.namespaces.matches.values())
+            async for consumer in TimeSliced(self._dispatcher.consumers)
         }
-        consumers = sorted(sizes, key=sizes.__getitem__)
+        consumers = sorted(namespace_counts, key=namespace_counts.__getitem__)
+
+        rows: list[Row] = []
+        namespaces_by_scope: dict[frozenset[str], list[str]] = {}
         async for consumer in TimeSliced(consumers):
-            if (namespaces := by_scope.get(scope := consumer.namespaces.scope)) is None:
-                namespaces = by_scope[scope] = list(filter(is_wanted, consumer.namespaces.list_names()))
+            # Consumers with the same scope share one list, so that it is filtered only once.
+            scope = consumer.namespaces.scope
+            if scope not in namespaces_by_scope:
+                namespaces_by_scope[scope] = list(filter(is_wanted, consumer.namespaces.list_names()))
+            namespaces = namespaces_by_scope[scope]
+
             long_attempts_s = consumer.find_long_attempts() if namespaces else {}
             for namespace in namespaces:
                 if len(rows) == MAX_CONSUMER_ROWS:
@@ -230,23 +270,33 @@ class LiveTables:
                         "incompatibility": consumer.find_incompatibility(namespace),
                     }
                 )
+
         return LiveRows(rows)
 
     async def _lease_rows(self, is_wanted: Callable[[str], bool]) -> LiveRows:
         """Return the rows of the oldest leases in the wanted namespaces."""
+
+        @cache
+        def is_wanted_name(name: bytes) -> bool:
+            return is_wanted(name.decode())
+
         rows: list[Row] = []
         leases = self._dispatcher.oldest_leases(self._dispatcher.lease_count)
-        is_wanted_key = cache(lambda name: is_wanted(name.decode()))
-        for at in range(0, len(leases), _LEASES_PER_STEP):
-            step = leases[at : at + _LEASES_PER_STEP]
-            async for lease in TimeSliced(
-                [one for one in step if is_wanted_key(namespace_name(namespace_of_task(one.task_key)))]
-            ):
-                if row := self._build_lease_row(lease):
-                    if len(rows) == _MAX_LEASES:
-                        return LiveRows(rows, is_truncated=True)
-                    rows.append(row)
+        for start in range(0, len(leases), _LEASES_PER_STEP):
+            step = leases[start : start + _LEASES_PER_STEP]
+            wanted = [one for one in step if is_wanted_name(namespace_name(namespace_of_task(one.task_key)))]
+
+            async for lease in TimeSliced(wanted):
+                row = self._build_lease_row(lease)
+                if row is None:
+                    continue
+                if len(rows) == _MAX_LEASES:
+                    return LiveRows(rows, is_truncated=True)
+                rows.append(row)
+
+            # Yield to the event loop even if the step had no wanted lease.
             await asyncio.sleep(0)
+
         return LiveRows(rows)
 
     def _build_lease_row(self, lease: TaskLease) -> Row | None:
@@ -255,6 +305,7 @@ class LiveTables:
         task = None if reader is None else reader.task_at(lease.task_key, with_payload=False)
         if task is None or task.state is not State.LEASED or task.lease_token != lease.token:
             return None
+
         return {
             "namespace": task.namespace,
             "task_id": task.id,
@@ -283,6 +334,7 @@ def _build_quota_row(quota: pb.Quota) -> Row:
     row: Row = {"namespace": quota.namespace, "measuring": quota.measuring}
     for field, limit in quota.ListFields():
         if field.name.startswith("max_"):
-            usage = field.name.replace("max_", "used_")
-            row |= {field.name: limit, usage: getattr(quota, usage)}
+            usage_field = field.name.replace("max_", "used_")
+            row[field.name] = limit
+            row[usage_field] = getattr(quota, usage_field)
     return row

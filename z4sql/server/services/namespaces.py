@@ -68,13 +68,14 @@ class Namespaces:
         settings = await self._forwarding.find(
             lambda: self._settings(name), context, linearizable=request.linearizable
         )
+
         message = self._message(name, settings)
         message.due_tasks = await self._count_due(name, time.monotonic() + MAX_WAIT_S)
         return message
 
     async def _count_due(self, name: str, deadline_s: float) -> int:
-        now_us = self._clock.now_us() - self._state.offset_us()
-        return await self._due_counter.count(name, now_us, deadline_s)
+        monotonic_us = self._clock.now_us() - self._state.offset_us()
+        return await self._due_counter.count(name, monotonic_us, deadline_s)
 
     def _settings(self, name: str) -> NamespaceSettings:
         """Return the settings of namespace `name` from the local replica.
@@ -92,28 +93,41 @@ class Namespaces:
         """Change the settings of a namespace, or of a pattern and all namespaces that it matches."""
         _convert_rate_text(request, "rate_limit")
         _convert_rate_text(request, "rate_limit_per_key")
-        name, change = request.namespace, _change(request)
-        needs_steps = is_pattern(name) and len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
-        # The pattern goes first, so that namespaces created during the steps inherit the new settings.
-        settings = await self._set(name, change, context, request.request_id, [name] if needs_steps else [])
+        name = request.namespace
+        change = _parse_change(request)
+
+        needs_steps = False
+        if is_pattern(name):
+            needs_steps = len(await self._find_matches(name)) > MAX_ATOMIC_MATCHES
+
         if needs_steps:
+            # The pattern goes first, so that namespaces created during the steps inherit the new settings.
+            settings = await self._set(name, change, context, request.request_id, targets=[name])
             await self._set_in_steps(name, change, context)
+        else:
+            settings = await self._set(name, change, context, request.request_id, targets=[])
+
         return self._message(name, settings)
 
     async def _set(
         self, name: str, change: SettingsChange, context: Context, request_id: str, targets: Sequence[str]
     ) -> NamespaceSettings:
-        command = partial(self._builder.set_namespace, name, change, request_id, targets)
-        async with self._turns.take(name) if is_pattern(name) else nullcontext():
-            return settings_outcome(await self._forwarding.execute_change(command, context))
+        """Commit a change for `targets`, or for `name` and all its matches if `targets` is empty."""
+        build_command = partial(self._builder.set_namespace, name, change, request_id, targets)
+        bulk_turn = self._turns.take(name) if is_pattern(name) else nullcontext()
+        async with bulk_turn:
+            result = await self._forwarding.execute_change(build_command, context)
+            return settings_outcome(result)
 
     async def _set_in_steps(self, pattern: str, change: SettingsChange, context: Context) -> None:
+        """Change the matches of `pattern` with several commands. An error reports the progress."""
         names = await self._find_matches(pattern)
-        for at in range(0, len(names), BULK_STEP_ITEMS):
+        for done in range(0, len(names), BULK_STEP_ITEMS):
+            targets = names[done : done + BULK_STEP_ITEMS]
             try:
-                await self._set(pattern, change, context, "", names[at : at + BULK_STEP_ITEMS])
+                await self._set(pattern, change, context, request_id="", targets=targets)
             except (InvalidTask, CallError) as error:
-                progress = f"the pattern and at least {at} of its {len(names)} namespaces were changed"
+                progress = f"the pattern and at least {done} of its {len(names)} namespaces were changed"
                 if isinstance(error, InvalidTask):
                     raise invalid(error.field, f"{error.problem}; {progress}") from None
                 raise CallError(
@@ -139,37 +153,49 @@ class Namespaces:
                 request.namespace,
                 request.limit_key,
                 max_concurrency=request.max_concurrency if request.HasField("max_concurrency") else None,
-                rate_limit=(request.rate_limit if request.HasField("rate_limit") else None),
+                rate_limit=request.rate_limit if request.HasField("rate_limit") else None,
                 burst=request.burst if request.HasField("burst") else None,
             )
 
-        raise_rejection("set_limit", await self._forwarding.execute_change(build_command, context))
+        result = await self._forwarding.execute_change(build_command, context)
+        raise_rejection("set_limit", result)
         return self._limit(request.namespace, request.limit_key)
 
     async def list_limits(self, request: pb.ListLimitsRequest, context: Context) -> pb.ListLimitsResponse:
         if request.linearizable:
             await self._forwarding.catch_up(context)
-        reader, limit = require_open(self._state.reader()), page_limit(request.page_size)
+
+        reader = require_open(self._state.reader())
+        limit = page_limit(request.page_size)
         reject_pattern(request.namespace)
+
         if request.limit_key:
             keys = [validate_name("limit_key", request.limit_key).decode()]
         else:
-            keys = [lane.text for lane in reader.limit_keys(request.namespace, request.page_token, limit + 1)]
+            # The extra key shows whether another page follows.
+            lanes = reader.limit_keys(request.namespace, request.page_token, limit + 1)
+            keys = [lane.text for lane in lanes]
+
         limits, token = await build_page(keys, limit, partial(self._limit, request.namespace), str)
         return pb.ListLimitsResponse(limits=limits, next_page_token=token)
 
     def _limit(self, namespace: str, limit_key: str) -> pb.Limit:
         """Return the effective limits and current task counts of a limit key, from the local replica."""
         reader = require_open(self._state.reader())
-        lane, group = (reader.lane(namespace, name(limit_key)) for name in (limit_key_lane, group_lane))
+        lane = reader.lane(namespace, limit_key_lane(limit_key))
+        group = reader.lane(namespace, group_lane(limit_key))
         settings = reader.settings(namespace) or NamespaceSettings()
+
+        # The key's own limits override the namespace's defaults. A concurrency limit of 0 is a real limit.
         rate_limit = lane.rate_limit or settings.rate_limit_per_key
+        max_concurrency = lane.max_concurrency
+        if max_concurrency is None:
+            max_concurrency = settings.max_concurrency_per_key
+
         return pb.Limit(
             namespace=namespace,
             limit_key=limit_key,
-            max_concurrency=settings.max_concurrency_per_key
-            if lane.max_concurrency is None
-            else lane.max_concurrency,
+            max_concurrency=max_concurrency,
             rate_limit=rate_limit,
             rate_limit_text=format_rate(rate_limit),
             burst=lane.burst or settings.burst_per_key,
@@ -191,9 +217,12 @@ class Namespaces:
             return None if settings is None else self._message(name, settings)
 
         namespaces, token = await build_page(sorted(names), limit, describe, str)
+
+        # All namespaces of the page share one deadline for counting.
         deadline_s = time.monotonic() + MAX_WAIT_S
         async for message in TimeSliced(namespaces):
             message.due_tasks = await self._count_due(message.id, deadline_s)
+
         return pb.ListNamespacesResponse(namespaces=namespaces, next_page_token=token)
 
     def _message(self, name: str, settings: NamespaceSettings) -> pb.Namespace:
@@ -202,15 +231,18 @@ class Namespaces:
         message = namespace_message(name, settings, reader.clock())
         for state, count in reader.counts(name).items():
             message.tasks[state.name.lower()] = count
+
         due_since_us = reader.due_since_us(name, self._clock.now_us())
         if due_since_us is not None:
             set_timestamp(message.due_since, due_since_us)
-        if (archive := reader.archive(name)) is not None:
+
+        archive = reader.archive(name)
+        if archive is not None:
             message.archive = archive.location
             if archive.after:
-                set_timestamp(
-                    message.archived_until, reader.clock().to_wall_clock(position_us(archive.after))
-                )
+                archived_until_us = reader.clock().to_wall_clock(position_us(archive.after))
+                set_timestamp(message.archived_until, archived_until_us)
+
         return message
 
 
@@ -227,6 +259,7 @@ def _convert_rate_text(request: _LimitRequest, field: str) -> None:
         return
     if request.HasField(field):
         raise invalid(text_field, f"cannot be combined with {field}; set only one of them")
+
     text = getattr(request, text_field)
     try:
         setattr(request, field, parse_rate(text) if text else 0)
@@ -235,7 +268,7 @@ def _convert_rate_text(request: _LimitRequest, field: str) -> None:
     request.ClearField(text_field)
 
 
-def _change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
+def _parse_change(request: pb.UpdateNamespaceRequest) -> SettingsChange:
     """Return the settings that `request` specifies.
 
     The ``paused_until`` timestamp is converted to microseconds. A value at or before the Unix epoch means

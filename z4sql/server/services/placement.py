@@ -51,28 +51,29 @@ class PlacementCalls:
         methods.add(Rpc.SET_PLACEMENT, self.set_placement)
 
     async def get_plan(self, request: pb.GetPlanRequest, context: Context) -> pb.Plan:
-        """Return the replica and leadership changes that the leader plans, and any problems that block
-        them.
-        """
+        """Return the replica and leadership changes that the leader plans, and the obstacles to them."""
         with suppress(RaftError):
             # Include recent changes if possible. If the registry has no leader, use its last known state.
             await self._host.barrier(_CURRENT_S, REGISTRY)
         planned = await self._reconciler.plan()
-        later = [
-            (
-                f"{name} is unreachable and will be replaced as a voter in "
-                f"{format_duration(timedelta(microseconds=left_us))}"
-            )
-            for name, left_us in planned.replaced_in_us.items()
-        ]
-        desired, names = self._registry.desired_state(), shard_names(self._registry)
-        problems = describe_membership_problems(self._reconciler.divergence)
+
+        deferred_steps = []
+        for name, left_us in planned.replaced_in_us.items():
+            time_left = format_duration(timedelta(microseconds=left_us))
+            deferred_steps.append(f"{name} is unreachable and will be replaced as a voter in {time_left}")
+
+        desired = self._registry.desired_state()
+        names = shard_names(self._registry)
+        steps = [_describe_step(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps]
+
+        obstacles = list(planned.obstacles)
+        for shard_name, problem in describe_membership_problems(self._reconciler.divergence).items():
+            obstacles.append(f"shard {shard_name} {problem}")
+
         return pb.Plan(
-            steps=[
-                _describe_step(step, names.get(step.shard, f"shard {step.shard}")) for step in planned.steps
-            ],
-            obstacles=[*planned.obstacles, *(f"shard {name} {text}" for name, text in problems.items())],
-            deferred_steps=later,
+            steps=steps,
+            obstacles=obstacles,
+            deferred_steps=deferred_steps,
             placement=pb.Placement(
                 voters=desired.voters, replace_after_seconds=desired.replace_after_us // _SECOND_US
             ),
@@ -84,6 +85,7 @@ class PlacementCalls:
         A draining peer hands its Raft roles over to other peers.
         """
         self._check_registry()
+
         status = self._host.status()
         members = () if status is None else status.membership.members
         if all(member.name != request.member_id for member in members):
@@ -92,6 +94,7 @@ class PlacementCalls:
                 f"member_id: unknown peer {request.member_id!r}",
                 reason="UNKNOWN_MEMBER",
             )
+
         try:
             if not request.undo:
                 self._reconciler.check_drain(request.member_id)
@@ -109,6 +112,7 @@ class PlacementCalls:
         if request.voters > _MAX_VOTERS:
             raise invalid("voters", f"must not exceed {_MAX_VOTERS}")
         self._check_registry()
+
         await self._registry.set_voters(
             voters=request.voters,
             replace_after_us=request.replace_after_seconds * _SECOND_US or REPLACE_AFTER_US,
@@ -125,11 +129,9 @@ class PlacementCalls:
 def _describe_step(step: Step, shard: str) -> str:
     match step:
         case MoveLeader(name, shard_id):
-            return (
-                f"transfer leadership to {name}"
-                if shard_id == TASKS
-                else f"transfer leadership of {shard} to {name}"
-            )
+            if shard_id == TASKS:
+                return f"transfer leadership to {name}"
+            return f"transfer leadership of {shard} to {name}"
         case CreateShard(_, names):
             return f"create {shard} on {' and '.join(names) or 'every peer'}"
         case AddReplica(_, member, voter):

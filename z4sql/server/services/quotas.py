@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from raftcore import RaftError
@@ -66,18 +67,25 @@ class Quotas:
             name = quota.name.decode()
             found[name] = pb.Quota(namespace=name, measuring=quota.is_measuring)
             _copy_limits(quota, found[name], _TASK_LIMITS)
-        for keys in self._stores.of(KEYS).state().quotas if self._stores.has_replica(KEYS) else ():
-            name = keys.prefix.decode(errors="replace") + WILDCARD
-            message = found.setdefault(name, pb.Quota(namespace=name))
-            message.measuring |= bool(keys.cursor)
-            _copy_limits(keys, message, _KEY_LIMITS)
+
+        if self._stores.has_replica(KEYS):
+            for key_quota in self._stores.of(KEYS).state().quotas:
+                # The limits on a prefix of keys belong to the quota of the equivalent pattern.
+                name = key_quota.prefix.decode(errors="replace") + WILDCARD
+                message = found.setdefault(name, pb.Quota(namespace=name))
+                if key_quota.cursor:
+                    message.measuring = True
+                _copy_limits(key_quota, message, _KEY_LIMITS)
+
         return dict(sorted(found.items()))
 
     async def set(self, request: pb.SetQuotaRequest, context: Context) -> pb.Quota:
         """Create, change or delete a quota. The call is idempotent, so it needs no request ID."""
         name = request.namespace
         validate_new_namespace(name, may_be_pattern=True)
-        task_limits, key_limits = _read_limits(request, _TASK_LIMITS), _read_limits(request, _KEY_LIMITS)
+
+        task_limits = _read_limits(request, _TASK_LIMITS)
+        key_limits = _read_limits(request, _KEY_LIMITS)
         if not (task_limits or key_limits):
             raise invalid("max_tasks", "is required unless another limit is set")
         for field, limit in key_limits.items():
@@ -85,47 +93,58 @@ class Quotas:
                 raise invalid(
                     field, f"applies to a prefix of keys; use a pattern such as {name + WILDCARD!r}"
                 )
+
         deadline_s = time.monotonic() + min(_MEASURING_S, time_left_s(context) / 2)
         if key_limits and is_pattern(name):
             await self._set_key_limits(name, key_limits, context, deadline_s)
         if task_limits:
             await self._set_task_limits(name, task_limits, context, deadline_s)
+
         return self.read_all().get(name) or pb.Quota(namespace=name)
 
     async def _set_task_limits(
         self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
     ) -> None:
-        execute = self._forwarding.execute
-        result = await self._forwarding.execute_change(
-            lambda: self._builder.set_quota(name, **limits), context
-        )
+        """Commit limits on tasks, and measure the usage until that is done or `deadline_s` has passed."""
+        set_limits = partial(self._builder.set_quota, name, **limits)
+        result = await self._forwarding.execute_change(set_limits, context)
+
         # The limits are in force now, so a failure to measure must not be reported as "not executed".
+        continue_measuring = partial(self._builder.set_quota, name)
         with suppress(CallError):
             while result == QUOTA_MEASURING and time.monotonic() < deadline_s:
-                result = await execute(lambda: self._builder.set_quota(name), time_left_s(context))
+                result = await self._forwarding.execute(continue_measuring, time_left_s(context))
 
     async def _set_key_limits(
         self, name: str, limits: Mapping[str, int], context: Context, deadline_s: float
     ) -> None:
-        async def execute(**changed: int) -> bool:
-            command = kv.Command(
-                set_quota=kv.SetQuota(prefix=name.removesuffix(WILDCARD).encode(), **changed)
-            )
+        """Commit limits on keys, and measure the usage until that is done or `deadline_s` has passed."""
+        prefix = name.removesuffix(WILDCARD).encode()
+
+        async def propose(**new_limits: int) -> bool:
+            """Commit a SetQuota command, and return whether the usage is now completely measured."""
+            command = kv.Command(set_quota=kv.SetQuota(prefix=prefix, **new_limits))
             result = await self._bus.propose(KEYS, command.SerializeToString(), time_left_s(context))
             return kv.WriteResult.FromString(result).done
 
         read_author(context)  # An invalid reason must be rejected before anything is changed.
-        before = {field.name: n for field, n in self.read_all().get(name, pb.Quota()).ListFields()}
-        is_measured = await execute(**limits)
-        changed = compare(before, {field: None if n == NO_LIMIT else n for field, n in limits.items()})
+        previous = self.read_all().get(name, pb.Quota())
+        before = {field.name: value for field, value in previous.ListFields()}
+        is_measured = await propose(**limits)
+
+        after = {field: None if limit == NO_LIMIT else limit for field, limit in limits.items()}
+        changed = compare(before, after)
         if changed:
             # These limits are in another shard than the history, so the two writes cannot be atomic.
             rows = [(name, "quota_changed", changed)]
             with suppress(CallError):
                 await self._forwarding.execute_change(lambda: self._builder.record_changes(rows), context)
+
+        # A command without limits only continues the measurement.
         with suppress(RaftError):
             while not is_measured and time.monotonic() < deadline_s:
-                is_measured = await execute()
+                is_measured = await propose()
+
         # The response is read from this peer, which need not be the leader of the key-value store.
         await self._host.barrier(time_left_s(context), KEYS)
 
@@ -138,22 +157,28 @@ class Quotas:
         if request.linearizable:
             await self._forwarding.catch_up(context)
             await self._host.barrier(time_left_s(context), KEYS)
-        quotas, limit = self.read_all(), page_limit(request.page_size)
-        if wanted := request.namespace:
-            validate_namespace(wanted)
+
+        quotas = self.read_all()
+        limit = page_limit(request.page_size)
+
+        if namespace := request.namespace:
+            validate_namespace(namespace)
             # The name of a quota does not show whether it also covers the namespace of a hook.
-            covering = {
-                one.name.decode() for one in require_open(self._state.reader()).quotas_covering(wanted)
-            }
-            names = [name for name in quotas if name in covering or matches_pattern(wanted, name)]
+            reader = require_open(self._state.reader())
+            covering = {quota.name.decode() for quota in reader.quotas_covering(namespace)}
+            names = [name for name in quotas if name in covering or matches_pattern(namespace, name)]
+
+            # Patterns come before exact names, and a shorter pattern is more general.
             names.sort(key=lambda name: (not is_pattern(name), len(name)))
             return pb.ListQuotasResponse(quotas=[quotas[name] for name in names])
+
         names = [name for name in quotas if name > request.page_token and can_access(context, name)]
         page, token = await build_page(names, limit, quotas.get, str)
         return pb.ListQuotasResponse(quotas=page, next_page_token=token)
 
 
 def _read_limits(request: pb.SetQuotaRequest, fields: tuple[str, ...]) -> dict[str, int]:
+    """Return the validated limits among `fields` that the request sets."""
     limits: dict[str, int] = {one.name: value for one, value in request.ListFields() if one.name in fields}
     for field, limit in limits.items():
         if limit < NO_LIMIT:
@@ -164,7 +189,9 @@ def _read_limits(request: pb.SetQuotaRequest, fields: tuple[str, ...]) -> dict[s
 def _copy_limits(quota: Quota | kv.Quota, message: pb.Quota, fields: tuple[str, ...]) -> None:
     """Copy the limits named in `fields`, and the usage of each, to `message`."""
     for field in fields:
-        usage = field.replace("max_", "used_")
-        setattr(message, usage, getattr(quota, usage))
-        if (limit := getattr(quota, field)) != NO_LIMIT:
+        usage_field = field.replace("max_", "used_")
+        setattr(message, usage_field, getattr(quota, usage_field))
+
+        limit = getattr(quota, field)
+        if limit != NO_LIMIT:
             setattr(message, field, limit)

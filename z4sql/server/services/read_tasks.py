@@ -53,6 +53,9 @@ _POLLS_PER_SECOND: Final = 2_000
 """The maximum polling rate of all WaitTask calls together. One poll takes about 50 microseconds."""
 _STATES: Final = {name: State(number) for number, name in enumerate(STATE_NAMES)}
 
+_Blocker = tuple[str, str]
+"""The kind of the limit that blocks a task, and its description."""
+
 
 class TaskReads:
     """The handlers of GetTask, WaitTask and ListTasks, which read this peer's replica."""
@@ -93,33 +96,42 @@ class TaskReads:
         """Poll the local replica at growing intervals until the task finishes or the wait time elapses."""
         if request.wait_ms > MAX_WAIT_MS:
             raise invalid("wait_ms", f"must not exceed {MAX_WAIT_MS}. To wait longer, repeat the call")
+
         left_s = context.time_remaining()
         wait_s = (request.wait_ms or MAX_WAIT_MS) / 1000
         if left_s is not None:
             wait_s = min(wait_s, left_s - RESPONSE_MARGIN_S)
+
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        wanted = pb.GetTaskRequest(
+        first_request = pb.GetTaskRequest(
             namespace=request.namespace, task_id=request.task_id, unique_key=request.unique_key
         )
-        found = await self.find(wanted, context)
+        found = await self.find(first_request, context)
         if found.state in FINISHED:
             return task_message(found)
-        wanted = pb.GetTaskRequest(namespace=found.namespace, task_id=found.id)
+
         self._waiting += 1
         try:
             while (waited_s := loop.time() - started_s) < wait_s:
-                await asyncio.sleep(min(poll_interval_s(waited_s, self._waiting), wait_s - waited_s))
+                interval_s = poll_interval_s(waited_s, self._waiting)
+                await asyncio.sleep(min(interval_s, wait_s - waited_s))
+
                 task = require_open(self._state.reader()).get(found.namespace, found.id, with_payload=False)
                 if task is None or task.state in FINISHED:
                     break
-                if waited_s > _LEADERLESS_WAIT_S and self._host.leader() is None:
-                    raise no_leader()
-                if waited_s > _LEADERLESS_WAIT_S and self._host.stall:
-                    break  # The client repeats the call, which a stalled follower rejects.
+
+                if waited_s > _LEADERLESS_WAIT_S:
+                    if self._host.leader() is None:
+                        raise no_leader()
+                    if self._host.stall:
+                        break  # The client repeats the call, which a stalled follower rejects.
         finally:
             self._waiting -= 1
-        return task_message(await self.find(wanted, context))
+
+        # Read by ID, because the unique key may refer to another task by now.
+        last_request = pb.GetTaskRequest(namespace=found.namespace, task_id=found.id)
+        return task_message(await self.find(last_request, context))
 
     async def list_tasks(self, request: pb.ListTasksRequest, context: Context) -> pb.ListTasksResponse:
         from_us, to_us = time_range(request)
@@ -127,15 +139,21 @@ class TaskReads:
         if request.linearizable:
             await self._forwarding.catch_up(context)
         reject_pattern(request.namespace)
-        wanted, states = parse_filter(request), parse_states(request.states) or frozenset(State)
+        wanted = parse_filter(request)
+        states = parse_states(request.states) or frozenset(State)
+        if request.with_payload:
+            limit = min(limit, MAX_PAYLOADS_PER_PAGE)
+
+        # An index can narrow the search. Without candidates, `page` scans the range.
         matches = await self._search.find_values(request.namespace, wanted.metadata.values(), is_listing=True)
         candidates = matches or await self._search.find_dead(request.namespace, states)
+
         try:
             page = require_open(self._state.reader()).page(
                 request.namespace,
                 from_us,
                 to_us,
-                limit=min(limit, MAX_PAYLOADS_PER_PAGE) if request.with_payload else limit,
+                limit=limit,
                 after=request.page_token or None,
                 states=states,
                 wanted=wanted,
@@ -144,15 +162,18 @@ class TaskReads:
                 order_sensitive=request.order_sensitive,
             )
         except InvalidTask as problem:
+            # The only task ID in this request is the page token.
             field = "page_token" if problem.field == "task_id" else problem.field
             raise invalid(field, problem.problem) from None
-        tasks = (
-            replace(task, failures=(), steps=())
-            if (task.failures or task.steps) and not request.with_payload
-            else task
-            for task in page.tasks
-        )
-        messages = [task_message(task) async for task in TimeSliced(tasks)]
+
+        messages = []
+        async for task in TimeSliced(page.tasks):
+            # Failures and steps are returned only together with the payload.
+            if (task.failures or task.steps) and not request.with_payload:
+                messages.append(task_message(replace(task, failures=(), steps=())))
+            else:
+                messages.append(task_message(task))
+
         return pb.ListTasksResponse(tasks=messages, next_page_token=page.after or "")
 
 
@@ -162,7 +183,12 @@ def poll_interval_s(waited_s: float, waiting: int) -> float:
     The interval grows with `waited_s`, the time that the call has already waited, and with `waiting`, the
     number of open WaitTask calls.
     """
-    return max(min(max(waited_s * _WAIT_SHARE, _MIN_POLL_S), _MAX_POLL_S), waiting / _POLLS_PER_SECOND)
+    proportional_s = waited_s * _WAIT_SHARE
+    bounded_s = min(max(proportional_s, _MIN_POLL_S), _MAX_POLL_S)
+
+    # The limit on the total rate takes precedence over `_MAX_POLL_S`.
+    rate_limited_s = waiting / _POLLS_PER_SECOND
+    return max(bounded_s, rate_limited_s)
 
 
 def read_task(
@@ -185,7 +211,9 @@ def read_task(
         raise task_not_found(request)
     if task.state is not State.SCHEDULED:
         return task
-    kind, text = _find_blocker(reader, task, clock_us - reader.clock().offset_us, can_read)
+
+    monotonic_us = clock_us - reader.clock().offset_us
+    kind, text = _find_blocker(reader, task, monotonic_us, can_read)
     return replace(task, blocker_kind=kind, blocked_by=text)
 
 
@@ -198,6 +226,7 @@ def lookup_task(reader: TaskReader, request: pb.GetTaskRequest | pb.ChangeTaskRe
     reject_id_with_key(request)
     if not request.unique_key:
         return reader.get(request.namespace, request.task_id)
+
     task_id = reader.find_id(request.namespace, request.unique_key)
     return None if task_id is None else reader.get(request.namespace, task_id)
 
@@ -218,50 +247,89 @@ def task_not_found(request: pb.GetTaskRequest | pb.ChangeTaskRequest) -> CallErr
     )
 
 
-def _find_blocker(
-    reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]
-) -> tuple[str, str]:
+def _find_blocker(reader: TaskReader, task: Task, now_us: int, can_read: Callable[[str], bool]) -> _Blocker:
     """Return the kind and the description of the limit that blocks a due task, or two empty strings.
 
     `now_us` is the current monotonic cluster time, which determines whether a rate limit still blocks the
     task.
     """
     settings = reader.settings(task.namespace) or NamespaceSettings()
-    if (lane := reader.read_lane(task)) is not None:
-        home = reader.lane(task.scope, lane.name) if lane.is_gate else lane
-        name = f"{lane.text!r} of {task.scope}" if lane.is_gate else repr(lane.text)
-        if (progress := home.progress) is not None and progress.unfinished:
-            members = progress.unfinished + sum(progress.result)
-            return "batch", f"batch {name} has unfinished members ({progress.unfinished} of {members})"
-        kind, label = ("group", f"group {name}") if lane.is_group else ("limit_key", f"limit key {name}")
-        if lane.is_group and (blocker := _describe_group(reader, task, lane, label, can_read)):
-            return "group", blocker
-        if lane.is_closed:
-            return "batch", f"batch {name} has finished, and its callbacks are being released"
-        limits = lane.limits(settings)
-        if not limits.max_concurrency:
-            return kind, f"{label} is paused because its concurrency limit is 0"
-        if limits.max_concurrency <= lane.running:
-            return kind, (
-                f"{label} has reached its concurrency limit of {limits.max_concurrency} ({lane.running} "
-                "running)"
-            )
-        if lane.starts_from_us(now_us, limits, now_us) > now_us:
-            rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
-            return kind, f"{label} has reached its rate limit of {rate}"
-    running = reader.counts(task.namespace)[State.LEASED]
-    if settings.max_concurrency == 0:
-        return "namespace", "the namespace is paused because its concurrency limit is 0"
-    if settings.max_concurrency is not None and running >= settings.max_concurrency:
-        return "namespace", (
-            f"the namespace has reached its concurrency limit of {settings.max_concurrency} ({running} "
-            "running)"
-        )
-    namespace_lane = reader.lane(task.namespace)
+
+    lane = reader.read_lane(task)
+    if lane is not None:
+        blocker = _find_lane_blocker(reader, task, lane, settings, now_us, can_read=can_read)
+        if blocker is not None:
+            return blocker
+
+    description = _describe_namespace_limit(reader, task.namespace, settings, now_us)
+    if description:
+        return "namespace", description
+    return "", ""
+
+
+def _find_lane_blocker(
+    reader: TaskReader,
+    task: Task,
+    lane: Lane,
+    settings: NamespaceSettings,
+    now_us: int,
+    *,
+    can_read: Callable[[str], bool],
+) -> _Blocker | None:
+    """Return how the task's batch, group or limit key blocks it, or None if `lane` lets it start."""
+    # A gate is one namespace's part of a lane that a scope shares. The home tracks the whole lane.
+    if lane.is_gate:
+        home = reader.lane(task.scope, lane.name)
+        name = f"{lane.text!r} of {task.scope}"
+    else:
+        home = lane
+        name = repr(lane.text)
+
+    progress = home.progress
+    if progress is not None and progress.unfinished:
+        members = progress.unfinished + sum(progress.result)
+        return "batch", f"batch {name} has unfinished members ({progress.unfinished} of {members})"
+
+    if lane.is_group:
+        kind = "group"
+        label = f"group {name}"
+        if description := _describe_group(reader, task, lane, label, can_read):
+            return kind, description
+    else:
+        kind = "limit_key"
+        label = f"limit key {name}"
+
+    if lane.is_closed:
+        return "batch", f"batch {name} has finished, and its callbacks are being released"
+
+    limits = lane.limits(settings)
+    concurrency = limits.max_concurrency
+    if not concurrency:
+        return kind, f"{label} is paused because its concurrency limit is 0"
+    if concurrency <= lane.running:
+        return kind, f"{label} has reached its concurrency limit of {concurrency} ({lane.running} running)"
+    if lane.starts_from_us(now_us, limits, now_us) > now_us:
+        rate = format_rate(lane.rate_limit or settings.rate_limit_per_key)
+        return kind, f"{label} has reached its rate limit of {rate}"
+    return None
+
+
+def _describe_namespace_limit(
+    reader: TaskReader, namespace: str, settings: NamespaceSettings, now_us: int
+) -> str:
+    """Describe the limit that keeps a namespace from starting a task, or return "" if there is none."""
+    running = reader.counts(namespace)[State.LEASED]
+    concurrency = settings.max_concurrency
+    if concurrency == 0:
+        return "the namespace is paused because its concurrency limit is 0"
+    if concurrency is not None and running >= concurrency:
+        return f"the namespace has reached its concurrency limit of {concurrency} ({running} running)"
+
+    namespace_lane = reader.lane(namespace)
     limits = namespace_lane.limits(settings)
     if namespace_lane.starts_from_us(now_us, limits, now_us) > now_us:
-        return "namespace", f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
-    return "", ""
+        return f"the namespace has reached its rate limit of {format_rate(settings.rate_limit)}"
+    return ""
 
 
 def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:
@@ -269,23 +337,27 @@ def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:
     lanes = reader.read_competing_lanes(group)
     if any(lane.running for lane in lanes):
         return None
-    suffix, ns_prefix = min(
-        ((one.heads[0].suffix, one.ns_prefix) for one in lanes if one.heads), default=(b"", b"")
-    )
+
+    # Each lane offers its first task, and the smallest suffix wins, regardless of the namespace.
+    first_tasks = [(lane.heads[0].suffix, lane.ns_prefix) for lane in lanes if lane.heads]
+    suffix, ns_prefix = min(first_tasks, default=(b"", b""))
     return ns_prefix + suffix
 
 
 def _describe_group(
     reader: TaskReader, task: Task, group: Lane, label: str, can_read: Callable[[str], bool]
 ) -> str:
-    """Describe the task that delays `task` in its group."""
-    if (head := find_group_head(reader, group)) is None:
+    """Describe the task that delays `task` in its group, or return "" if there is none."""
+    head = find_group_head(reader, group)
+    if head is None:
         return f"another task in {label} is running, and a group runs one task at a time"
+
     first = reader.task_at(head, with_payload=False)
     if first is None or first.task_key == task.task_key or first.next_attempt_at_us is None:
         return ""
     if not can_read(first.namespace):
         return f"another task comes first in {label}"
+
     at = format_time(to_datetime(first.next_attempt_at_us))
     namespace = "" if first.namespace == task.namespace else f" of {first.namespace}"
     return f"task {first.id}{namespace}, which is due at {at}, comes first in {label}"
@@ -326,12 +398,14 @@ def time_range(request: pb.ListTasksRequest | pb.ChangeTasksRequest) -> tuple[in
         CallError: INVALID_ARGUMENT if a bound is out of range, if ``to`` is before ``from``, or if a bound
             of a change is empty.
     """
-    from_us, to_us = MIN_DELIVER_AT_US, MAX_DELIVER_AT_US + 1
+    from_us = MIN_DELIVER_AT_US
+    to_us = MAX_DELIVER_AT_US + 1
     is_read = isinstance(request, pb.ListTasksRequest)
     if request.HasField("from"):
         from_us = timestamp_us(getattr(request, "from"), allow_empty=is_read)
     if request.HasField("to"):
         to_us = timestamp_us(request.to, allow_empty=is_read)
+
     for field, timestamp in (("from", from_us), ("to", to_us)):
         if not MIN_DELIVER_AT_US <= timestamp <= MAX_DELIVER_AT_US + 1:
             raise invalid(field, out_of_range(field, timestamp).problem)

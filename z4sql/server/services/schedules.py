@@ -11,7 +11,7 @@ from calendar import monthrange
 from datetime import timedelta
 from functools import partial
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo
 
@@ -54,23 +54,31 @@ _PLANNED: Final = (
     *(row.name for row in SCHEDULE_OPTIONS),
 )
 """The schedule fields that clients set. They have the same names in the API and in the log command."""
-_CRON_FIELDS: Final = (
-    (Field.MINUTE, "minute", 60, "m"),
-    (Field.HOUR, "hour", 24, "h"),
-    (Field.DAY, "day", 31, "d"),
-    (Field.MONTH, "month", 12, ""),
-    (Field.DOW, "weekday", 7, "d"),
-)
-"""The fields of a cron expression.
-
-Each entry holds the field's parser, its name, its number of possible values, and its duration unit (such as
-``m``) if it has one.
-"""
 _LEAP_YEAR: Final = 2000
 _SAMPLED_OCCURRENCES: Final = 25
 _DAY_MS: Final = 86_400_000
 _SAMPLED_US: Final = 2 * 366 * _DAY_MS * 1_000
 """The period in which the runs of a schedule are checked for a change of their local time."""
+
+
+class _CronField(NamedTuple):
+    """A field of a cron expression."""
+
+    parser: Field
+    name: str
+    size: int
+    """The number of possible values."""
+    unit: str
+    """The unit of the equivalent duration, such as ``m``, or empty if there is none."""
+
+
+_CRON_FIELDS: Final = (
+    _CronField(Field.MINUTE, "minute", size=60, unit="m"),
+    _CronField(Field.HOUR, "hour", size=24, unit="h"),
+    _CronField(Field.DAY, "day", size=31, unit="d"),
+    _CronField(Field.MONTH, "month", size=12, unit=""),
+    _CronField(Field.DOW, "weekday", size=7, unit="d"),
+)
 
 
 class Schedules:
@@ -111,14 +119,15 @@ class Schedules:
             raise invalid(
                 "page_token", "invalid page token. Pass the next_page_token of the previous page"
             ) from None
+
         if request.linearizable:
             await self._forwarding.catch_up(context)
-        schedules, token = await build_page(
-            require_open(self._state.reader()).schedules(request.namespace, after),
-            limit,
-            lambda schedule: self._message(schedule) if can_access(context, schedule.namespace) else None,
-            lambda schedule: schedule.key.hex(),
-        )
+
+        def describe(schedule: Schedule) -> pb.Schedule | None:
+            return self._message(schedule) if can_access(context, schedule.namespace) else None
+
+        stored = require_open(self._state.reader()).schedules(request.namespace, after)
+        schedules, token = await build_page(stored, limit, describe, lambda schedule: schedule.key.hex())
         return pb.ListSchedulesResponse(schedules=schedules, next_page_token=token)
 
     async def set(self, request: pb.SetScheduleRequest, context: Context) -> pb.Schedule:
@@ -126,40 +135,50 @@ class Schedules:
         specified = request.schedule
         self._reports.check_disk_space()
         plan = command_pb2.Schedule(**{name: getattr(specified, name) for name in _PLANNED})
-        name = specified.name or specified.namespace
-        async with self._lock_for(specified.namespace, name):
-            now_us = await self._create_overdue_tasks(specified.namespace, name, context)
-            previous = self._read(specified.namespace, name)
-            checked = validate_plan(plan, None if previous is None else previous.plan, now_us)
-            check_intent(checked, None if previous is None else previous.plan, now_us)
-            await self._store(specified.namespace, name, checked, now_us, context)
-            return self._message(self._require_schedule(specified.namespace, name))
+        namespace = specified.namespace
+        name = specified.name or namespace
+
+        async with self._lock_for(namespace, name):
+            now_us = await self._create_overdue_tasks(namespace, name, context)
+
+            previous = self._read(namespace, name)
+            previous_plan = None if previous is None else previous.plan
+            checked = validate_plan(plan, previous_plan, now_us)
+            check_intent(checked, previous_plan, now_us)
+
+            await self._store(namespace, name, checked, now_us, context)
+            return self._message(self._require_schedule(namespace, name))
 
     async def change(self, request: pb.ChangeScheduleRequest, context: Context) -> pb.ChangeScheduleResponse:
         """Pause, resume or delete a schedule, or run it immediately."""
         kind = request.WhichOneof("change")
         if kind is None:
             raise invalid("change", "is required and must be one of pause, resume, run_now, delete")
-        namespace, name = request.namespace, request.name or request.namespace
+
+        namespace = request.namespace
+        name = request.name or namespace
         async with self._lock_for(namespace, name):
             if kind == "delete":
                 schedule = self._require_schedule(namespace, name)
-                await self._forwarding.execute_change(
-                    lambda: self._commands.set(namespace, name, None), context
-                )
+                build_delete = partial(self._commands.set, namespace, name, None)
+                await self._forwarding.execute_change(build_delete, context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule))
+
             now_us = await self._create_overdue_tasks(namespace, name, context)
             schedule = self._require_schedule(namespace, name)
+
             if kind == "run_now":
                 task_id = await self._run_now(schedule, request.request_id, context)
                 return pb.ChangeScheduleResponse(schedule=self._message(schedule), task_id=task_id)
+
             if kind == "pause":
                 await self._forwarding.execute_change(lambda: self._commands.pause(schedule), context)
-            else:
+            else:  # resume
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
-            changed = self._message(self._require_schedule(namespace, name))
-            return pb.ChangeScheduleResponse(schedule=changed)
+
+            changed = self._require_schedule(namespace, name)
+            return pb.ChangeScheduleResponse(schedule=self._message(changed))
 
     async def _store(
         self, namespace: str, name: str, plan: command_pb2.Schedule, now_us: int, context: Context
@@ -171,9 +190,9 @@ class Schedules:
         """
         previous = self._read(namespace, name)
         keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
-        result = await self._forwarding.execute_change(
-            lambda: self._commands.set(namespace, name, plan, now_us, keep_next=keep_next), context
-        )
+
+        build_command = partial(self._commands.set, namespace, name, plan, now_us, keep_next=keep_next)
+        result = await self._forwarding.execute_change(build_command, context)
         raise_rejection("set_schedule", result)
 
     def _lock_for(self, namespace: str, name: str) -> asyncio.Lock:
@@ -184,10 +203,13 @@ class Schedules:
         self._reports.check_disk_space()
         creator = f"{schedule.name}\0{read_author(context).user}"
         command = self._builder.create_tasks([build_manual_task(schedule)], request_id, creators=[creator])
+
         result = None
         if (data := command.data) is not None:
             result = await self._forwarding.execute_change(lambda: data, context)
         created = command.outcome(result)
+
+        # The command has one task, so there is at most one problem.
         for problem in created.problems.values():
             if isinstance(problem, UniqueKeyHeld):
                 raise CallError(
@@ -210,18 +232,18 @@ class Schedules:
             yielding to the event loop, so that no run is repeated or skipped.
         """
         for _ in range(_MAX_CATCH_UP_COMMANDS):
-            now_us, schedule = self._commands.clock_us(), self._read(namespace, name)
+            now_us = self._commands.clock_us()
+            schedule = self._read(namespace, name)
             if schedule is None or not schedule.is_due(now_us):
                 return now_us
-            build_command = partial(
-                self._commands.create_due_tasks,
-                schedule,
-                require_open(self._state.reader()).quotas_covering(namespace),
-            )
+
+            quotas = require_open(self._state.reader()).quotas_covering(namespace)
+            build_command = partial(self._commands.create_due_tasks, schedule, quotas)
             try:
                 await self._forwarding.execute(build_command, time_left_s(context))
             except (InvalidTask, QuotaExceeded):
                 break
+
         return self._commands.clock_us()
 
     def _read(self, namespace: str, name: str) -> Schedule | None:
@@ -238,9 +260,12 @@ class Schedules:
         return schedule
 
     def _message(self, schedule: Schedule) -> pb.Schedule:
-        plan, now_us = schedule.plan, self._commands.clock_us()
+        """Build the Schedule message, with the next run times and the recent outcomes."""
+        plan = schedule.plan
+        now_us = self._commands.clock_us()
         reader = require_open(self._state.reader())
         error = find_error(schedule, reader.quotas_covering(schedule.namespace), now_us)
+
         message = pb.Schedule(
             namespace=schedule.namespace,
             name=schedule.name,
@@ -251,16 +276,21 @@ class Schedules:
             skipped=pb.SkippedOccurrences(**schedule.skipped),
             **{name: getattr(plan, name) for name in _PLANNED},
         )
+
         set_timestamp(message.created_at, plan.created_at_us)
         if schedule.last_us is not None:
             set_timestamp(message.last_at, schedule.last_us)
         for at_us in next_times(schedule, _NEXT_TIMES):
             set_timestamp(message.next_times.add(), at_us)
+
         for outcome in schedule.history.recent:
             added = message.recent.add(kind=outcome.kind, count=outcome.count, task_id=outcome.task_id)
             set_timestamp(added.at, outcome.at_us)
-            if added.task_id and (task := reader.get(schedule.namespace, added.task_id, with_payload=False)):
-                added.task_state = task.state.name.lower()
+            if added.task_id:
+                task = reader.get(schedule.namespace, added.task_id, with_payload=False)
+                if task is not None:
+                    added.task_state = task.state.name.lower()
+
         return message
 
 
@@ -278,47 +308,77 @@ def check_intent(plan: command_pb2.Schedule, previous: command_pb2.Schedule | No
         InvalidTask: If a setting is almost certainly a mistake. The message suggests an alternative.
     """
     previous = previous or command_pb2.Schedule()
-    if plan.cron != previous.cron and len(fields := plan.cron.upper().split()) == len(_CRON_FIELDS):
+
+    fields = plan.cron.upper().split()
+    if plan.cron != previous.cron and len(fields) == len(_CRON_FIELDS):
         _check_steps(fields)
-        _check_days(*fields[2:])
-    if plan.every_ms and plan.every_ms % _DAY_MS == 0 and not has_same_times(plan, previous):
+        _, _, day, month, weekday = fields
+        _check_days(day, month, weekday)
+
+    is_whole_days = plan.every_ms != 0 and plan.every_ms % _DAY_MS == 0
+    if is_whole_days and not has_same_times(plan, previous):
         _check_time_of_day(plan, now_us)
+
     if plan.jitter_ms and (plan.jitter_ms != previous.jitter_ms or not has_same_times(plan, previous)):
         _check_jitter(plan, now_us)
-    if (plan.catch_up, plan.overlap) == ("all", "skip") != (previous.catch_up, previous.overlap):
+
+    if _skips_missed_runs(plan) and not _skips_missed_runs(previous):
         raise InvalidTask(
             "overlap", "skip would drop the missed runs that catch_up = all creates; use overlap = queue"
         )
 
 
+def _skips_missed_runs(plan: command_pb2.Schedule) -> bool:
+    """Return True if the overlap policy drops the runs that the catch-up policy creates."""
+    return plan.catch_up == "all" and plan.overlap == "skip"
+
+
 def _check_steps(fields: list[str]) -> None:
     """Reject a cron step value (``*/N``) that would not actually run the schedule every N units."""
-    for text, (parser, name, size, unit) in zip(fields, _CRON_FIELDS, strict=True):
+    for text, field in zip(fields, _CRON_FIELDS, strict=True):
         for term in text.split(","):
-            values, _, step_text = term.partition("/")
-            if not step_text.isdecimal():
-                continue
-            step = int(step_text)
-            if parser is Field.DOW and values.isalnum():
-                raise InvalidTask(
-                    "cron",
-                    f"{term} steps through the days of each week, and skips no weeks; list the weekdays, or "
-                    'follow "Run every second Monday" in the guide to schedules',
-                )
-            # A step of one full cycle, such as */60, is accurate. Months differ in length.
-            is_cycle = step == size and parser is not Field.DAY
-            is_lopsided = step > (size + 1) // 2 and len(parser.parse(values)) >= size
-            if not is_cycle and step > 1 and (is_lopsided or len(parser.parse(term)) == 1):
-                remedy = f"use every = {step}{unit} (--every {step}{unit})" if unit else "list the months"
-                raise InvalidTask(
-                    "cron",
-                    f"{term} does not repeat at intervals of {step}, because a step starts over with each "
-                    f"cycle of the {name} field; {remedy}",
-                )
-    if fields[0] == "*" and re.fullmatch(r"\*/(?!1$)\d+", fields[1]):
+            _check_step(term, field)
+
+    # "* */2 * * *" looks like "every two hours", but also selects every minute.
+    minute, hour, *_ = fields
+    if minute == "*" and re.fullmatch(r"\*/(?!1$)\d+", hour):
         rest = " ".join(fields[1:])
         raise InvalidTask(
             "cron", f"runs 60 times in each selected hour; use '0 {rest}' to run once, or else '0-59 {rest}'"
+        )
+
+
+def _check_step(term: str, field: _CronField) -> None:
+    """Reject one term of a cron field, such as ``*/45``, if its step is misleading."""
+    values, _, step_text = term.partition("/")
+    if not step_text.isdecimal():
+        return
+    step = int(step_text)
+
+    # "MON/2" looks like "every second Monday".
+    if field.parser is Field.DOW and values.isalnum():
+        raise InvalidTask(
+            "cron",
+            f"{term} steps through the days of each week, and skips no weeks; list the weekdays, or "
+            'follow "Run every second Monday" in the guide to schedules',
+        )
+
+    # A step of one full cycle, such as */60, is accurate. Months differ in length.
+    is_cycle = step == field.size and field.parser is not Field.DAY
+    # A step of over half the cycle is lopsided: */45 selects the minutes 0 and 45, so every other gap is 15.
+    is_lopsided = step > (field.size + 1) // 2 and len(field.parser.parse(values)) >= field.size
+    if is_cycle or step <= 1:
+        return
+
+    # A step that selects only one value, such as 10-20/30, has no effect.
+    if is_lopsided or len(field.parser.parse(term)) == 1:
+        remedy = "list the months"
+        if field.unit:
+            remedy = f"use every = {step}{field.unit} (--every {step}{field.unit})"
+        raise InvalidTask(
+            "cron",
+            f"{term} does not repeat at intervals of {step}, because a step starts over with each "
+            f"cycle of the {field.name} field; {remedy}",
         )
 
 
@@ -330,15 +390,20 @@ def _check_days(day: str, month: str, weekday: str) -> None:
     """
     named_days = [int(term) for term in day.split(",") if term.isdecimal()]
     named_months = [Field.MONTH.int(term) for term in month.split(",") if term.isalnum()]
-    lengths = {n: monthrange(_LEAP_YEAR, n)[1] for n in Field.MONTH.parse(month) if isinstance(n, int)}
+    lengths = {n: _count_days(n) for n in Field.MONTH.parse(month) if isinstance(n, int)}
     first_day = min(n for n in Field.DAY.parse(day) if isinstance(n, int))
     longest_month = max(lengths, key=lengths.__getitem__)
-    dates = [(first_day, n) for n in named_months] + [(n, longest_month) for n in named_days]
+
+    # Each named month must contain a selected day, and each named day must occur in a selected month.
+    dates = [(first_day, month_number) for month_number in named_months]
+    dates += [(day_number, longest_month) for day_number in named_days]
     for day_number, month_number in dates:
         if day_number > lengths[month_number]:
             raise InvalidTask(
                 "cron", f"month {month_number} has no day {day_number}; use L for the last day of a month"
             )
+
+    # If both the day and the weekday are restricted, cron runs on the days that match either.
     if not day.startswith("*") and not weekday.startswith("*") and "," not in day:
         raise InvalidTask(
             "cron",
@@ -347,12 +412,24 @@ def _check_days(day: str, month: str, weekday: str) -> None:
         )
 
 
+def _count_days(month: int) -> int:
+    """Return the number of days that a month has in a leap year."""
+    _, days = monthrange(_LEAP_YEAR, month)
+    return days
+
+
 def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
     """Reject an interval of whole days whose local time would shift when the zone's offset changes."""
-    calendar, zone = Calendar(plan), ZoneInfo(plan.time_zone or "UTC")
-    first_us = at_us = calendar.after(now_us)
-    while first_us is not None and at_us is not None and at_us - first_us < _SAMPLED_US:
-        first, later = (to_datetime(us).astimezone(zone) for us in (first_us, at_us))
+    calendar = Calendar(plan)
+    zone = ZoneInfo(plan.time_zone or "UTC")
+    first_us = calendar.after(now_us)
+    if first_us is None:
+        return
+
+    first = to_datetime(first_us).astimezone(zone)
+    at_us: int | None = first_us
+    while at_us is not None and at_us - first_us < _SAMPLED_US:
+        later = to_datetime(at_us).astimezone(zone)
         if later.time() != first.time():
             raise InvalidTask(
                 "every_ms",
@@ -365,13 +442,18 @@ def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
 def _check_jitter(plan: command_pb2.Schedule, now_us: int) -> None:
     """Reject a schedule whose random delay (jitter) is longer than the interval between two of its runs."""
     # UTC, because a day that daylight saving time shortens should not affect the result.
-    calendar, times = Calendar(command_pb2.Schedule(cron=plan.cron, every_ms=plan.every_ms)), [now_us]
-    while len(times) <= _SAMPLED_OCCURRENCES and (next_us := calendar.after(times[-1])) is not None:
-        times.append(next_us)
-    period_us = min((later - earlier for earlier, later in pairwise(times[1:])), default=None)
+    calendar = Calendar(command_pb2.Schedule(cron=plan.cron, every_ms=plan.every_ms))
+
+    runs_us: list[int] = []
+    after_us = now_us
+    for _ in range(_SAMPLED_OCCURRENCES):
+        next_us = calendar.after(after_us)
+        if next_us is None:
+            break
+        runs_us.append(next_us)
+        after_us = next_us
+
+    period_us = min((later - earlier for earlier, later in pairwise(runs_us)), default=None)
     if period_us is not None and plan.jitter_ms * 1_000 > period_us:
         period = format_duration(timedelta(microseconds=period_us))
-        raise InvalidTask(
-            "jitter_ms",
-            f"exceeds the time between two runs; use at most {period}",
-        )
+        raise InvalidTask("jitter_ms", f"exceeds the time between two runs; use at most {period}")

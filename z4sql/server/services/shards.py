@@ -59,28 +59,21 @@ class ShardCalls:
 
         Creating a shard that already exists with the same settings succeeds.
         """
-        if not _NAME.fullmatch(request.name):
-            raise invalid(
-                "name",
-                "must be 1 to 64 letters, digits, underscores, periods or hyphens, and must start with a "
-                "letter or digit",
-            )
-        if request.name in NAMES.values():
-            raise invalid("name", f"{request.name!r} is reserved for a built-in shard")
-        if not 1 <= request.replicas <= _MAX_VOTERS:
-            raise invalid("replicas", f"must be between 1 and {_MAX_VOTERS}, got {request.replicas}")
-        if request.tags and request.any_tags:
-            raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
+        _check_create_request(request)
         if request.change:
             return await self._change_shard(request, context)
+
         desired = DesiredShard(
             request.name, request.replicas, request.spread or ZONE, frozenset(request.tags)
         )
         await self._catch_up(context)
+
         shard = self._registry.shard(request.name)
         if shard is not None:
+            # The request cannot specify replicas on particular peers, so the comparison ignores those.
             existing = self._registry.shards()[shard]
-            if replace(existing, voters=frozenset(), readers=frozenset(), avoided=frozenset()) == desired:
+            settings = replace(existing, voters=frozenset(), readers=frozenset(), avoided=frozenset())
+            if settings == desired:
                 return Empty()
             raise CallError(
                 StatusCode.ALREADY_EXISTS,
@@ -89,6 +82,7 @@ class ShardCalls:
                 reason="SHARD_EXISTS",
                 field="name",
             )
+
         await self._find_hosts(desired)
         await self._registry.create_shard(desired, time_left_s(context))
         self._reconciler.wake()
@@ -116,12 +110,16 @@ class ShardCalls:
                 f"must be at least {len(previous.voters)}, because replicas were added explicitly on "
                 f"{' and '.join(sorted(previous.voters))}. Run `z4t replica delete` first",
             )
-        desired = replace(
-            previous,
-            replica_count=request.replicas,
-            spread=request.spread or previous.spread,
-            tags=frozenset() if request.any_tags else frozenset(request.tags) or previous.tags,
-        )
+
+        # Without tags in the request, the previous tags remain, unless `any_tags` clears them.
+        tags = previous.tags
+        if request.any_tags:
+            tags = frozenset()
+        elif request.tags:
+            tags = frozenset(request.tags)
+
+        spread = request.spread or previous.spread
+        desired = replace(previous, replica_count=request.replicas, spread=spread, tags=tags)
         await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         self._reconciler.wake()
         return Empty()
@@ -131,6 +129,7 @@ class ShardCalls:
         if self._registry.is_deleted(request.name):
             # Succeed, because a client retries if it lost the response in a leader change.
             return Empty()
+
         shard, desired = await self._find(request.name, "name", context)
         await self._registry.delete_shard(shard, desired.name, time_left_s(context))
         self._reconciler.wake()
@@ -138,22 +137,25 @@ class ShardCalls:
 
     async def place_replica(self, request: pb.PlaceReplicaRequest, context: Context) -> Empty:
         """Add a replica of a shard on a specific peer, or remove that replica if ``undo`` is set."""
-        shard, desired = await self._find(request.shard, "shard", context)
-        status = self._host.status()
+        shard, previous = await self._find(request.shard, "shard", context)
         name = request.member_id
-        is_unchanged = request.undo and name in desired.voters | desired.readers
-        if status is None or not (
-            is_unchanged or any(each.name == name for each in status.membership.members)
-        ):
+
+        # An explicitly added replica can be removed even if its peer has left the cluster.
+        status = self._host.status()
+        removes_explicit = request.undo and name in previous.voters | previous.readers
+        is_member = status is not None and any(each.name == name for each in status.membership.members)
+        if status is None or not (removes_explicit or is_member):
             raise CallError(
                 StatusCode.NOT_FOUND, f"member_id: unknown peer {name!r}", reason="UNKNOWN_MEMBER"
             )
-        previous, placement = desired, self._reconciler.placements().get(shard, ShardPlacement())
+
+        placement = self._reconciler.placements().get(shard, ShardPlacement())
         if request.undo:
             desired = _remove_replica(previous, name, placement)
         else:
             host = self._registry.desired_state().hosts.get(name, DesiredHost())
             desired = _add_replica(previous, name, host, placement, is_reader=request.reader)
+
         await self._registry.update_shard(shard, previous, desired, time_left_s(context))
         self._reconciler.wake()
         return Empty()
@@ -164,6 +166,7 @@ class ShardCalls:
         shard = await self._stores.find(request.shard)
         if sets:
             self._reports.check_disk_space(shard)
+
         try:
             result = await self._bus.propose(shard, request.data, time_left_s(context))
         except RaftError as error:
@@ -208,10 +211,30 @@ class ShardCalls:
         await self._host.barrier(time_left_s(context), REGISTRY)
 
 
+def _check_create_request(request: pb.CreateShardRequest) -> None:
+    """Raise INVALID_ARGUMENT if the name, the number of replicas or the tags are invalid."""
+    if not _NAME.fullmatch(request.name):
+        raise invalid(
+            "name",
+            "must be 1 to 64 letters, digits, underscores, periods or hyphens, and must start with a "
+            "letter or digit",
+        )
+    if request.name in NAMES.values():
+        raise invalid("name", f"{request.name!r} is reserved for a built-in shard")
+    if not 1 <= request.replicas <= _MAX_VOTERS:
+        raise invalid("replicas", f"must be between 1 and {_MAX_VOTERS}, got {request.replicas}")
+    if request.tags and request.any_tags:
+        raise invalid("any_tags", f"cannot be combined with tags ({', '.join(request.tags)})")
+
+
 def _no_eligible_peer(desired: DesiredShard) -> CallError:
-    field, tag_filter = (
-        ("tags", f" with the tags {', '.join(sorted(desired.tags))}") if desired.tags else ("name", "")
-    )
+    if desired.tags:
+        field = "tags"
+        tag_filter = f" with the tags {', '.join(sorted(desired.tags))}"
+    else:
+        field = "name"
+        tag_filter = ""
+
     return CallError(
         StatusCode.FAILED_PRECONDITION,
         f"{field}: no peer{tag_filter} is available for a replica. A peer can host at most "
@@ -231,11 +254,13 @@ def _add_replica(
             replica.
     """
     if name in desired.readers | desired.voters:
-        if (name in desired.readers) == is_reader:
+        has_requested_role = (name in desired.readers) == is_reader
+        if has_requested_role:
             return desired
         raise invalid(
             "member_id", f"{name} already has a replica with a different role. Run `z4t replica delete` first"
         )
+
     if name in placement.voters:
         raise invalid("member_id", f"{name} already has a voting replica of {desired.name}")
     if host.is_draining:
@@ -243,8 +268,10 @@ def _add_replica(
             "member_id",
             f"cannot add a replica on {name} because it is draining. Run `z4t drain {name} --undo` first",
         )
+
     if is_reader:
         return replace(desired, readers=desired.readers | {name})
+
     if READER in host.tags:
         raise invalid("member_id", f"{name} is a reader and cannot host a voting replica. Pass --learner")
     if desired.replica_count == _MAX_VOTERS:
@@ -265,6 +292,7 @@ def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement)
     """
     if name in desired.readers:
         return replace(desired, readers=desired.readers - {name})
+
     if name in desired.voters:
         # The replica count may have been lowered since. Keep at least 1, because 0 means a replica on every
         # peer.
@@ -274,6 +302,8 @@ def _remove_replica(desired: DesiredShard, name: str, placement: ShardPlacement)
             voters=desired.voters - {name},
             avoided=desired.avoided | {name},
         )
+
+    # The replica is already being removed, or the peer has no voting replica.
     if name in desired.avoided or name not in placement.voters:
         return desired
     raise invalid(
@@ -295,11 +325,16 @@ def _validate_sets(data: bytes) -> list[kv.Set]:
     operations = command.batch.operations
     sets = [command.set] if command.HasField("set") else []
     sets += [item.set for item in operations if item.HasField("set")]
-    for name in (command.lease.name, *(key.key for key in sets), *(key.lease for key in sets)):
+
+    names = [command.lease.name]
+    names += [operation.key for operation in sets]
+    names += [operation.lease for operation in sets]
+    for name in names:
         try:
             name.decode()
         except UnicodeDecodeError:
             raise invalid("data", f"the name {truncate(repr(name))} is not valid UTF-8") from None
+
     return sets
 
 

@@ -51,10 +51,12 @@ class StateCheck:
                 if the state cannot be read.
         """
         await self._wait_applied(request.applied_index, context.time_remaining())
+
         async with self._hash_lock:
             reader = self._state.reader()
             if reader is None:
                 raise _unavailable(f"{self._name} is not a member of a cluster")
+
             canceled = threading.Event()
             try:
                 applied, state_hash = await asyncio.to_thread(reader.hashed_state, canceled=canceled)
@@ -67,6 +69,7 @@ class StateCheck:
             finally:
                 # A large state takes minutes, so the threads of canceled calls would accumulate.
                 canceled.set()
+
             response = pb.CheckStateResponse(
                 server_id=self._name, applied_index=applied, state_hash=state_hash
             )
@@ -75,6 +78,7 @@ class StateCheck:
                     response.shards.append(await self._hash_shard(shard))
             except RaftError as error:
                 raise _unavailable(f"cannot read all shards on {self._name}: {error}") from None
+
         return response
 
     async def _hash_shard(self, shard: ShardId) -> pb.ShardState:
@@ -85,6 +89,7 @@ class StateCheck:
             state_hash = await asyncio.to_thread(_hash_store, copy)
         finally:
             await asyncio.to_thread(shutil.rmtree, copy, ignore_errors=True)
+
         name = shard_names(self._registry).get(shard, f"shard {shard}")
         return pb.ShardState(name=name, applied_index=applied, state_hash=state_hash)
 
@@ -107,14 +112,15 @@ def _hash_store(directory: Path) -> str:
     Raises:
         StorageError: If the store cannot be read.
     """
-    state = blake2b(digest_size=16)
+    digest = blake2b(digest_size=16)
     store = Store.open(directory, wal=False, read_only=True)
     try:
         for key, value in store.scan(b"", b"\xff"):
-            state.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
+            # The lengths keep different keys and values from having the same concatenation.
+            digest.update(len(key).to_bytes(4, "big") + key + len(value).to_bytes(4, "big") + value)
     finally:
         store.close()
-    return state.hexdigest()
+    return digest.hexdigest()
 
 
 def _unavailable(message: str) -> CallError:

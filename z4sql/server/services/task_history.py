@@ -37,20 +37,28 @@ class NamespaceHistory:
 
     def list_series(self, kind: str) -> list[Series]:
         """Return the series of a kind that have rows, including those of the cluster or of a pattern."""
-        if kind not in self._series:
-            history = self._reader.history()
-            found = history.open_series("" if kind == "outage" else self._name, kind, self._suffixes)
-            if kind in _INHERITED_KINDS and self._inheritance:
-                pattern, created_at_us = self._inheritance
-                for series in history.open_series(pattern, kind, self._suffixes):
-                    series.truncate(created_at_us)
-                    found.append(series)
-            self._series[kind] = found
-        return self._series[kind]
+        if kind in self._series:
+            return self._series[kind]
+
+        # An outage concerns the whole cluster, so its rows have no namespace.
+        history = self._reader.history()
+        namespace = "" if kind == "outage" else self._name
+        found = history.open_series(namespace, kind, self._suffixes)
+
+        # Of the pattern's changes, only those up to the namespace's creation were inherited.
+        if kind in _INHERITED_KINDS and self._inheritance:
+            pattern, created_at_us = self._inheritance
+            for series in history.open_series(pattern, kind, self._suffixes):
+                series.truncate(created_at_us)
+                found.append(series)
+
+        self._series[kind] = found
+        return found
 
     def convert(self, series: Series, row: pb.Change) -> Change:
         """Return a stored row in the form that the rules use."""
-        if (key := (series, row.SerializeToString())) not in self._changes:
+        key = series, row.SerializeToString()
+        if key not in self._changes:
             columns = StoredChange(series.namespace, series.kind, row).to_columns(self.clock)
             self._changes[key] = Change(**{**columns, "at": to_datetime(columns["at"])})
         return self._changes[key]
@@ -58,11 +66,15 @@ class NamespaceHistory:
     @cached_property
     def _inheritance(self) -> tuple[str, int] | None:
         """The longest pattern that matches the namespace, and the time at which the namespace was created."""
-        if settings := self._reader.settings(self._name):
-            for end in range(len(self._name), -1, -1):
-                pattern = self._name[:end] + WILDCARD
-                if len(pattern.encode()) <= MAX_NAMESPACE_BYTES and self._reader.settings(pattern):
-                    return pattern, settings.created_at_us
+        settings = self._reader.settings(self._name)
+        if not settings:
+            return None
+
+        # For "ab", try "ab*", "a*" and "*".
+        for end in range(len(self._name), -1, -1):
+            pattern = self._name[:end] + WILDCARD
+            if len(pattern.encode()) <= MAX_NAMESPACE_BYTES and self._reader.settings(pattern):
+                return pattern, settings.created_at_us
         return None
 
 
@@ -81,7 +93,8 @@ class TaskHistory:
         return self._collect(kinds, lambda series: series.read_around(*bounds_us))
 
     def read_at(self, at: datetime, kind: str) -> Iterator[Change]:
-        bounds_us = self._namespace.clock.bound_monotonic(to_epoch_us(at), to_epoch_us(at))
+        at_us = to_epoch_us(at)
+        bounds_us = self._namespace.clock.bound_monotonic(at_us, at_us)
         for series in self._namespace.list_series(kind):
             for row in series.read_overlapping(self._suffix, *bounds_us):
                 change = self._namespace.convert(series, row)
@@ -89,15 +102,19 @@ class TaskHistory:
                     yield change
 
     def read_newest_first(self, *kinds: str) -> Iterator[Change]:
-        sources = (zip(repeat(series), series.read_newest_first()) for series in self._list_series(kinds))
-        return (self._namespace.convert(*one) for one in merge(*sources, key=_get_position, reverse=True))
+        # Each source pairs the rows of one series with that series, and is read only as far as needed.
+        sources = [zip(repeat(series), series.read_newest_first()) for series in self._list_series(kinds)]
+        merged = merge(*sources, key=_get_position, reverse=True)
+        return (self._namespace.convert(series, row) for series, row in merged)
 
     def _list_series(self, kinds: Iterable[str]) -> list[Series]:
         return [series for kind in sorted(kinds) for series in self._namespace.list_series(kind)]
 
     def _collect(self, kinds: Iterable[str], read: Callable[[Series], list[pb.Change]]) -> list[Change]:
+        """Return the rows that ``read`` selects from each series of these kinds, oldest first."""
         rows = [(series, row) for series in self._list_series(kinds) for row in read(series)]
-        return [self._namespace.convert(*one) for one in sorted(rows, key=_get_position)]
+        rows.sort(key=_get_position)
+        return [self._namespace.convert(series, row) for series, row in rows]
 
 
 def _get_position(found: tuple[Series, pb.Change]) -> tuple[int, int]:

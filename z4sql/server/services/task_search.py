@@ -49,16 +49,27 @@ class TaskSearch:
         Raises:
             InvalidTask: If the namespace is invalid.
         """
-        if not values or (size := self._count_tasks(namespace)) < _MIN_TASKS:
+        if not values:
             return None
+        size = self._count_tasks(namespace)
+        if size < _MIN_TASKS:
+            return None
+
         limit = _MAX_CANDIDATES
         if is_listing:
-            limit = min(limit, max(_FEW_CANDIDATES, isqrt(size * _LISTING_FACTOR)))
+            # With more candidates than this, listing them costs more than scanning the namespace.
+            break_even = isqrt(size * _LISTING_FACTOR)
+            limit = min(limit, max(_FEW_CANDIDATES, break_even))
+
         async with self._turns.take(namespace):
-            if (lookup := require_open(self._state.reader()).search_values(namespace, values)) is None:
+            lookup = require_open(self._state.reader()).search_values(namespace, values)
+            if lookup is None:
                 return None
             task_keys = await asyncio.to_thread(lookup.find_keys, limit)
-        return None if task_keys is None else Candidates(lookup.snapshot, task_keys)
+
+        if task_keys is None:
+            return None
+        return Candidates(lookup.snapshot, task_keys)
 
     async def find_dead(self, namespace: str, states: Set[State]) -> DeadTasks | None:
         """Return the dead tasks if ``states`` selects only those, or None if the caller must scan.
@@ -68,12 +79,19 @@ class TaskSearch:
         """
         if states != {State.DEAD} or self._count_tasks(namespace) < _MIN_TASKS:
             return None
-        if (check := self._summary_checks.get(namespace)) is None:
+
+        check = self._summary_checks.get(namespace)
+        if check is None:
             self._discard_obsolete_checks()
             # The check can take longer than a call's timeout, so it must outlive the call.
-            check = self._summary_checks[namespace] = asyncio.create_task(self._check_summaries(namespace))
+            check = asyncio.create_task(self._check_summaries(namespace))
+            self._summary_checks[namespace] = check
             await asyncio.wait([check], timeout=_CHECK_WAIT_S)
-        return require_open(self._state.reader()).dead_tasks() if check.done() and check.result() else None
+
+        has_all_summaries = check.done() and check.result()
+        if not has_all_summaries:
+            return None
+        return require_open(self._state.reader()).dead_tasks()
 
     def _discard_obsolete_checks(self) -> None:
         """Discard the results for namespaces without tasks, which include the deleted namespaces.
@@ -88,8 +106,12 @@ class TaskSearch:
         """Return True if each dead task has a summary. If that is unknown, the next call checks again."""
         async with self._check_turns.take(namespace):
             with self._check_guard:
-                if (reader := self._state.reader()) and (dead := reader.dead_tasks()):
+                reader = self._state.reader()
+                dead = reader.dead_tasks() if reader else None
+                if dead:
                     return await asyncio.to_thread(dead.prepare_check(namespace))
+
+        # The dead tasks are unavailable, or the guard has caught an error.
         del self._summary_checks[namespace]
         return False
 

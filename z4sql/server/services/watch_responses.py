@@ -39,7 +39,8 @@ class WatchResponses:
     def __init__(self, max_unsent_bytes: int = MAX_UNSENT_BYTES) -> None:
         self._memory = RequestMemory(max_unsent_bytes)
         self._slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._latest: tuple[kv.Changes | None, list[bytes]] = None, []
+        self._latest_changes: kv.Changes | None = None
+        self._latest_responses: list[bytes] = []
 
     def encode(self, changes: kv.Changes, store: int) -> list[bytes]:
         """Encode a set of key changes as one or more WatchKeysResponse messages.
@@ -50,10 +51,13 @@ class WatchResponses:
             changes: The changes to send.
             store: The ID of the key-value store in which the changes occurred.
         """
-        if self._latest[0] is not changes:
+        if changes is not self._latest_changes:
+            # Concatenating encoded protobuf messages merges their fields, and a WatchKeysResponse has the
+            # fields of `kv.Changes` under the same numbers.
             head = pb.WatchKeysResponse(store=store).SerializeToString()
-            self._latest = changes, [head + part.SerializeToString() for part in _split(changes)]
-        return self._latest[1]
+            self._latest_responses = [head + part.SerializeToString() for part in _split(changes)]
+            self._latest_changes = changes
+        return self._latest_responses
 
     async def write(self, response: bytes, context: Context) -> None:
         """Send an encoded response to a watching client.
@@ -68,6 +72,7 @@ class WatchResponses:
         if len(response) < _LARGE_BYTES:
             await context.write(response)
             return
+
         slots = self._slots.setdefault(context.peer(), asyncio.Semaphore(MAX_CONCURRENT_WRITES))
         async with hold_slot(slots, _SLOT_TIMEOUT_S):
             with self._memory.holder() as holder:
@@ -94,12 +99,16 @@ def _split(changes: kv.Changes) -> Iterator[kv.Changes]:
     if changes.ByteSize() <= 2 * _MESSAGE_BYTES:
         yield changes
         return
-    part, size_bytes = kv.Changes(), 0
+
+    part = kv.Changes()
+    size_bytes = 0
     for change in changes.changes:
         if size_bytes >= _MESSAGE_BYTES:
             yield part
-            part, size_bytes = kv.Changes(), 0
+            part = kv.Changes()
+            size_bytes = 0
         part.changes.append(change)
         size_bytes += change.ByteSize()
+
     part.index = changes.index
     yield part

@@ -102,7 +102,7 @@ class Archives:
         limit = page_limit(request.page_size, _PAGE_SIZE)
         max_examined = MAX_PAGE_SIZE if request.may_omit_plain_done else limit
 
-        # `end` is the position up to which nothing more can finish, or None if more tasks follow `found`.
+        # No further task can finish before `end`. It is None if more tasks may follow `found`.
         reader = require_open(self._state.reader())
         found, end = reader.finishes(request.namespace, request.after, max_examined)
         if end is not None and reader.has_finishes_after(request.namespace, end):

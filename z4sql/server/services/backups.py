@@ -222,7 +222,7 @@ class Backups:
                 if await call.code() is StatusCode.OK:
                     return
             except grpc.aio.AioRpcError as error:
-                # The client has a part of the files, so another peer can no longer take over.
+                # Another peer can take over only if the client has not received any part yet.
                 if has_started:
                     raise CallError.from_forwarded(error) from None
             finally:
@@ -292,7 +292,7 @@ async def _send(parts: Iterator[bytes], context: Context) -> None:
                     f"backup timed out: the client read no data for {_READ_TIMEOUT_S:.0f} seconds",
                 ) from None
 
-            # A slow write earns no credit, so the rate never exceeds `_BYTES_PER_S` afterward.
+            # Limit the rate to `_BYTES_PER_S`. A slow write earns no credit for a later burst.
             next_send_s = max(loop.time(), next_send_s + len(part) / _BYTES_PER_S)
             pause_s = next_send_s - loop.time()
             if pause_s > 0:

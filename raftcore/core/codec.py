@@ -41,7 +41,8 @@ def encode_entry(entry: Entry) -> bytes:
     if encoded is None:
         data = entry.data
         rest = _REST.pack(len(data), entry.term, entry.index, entry.kind)
-        encoded = b"".join((_NUMBER.pack(crc32(data, crc32(rest))), rest, data))
+        crc = crc32(data, crc32(rest))
+        encoded = b"".join((_NUMBER.pack(crc), rest, data))
         entry.encoded = encoded
     return encoded
 
@@ -58,14 +59,18 @@ def decode_entry(encoded: bytes) -> Entry:
     size = len(encoded)
     if size < ENTRY_HEADER_BYTES:
         raise BadFrame(f"truncated log entry: only {size} bytes")
+
     crc, length, term, index, kind_number = _HEADER.unpack_from(encoded)
     if length != size - ENTRY_HEADER_BYTES:
         raise BadFrame(
             f"invalid entry {index} of term {term}: the header specifies {length} bytes of data, but the "
             f"whole entry has {size} bytes"
         )
+
+    # The checksum covers everything after its own four bytes.
     if crc32(memoryview(encoded)[4:]) != crc:
         raise BadFrame(f"checksum mismatch in entry {index} of term {term}")
+
     kind = _KINDS.get(kind_number)
     if kind is None:
         raise BadFrame(f"entry {index} of term {term} has unknown kind {kind_number}")
@@ -91,19 +96,23 @@ def decode_entries(data: memoryview, at: int, count: int) -> tuple[list[Entry], 
     for _ in range(count):
         if at + ENTRY_HEADER_BYTES > end:
             raise BadFrame(f"truncated entry header: expected {at + ENTRY_HEADER_BYTES} bytes, got {end}")
+
+        # The data length follows the checksum, which has four bytes.
         (length,) = _NUMBER.unpack_from(data, at + 4)
-        to = at + ENTRY_HEADER_BYTES + length
-        if to > end:
-            raise BadFrame(f"truncated entry data: expected {to} bytes, got {end}")
-        entries.append(decode_entry(bytes(data[at:to])))
-        at = to
+        entry_end = at + ENTRY_HEADER_BYTES + length
+        if entry_end > end:
+            raise BadFrame(f"truncated entry data: expected {entry_end} bytes, got {end}")
+
+        entries.append(decode_entry(bytes(data[at:entry_end])))
+        at = entry_end
     return entries, at
 
 
 def encode_group(commands: Sequence[bytes]) -> bytes:
     """Encode a group of client commands as the data of one log entry."""
     count = len(commands)
-    return b"".join((struct.pack(f"<{count + 1}I", count, *map(len, commands)), *commands))
+    header = struct.pack(f"<{count + 1}I", count, *map(len, commands))
+    return b"".join((header, *commands))
 
 
 def decode_group(data: bytes) -> list[memoryview]:
@@ -118,19 +127,26 @@ def decode_group(data: bytes) -> list[memoryview]:
     Raises:
         BadFrame: If the encoded command count and lengths do not match the size of ``data``.
     """
-    if data[:8] == _SINGLE_COMMAND.pack(1, max(len(data) - 8, 0)):
+    # Most groups have one command. Their header has eight bytes: the count 1, and the length of the rest.
+    single_header = _SINGLE_COMMAND.pack(1, max(len(data) - 8, 0))
+    if data[:8] == single_header:
         return [memoryview(data)[8:]]
+
     if len(data) < 4:
         raise BadFrame(f"truncated command group: only {len(data)} bytes")
     (count,) = _NUMBER.unpack_from(data)
+
+    # The first command follows the count and the lengths, which have four bytes each.
     at = 4 + 4 * count
     if len(data) < at:
         raise BadFrame(f"truncated command group: {count} commands do not fit in {len(data)} bytes")
+
     view = memoryview(data)
     commands = []
     for length in struct.unpack_from(f"<{count}I", data, 4):
         commands.append(view[at : at + length])
         at += length
+
     if at != len(data):
         raise BadFrame(f"invalid command group: expected {at} bytes, got {len(data)}")
     return commands

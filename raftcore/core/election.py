@@ -47,10 +47,13 @@ class Candidate:
         """
         raft = self._raft
         self._votes[raft.node] = True
+
+        # The request carries the term of the planned election, but this replica's own term is unchanged.
+        next_term = Term(raft.term + 1)
         for voter in self._others():
-            raft.out.messages.append(
-                PreVote(raft.shard, raft.node, voter, Term(raft.term + 1), raft.log.last, raft.log.last_term)
-            )
+            request = PreVote(raft.shard, raft.node, voter, next_term, raft.log.last, raft.log.last_term)
+            raft.out.messages.append(request)
+
         return self._count_votes()
 
     def request_votes(self, *, transfer: bool) -> None:
@@ -60,9 +63,8 @@ class Candidate:
         """
         raft = self._raft
         for voter in self._others():
-            raft.out.messages_after_persist.append(
-                Vote(*raft.route_to(voter), raft.log.last, raft.log.last_term, transfer)
-            )
+            request = Vote(*raft.route_to(voter), raft.log.last, raft.log.last_term, transfer)
+            raft.out.messages_after_persist.append(request)
 
     def persisted(self) -> Role | None:
         """Count the candidate's vote for itself, if that vote has now been written to disk. Thesis §3.8.
@@ -73,6 +75,7 @@ class Candidate:
         raft = self._raft
         if raft.role is not Role.CANDIDATE or raft.writes.durable_vote != (raft.term, raft.node):
             return None
+
         self._votes[raft.node] = True
         return self._count_votes()
 
@@ -93,6 +96,7 @@ class Candidate:
                 self._votes.setdefault(message.src, message.granted)
                 return self._count_votes()
             case ReadRequest():
+                # There is no known leader to confirm the read.
                 raft.reject_read(message)
                 return None
             case _:
@@ -119,6 +123,7 @@ class Candidate:
         raft = self._raft
         match vote_result(raft.membership, self._votes):
             case VoteResult.WON:
+                # Winning the pre-vote only starts the real election.
                 return Role.CANDIDATE if raft.role is Role.PRE_CANDIDATE else Role.LEADER
             case VoteResult.LOST:
                 return Role.FOLLOWER
@@ -151,13 +156,17 @@ def can_campaign(raft: RaftState) -> bool:
     """
     if raft.is_removed or raft.is_repairing:
         return False
-    if raft.is_stalled and (
-        raft.now - raft.leader_contact < _STALLED_ELECTION_TIMEOUTS * raft.config.election_timeout_us
-    ):
-        return False
+
+    if raft.is_stalled:
+        leaderless_us = raft.now - raft.leader_contact
+        if leaderless_us < _STALLED_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
+            return False
+
     if is_voter(raft.membership, raft.node):
         return True
-    return raft.configs.index > raft.commit and is_voter(raft.configs.at(raft.commit), raft.node)
+
+    is_change_uncommitted = raft.configs.index > raft.commit
+    return is_change_uncommitted and is_voter(raft.configs.at(raft.commit), raft.node)
 
 
 def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
@@ -175,7 +184,8 @@ def step_in_any_role(raft: RaftState, message: Message) -> Role | None:
             # A newer membership that excludes this replica was committed. Ids are never reused, so the
             # removal is permanent. Thesis §4.2.3.
             raft.is_removed = True
-            return Role.FOLLOWER if raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) else None
+            if raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE):
+                return Role.FOLLOWER
         case _:
             pass
     return None
@@ -186,19 +196,26 @@ def can_raise_term(raft: RaftState, message: Vote) -> bool:
 
     A request that the replica ignores must leave the term unchanged. Thesis §4.2.3.
     """
-    return not _is_removed_sender(raft, message) and (
-        message.transfer or not _has_active_leader(raft, message)
-    )
+    if _is_removed_sender(raft, message):
+        return False
+
+    # In a leadership transfer, the active leader itself has requested the election.
+    return message.transfer or not _has_active_leader(raft, message)
 
 
 def _on_pre_vote(raft: RaftState, message: PreVote) -> None:
     """Respond to a pre-vote request as if it were a real one, but change no state. Thesis §9.6."""
     if _is_removed_sender(raft, message):
         raft.reply(NotMember(*raft.route_to(message.src), raft.configs.index))
-    elif not _has_active_leader(raft, message):
-        granted = message.term > raft.term and _can_grant_vote(raft, message)
-        term = message.term if granted else raft.term
-        raft.reply(PreVoteReply(raft.shard, raft.node, message.src, term, granted))
+        return
+    if _has_active_leader(raft, message):
+        return
+
+    granted = message.term > raft.term and _can_grant_vote(raft, message)
+
+    # A granted pre-vote echoes the requested term. A rejection lets a candidate with a lower term catch up.
+    term = message.term if granted else raft.term
+    raft.reply(PreVoteReply(raft.shard, raft.node, message.src, term, granted))
 
 
 def _on_vote(raft: RaftState, message: Vote) -> None:
@@ -212,10 +229,15 @@ def _on_vote(raft: RaftState, message: Vote) -> None:
         return
     if message.term > raft.term:
         return  # `can_raise_term` decided to ignore this request.
-    can_vote = raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
-    granted = message.term == raft.term and can_vote and _can_grant_vote(raft, message)
+
+    # The replica may repeat its vote, or cast a new one if it knows of no leader in this term.
+    is_repeated = raft.vote == message.src
+    is_undecided = raft.vote == NO_NODE and raft.leader == NO_NODE
+    granted = message.term == raft.term and (is_repeated or is_undecided) and _can_grant_vote(raft, message)
+
     reply = VoteReply(*raft.route_to(message.src), granted)
     if granted:
+        # The vote must be durable before it is sent, or a restart could lead to a second vote in this term.
         raft.vote = message.src
         raft.restart_election_timer()
         raft.out.messages_after_persist.append(reply)
@@ -240,10 +262,9 @@ def _has_active_leader(raft: RaftState, message: PreVote | Vote) -> bool:
     """
     if raft.role is Role.LEADER:
         return True
-    return (
-        raft.leader not in (NO_NODE, message.src)
-        and raft.now - raft.leader_contact < raft.config.election_timeout_us
-    )
+    if raft.leader in (NO_NODE, message.src):
+        return False
+    return raft.now - raft.leader_contact < raft.config.election_timeout_us
 
 
 def _is_removed_sender(raft: RaftState, message: PreVote | Vote) -> bool:

@@ -52,9 +52,11 @@ class Follower:
             case ReadRequest():
                 self._raft.reject_read(message)
             case TimeoutNow():
+                if not can_campaign(self._raft) or self._raft.is_stalled:
+                    return None
                 # Skip the pre-vote in a leadership transfer. The other replicas are still in contact with the
                 # leader and would ignore it. Thesis §3.10.
-                return Role.CANDIDATE if can_campaign(self._raft) and not self._raft.is_stalled else None
+                return Role.CANDIDATE
             case _:
                 return step_in_any_role(self._raft, message)
         return None
@@ -71,18 +73,24 @@ class Follower:
         The acknowledgement is deferred until the entries that it covers are durable. Thesis §3.8, §6.4.
         """
         raft = self._raft
-        acknowledgement, self._acknowledgement = self._acknowledgement, None
+        acknowledgement = self._acknowledgement
+        self._acknowledgement = None
         if acknowledgement is not None:
             if acknowledgement.match <= raft.log.durable:
+                # The entries are already durable.
                 raft.reply(acknowledgement)
             elif not raft.is_stalled:
+                # The entries are not durable yet, so the reply waits for their write.
                 raft.out.messages_after_persist.append(acknowledgement)
             elif acknowledgement.match != self._stalled_match:
-                # The leader repeats its request with every heartbeat, and the replies would pile up.
+                # A stalled replica does not queue the same match index again. The leader repeats its request
+                # with every heartbeat, and the replies would pile up.
                 self._stalled_match = acknowledgement.match
                 raft.out.messages_after_persist.append(acknowledgement)
+
         if raft.forwarded_reads.count and raft.leader:
-            request = raft.forwarded_reads.start_request(Instant(raft.now + raft.config.election_timeout_us))
+            deadline = Instant(raft.now + raft.config.election_timeout_us)
+            request = raft.forwarded_reads.start_request(deadline)
             if request is not None:
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))
         return None
@@ -100,24 +108,36 @@ class Follower:
         """
         raft = self._raft
         log = raft.log
-        prev_index, prev_term, entries = message.prev_index, message.prev_term, message.entries
+        prev_index = message.prev_index
+        prev_term = message.prev_term
+        entries = message.entries
+
         if prev_index < log.commit:
-            # Committed entries are identical in every leader's log, so only later entries can be new.
+            # The message starts below the commit index. Committed entries are identical in every leader's
+            # log, so only later entries can be new. Skip the committed entries after checking them.
+            committed_count = log.commit - prev_index
             self._check_committed(prev_index, prev_term)
-            for entry in entries[: log.commit - prev_index]:
+            for entry in entries[:committed_count]:
                 self._check_committed(entry.index, entry.term)
-            entries = entries[log.commit - prev_index :]
-            prev_index, prev_term = log.commit, log.known_term(log.commit)
+            entries = entries[committed_count:]
+            prev_index = log.commit
+            prev_term = log.known_term(log.commit)
+
         if log.term(prev_index) != prev_term:
+            # The consistency check has failed: the preceding entry is missing or has another term.
             self._check_committed(prev_index, prev_term)
             self._reject(message.src, prev_index, prev_term, message.read_position)
             return
+
         match = Index(prev_index + len(entries))
         if entries:
             self._merge(entries)
+
+        # Local entries after `match` have not been compared with the leader's, so they cannot be committed.
         commit = min(message.commit, match)
         if commit > log.commit:
             raft.advance_commit(commit)
+
         self._acknowledge(match, message.read_position)
 
     def _check_committed(self, index: Index, term: Term) -> None:
@@ -137,11 +157,14 @@ class Follower:
         """
         raft = self._raft
         hint_index, hint_term = raft.log.newest_at_most(min(index, raft.log.last), term)
+
+        # A replica that has lost entries withdraws its acknowledgements. See `AppendReply`.
+        withdrawn_index = index if raft.is_repairing else Index(0)
         raft.reply(
             AppendReply(
                 *raft.route_to(leader),
                 rejected=True,
-                match=index if raft.is_repairing else Index(0),
+                match=withdrawn_index,
                 rejected_index=index,
                 hint_index=hint_index,
                 hint_term=hint_term,
@@ -157,19 +180,27 @@ class Follower:
         """
         raft = self._raft
         log = raft.log
-        new = 0
+
         if entries[0].index <= log.last:
+            # The entries overlap the log. Entries with the same index and term are identical, so skip them.
+            known_count = 0
             for entry in entries:
-                term: Term | None = log.term(entry.index)
-                if term != entry.term:
-                    if term is not None:
-                        raft.truncate(entry.index)
+                local_term: Term | None = log.term(entry.index)
+                if local_term is None:
+                    # The log ends before this entry.
                     break
-                new += 1
-            entries = entries[new:]
+                if local_term != entry.term:
+                    # The logs conflict from this entry on, and the leader's log takes precedence.
+                    raft.truncate(entry.index)
+                    break
+                known_count += 1
+            entries = entries[known_count:]
             if not entries:
                 return
+
         log.append(entries)
+
+        # A membership takes effect as soon as it is in the log. Thesis §4.1.
         for entry in entries:
             if entry.kind is _CONFIG:
                 raft.adopt_membership(entry.index, decode_membership(entry.data))
@@ -184,6 +215,7 @@ class Follower:
         if pending is not None:
             match = max(match, pending.match)
             read_position = max(read_position, pending.read_position)
+
         self._acknowledgement = AppendReply(
             raft.shard, raft.node, raft.leader, raft.term, match=match, read_position=read_position
         )
@@ -203,6 +235,7 @@ class Follower:
             self._reject(message.src, message.commit, raft.term, message.read_position)
         elif message.commit > raft.log.commit:
             raft.advance_commit(message.commit)
+
         raft.reply(HeartbeatReply(*raft.route_to(message.src), message.read_position))
 
     def reply_while_installing(self, message: Message) -> HeartbeatReply | None:
@@ -216,13 +249,11 @@ class Follower:
             are not yet durable.
         """
         raft = self._raft
-        if (
-            type(message) is not Heartbeat
-            or message.term != raft.term
-            or raft.leader != message.src
-            or raft.writes.durable_vote != (raft.term, raft.vote)
-        ):
+        if type(message) is not Heartbeat or message.term != raft.term or raft.leader != message.src:
             return None
+        if raft.writes.durable_vote != (raft.term, raft.vote):
+            return None
+
         raft.record_leader_contact()
         return HeartbeatReply(*raft.route_to(message.src), message.read_position)
 
@@ -231,10 +262,12 @@ class Follower:
         raft = self._raft
         if message.src != raft.leader:
             return
+
         ids = raft.forwarded_reads.complete_request(message.id)
         if message.index:
             raft.out.reads += [ReadConfirmed(id, message.index) for id in ids]
         else:
+            # An index of 0 means that the leader could not confirm the reads.
             raft.out.failed_reads += ids
 
     # Snapshots
@@ -242,15 +275,21 @@ class Follower:
     def _on_snapshot(self, message: Snapshot) -> None:
         """Ask the host to install an offered snapshot, unless the log already has its entries. Thesis §5."""
         raft = self._raft
-        meta, log = message.meta, raft.log
+        log = raft.log
+        meta = message.meta
         self._check_committed(meta.index, meta.term)
+
         if meta.index <= log.commit:
+            # The snapshot is outdated. The reply tells the leader where to resume replication.
             self._acknowledge(log.commit, 0)
         elif log.term(meta.index) == meta.term:
+            # The log has the snapshot's last entry, and the offer proves that this entry is committed.
             raft.advance_commit(meta.index)
             self._acknowledge(meta.index, 0)
         elif self._supersedes(message):
-            raft.installing, raft.installing_from = meta, message.src
+            # The log lacks the snapshot's last entry. `installed` sends the reply later.
+            raft.installing = meta
+            raft.installing_from = message.src
             raft.snapshot_requests.append(InstallSnapshot(message.src, meta))
 
     def _supersedes(self, message: Snapshot) -> bool:
@@ -259,10 +298,14 @@ class Follower:
         An offer with the same index as the pending snapshot but a different id takes precedence, because it
         means that the leader no longer has the pending snapshot. Thesis §5.
         """
-        pending, meta = self._raft.installing, message.meta
+        pending = self._raft.installing
         if pending is None or self._raft.installing_from != message.src:
             return True
-        return meta.index > pending.index or (meta.index == pending.index and meta.id != pending.id)
+
+        offered = message.meta
+        if offered.index == pending.index:
+            return offered.id != pending.id
+        return offered.index > pending.index
 
     def installed(self, index: Index) -> None:
         """Queue an acknowledgement to the leader after a snapshot that ends at ``index`` was installed.

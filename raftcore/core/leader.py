@@ -79,6 +79,7 @@ class Leader:
         self._next_load = 0
         self._notify_at: Instant | None = None
         """The time at which to send the commit index in an empty `Append`, or None if all peers have it."""
+
         self._track_members()
         raft.append_own(EntryKind.NOOP, b"")
 
@@ -109,7 +110,9 @@ class Leader:
         deadline = self._heartbeat_deadline
         if self._notify_at is not None and self._notify_at < deadline:
             deadline = self._notify_at
-        return min(deadline, self._transfer_deadline) if self._transfer_target else deadline
+        if self._transfer_target:
+            deadline = min(deadline, self._transfer_deadline)
+        return deadline
 
     def expire(self) -> Role | None:
         """Run the timers that are due, and return the next role or None to remain the leader.
@@ -119,13 +122,17 @@ class Leader:
         """
         raft = self._raft
         now = raft.now
+
         if self._transfer_target and now >= self._transfer_deadline:
+            # The target did not take over in time, so accept proposals again.
             self._transfer_target = NO_NODE
+
         if now < self._heartbeat_deadline:
             return None
         if now - raft.quorum_contact() >= raft.config.election_timeout_us:
             # Step down, so that clients look for a leader that can reach a quorum. Thesis §6.2.
             return Role.FOLLOWER
+
         self._heartbeat_deadline = Instant(now + raft.config.heartbeat_interval_us)
         self._send_heartbeats()
         self._send_timeout_now_if_ready()
@@ -151,14 +158,20 @@ class Leader:
         raft = self._raft
         if self._is_membership_transitional and raft.configs.index <= raft.log.commit:
             if not raft.membership.outgoing:
+                # The committed membership is not joint, so it is one in which this leader is not a voter.
                 self._transfer_after_removal()
                 return Role.FOLLOWER
             if self._has_committed():
+                # The joint configuration is committed, and this leader may change the membership.
                 self._leave_joint()
+
         if self.reads.is_open:
+            # New reads have arrived, and the heartbeats carry their position. A sole voter needs no reply to
+            # confirm them.
             self.reads.close()
             self._send_heartbeats()
             self._confirm_reads()
+
         self._replicate()
         return None
 
@@ -166,16 +179,19 @@ class Leader:
         """Return True if `finish_iteration` would neither send a message nor set a timer."""
         if self._is_membership_transitional or self.reads.is_open:
             return False
+
+        # A peer that lacks only the commit index needs no work while the notification timer is running.
         raft = self._raft
         last = raft.log.last
         has_timer = self._notify_at is not None and raft.now < self._notify_at
         min_sent_commit = 0 if has_timer else raft.log.commit
+
         for progress in raft.progress.values():
-            if not progress.paused and (
-                progress.next <= last
-                or progress.state is not _REPLICATE
-                or progress.sent_commit < min_sent_commit
-            ):
+            if progress.paused:
+                continue
+            if progress.next <= last or progress.state is not _REPLICATE:
+                return False
+            if progress.sent_commit < min_sent_commit:
                 return False
         return True
 
@@ -193,19 +209,26 @@ class Leader:
             raise PayloadTooLarge(
                 f"the entry has {len(data)} bytes, which exceeds the limit of {raft.config.max_entry_bytes}"
             )
+
+        # The limit does not apply to the first uncommitted entry, so that a large entry is not rejected
+        # forever.
         uncommitted = self._uncommitted_bytes() if raft.log.commit < raft.log.last else 0
         if uncommitted and uncommitted + len(data) > raft.config.max_uncommitted_bytes:
             raise Busy(f"too much uncommitted data ({uncommitted} bytes); retry after a delay")
+
         return raft.append_own(_COMMANDS, data)
 
     def append_probe(self) -> Index:
         """Append an empty entry and return its index, or return 0 during a leadership transfer."""
-        return Index(0) if self._transfer_target else self._raft.append_own(EntryKind.NOOP, b"").index
+        if self._transfer_target:
+            return Index(0)
+        return self._raft.append_own(EntryKind.NOOP, b"").index
 
     def _uncommitted_bytes(self) -> int:
         """Return the size in bytes of the uncommitted entries that follow this term's initial no-op entry."""
         log = self._raft.log
-        return log.size(Index(max(log.commit, self._term_start_index) + 1), Index(log.last + 1))
+        first_counted = Index(max(log.commit, self._term_start_index) + 1)
+        return log.size(first_counted, Index(log.last + 1))
 
     # Replication
 
@@ -217,26 +240,39 @@ class Leader:
         """
         raft = self._raft
         log = raft.log
-        last, commit = log.last, log.commit
-        notify_at, self._notify_at = self._notify_at, None
+        last = log.last
+        commit = log.commit
+
+        # The loop sets the notification timer again if a peer still needs it.
+        notify_at = self._notify_at
+        self._notify_at = None
+
         for peer, progress in raft.progress.items():
             if progress.paused or progress.loading or progress.state is _SNAPSHOT:
+                # The leader is waiting for the peer's reply, for the log store or for a snapshot.
                 continue
             if progress.next < log.first:
+                # The entries that the peer needs have been compacted.
                 self._request_snapshot(peer, progress)
-            elif progress.state is _PROBE:
+                continue
+            if progress.state is _PROBE:
+                # The last matching entry is unknown, so send a single `Append`.
                 self._send_next(peer, progress)
-            else:
-                while progress.next <= last and not progress.inflights.is_full:
-                    if not self._send_next(peer, progress):
-                        break
-                if progress.sent_commit < commit and progress.sent_commit < progress.next - 1:
-                    if notify_at is None:
-                        notify_at = Instant(raft.now + raft.config.commit_delay_us)
-                    if notify_at <= raft.now:
-                        self._send(peer, progress, [])
-                    else:
-                        self._notify_at = notify_at
+                continue
+
+            # The logs match, so pipeline entries until the window is full.
+            while progress.next <= last and not progress.inflights.is_full:
+                if not self._send_next(peer, progress):
+                    break
+
+            # A newer commit index is useful only if the peer was sent entries beyond `sent_commit`.
+            if progress.sent_commit < commit and progress.sent_commit < progress.next - 1:
+                if notify_at is None:
+                    notify_at = Instant(raft.now + raft.config.commit_delay_us)
+                if notify_at <= raft.now:
+                    self._send(peer, progress, [])
+                else:
+                    self._notify_at = notify_at
 
     def _send_next(self, peer: NodeId, progress: Progress) -> bool:
         """Send a peer its next entries. If they are not in memory, request them from the log store.
@@ -245,28 +281,38 @@ class Leader:
             True if an `Append` was sent.
         """
         raft = self._raft
-        log, lo = raft.log, progress.next
+        log = raft.log
+        lo = progress.next
         entries = log.read(lo, raft.config.max_append_bytes)
         if entries is None:
+            # The host passes the result to `entries_loaded`, which sends it.
             self._next_load += 1
             progress.loading = self._next_load
             raft.out.loads.append(
                 LoadEntries(progress.loading, peer, lo, log.tail_first, raft.config.max_append_bytes)
             )
             return False
+
         self._send(peer, progress, entries)
         return True
 
     def _send(self, peer: NodeId, progress: Progress, entries: list[Entry]) -> None:
+        """Send a peer ``entries``, which start at its next index, and update its progress."""
         raft = self._raft
         prev_index = Index(progress.next - 1)
-        prev_term, commit, position = raft.log.known_term(prev_index), raft.log.commit, self.reads.position
+        prev_term = raft.log.known_term(prev_index)
+        commit = raft.log.commit
+        position = self.reads.position
         raft.out.messages.append(
             Append(raft.shard, raft.node, peer, raft.term, prev_index, prev_term, commit, position, entries)
         )
+
         if progress.state is _PROBE:
+            # The peer may reject a probe, so wait for its reply before sending more.
             progress.paused = True
             return
+
+        # Assume that the peer will accept the message, so that the next one can follow immediately.
         progress.sent_commit = commit
         if entries:
             size = 0
@@ -284,10 +330,12 @@ class Leader:
         progress = self._raft.progress.get(request.peer)
         if progress is None or progress.loading != request.id:
             return
+
         progress.loading = 0
         if entries is None:
             self._request_snapshot(request.peer, progress)
         elif entries and progress.next == request.lo and not progress.inflights.is_full:
+            # The entries are still the next ones to send, and the window has capacity for them.
             first, last = entries[0], entries[-1]
             require(
                 first.index == request.lo,
@@ -310,32 +358,43 @@ class Leader:
         progress = self._record_contact(reply.src, reply.read_position)
         if progress is None:
             return
+
         log = self._raft.log
         if reply.rejected and 0 < reply.match <= progress.match:
+            # The follower has lost entries that it had acknowledged, and withdraws the acknowledgement.
             progress.reset_match(Index(log.last + 1))
             return
         if reply.rejected:
+            # The follower lacks the entry that precedes the `Append`. Terms never decrease along a log, so no
+            # entry of the leader up to the hint can match if its term is above the hint's term.
             resume_from = reply.hint_index
             if reply.hint_term:
                 resume_from, _ = log.newest_at_most(reply.hint_index, reply.hint_term)
             progress.rejected(reply.rejected_index, resume_from)
             return
+
         match = reply.match
         if match > log.last:
             # The follower has committed entries that this log lacks. The next probe makes it halt.
             progress.reset_match(Index(log.last + 1))
             return
+
+        # The follower's log matches the leader's up to `match`, and those entries are durable.
         has_advanced = progress.accepted(match)
         if progress.state is _REPLICATE:
             progress.inflights.free_to(match)
         elif progress.state is _PROBE:
+            # The probe has found a matching entry, unless the reply is older than the known match index.
             if match == progress.match:
                 progress.become_replicate()
         elif progress.match + 1 >= log.first or (
             progress.snapshot is not None and progress.match >= progress.snapshot.index
         ):
-            # The peer has caught up. Do not wait for `snapshot_sent`, which may be lost (etcd-io/raft #110).
+            # The peer needed a snapshot, and has now caught up to the log or to the offered snapshot. Do not
+            # wait for `snapshot_sent`, which may be lost (etcd-io/raft #110).
             progress.become_replicate()
+
+        # A higher match index may complete a quorum, or make the target of a transfer ready.
         if has_advanced:
             if match > log.commit:
                 self.advance_commit()
@@ -350,21 +409,25 @@ class Leader:
         progress = self._record_contact(reply.src, reply.read_position)
         if progress is None:
             return
+
         raft = self._raft
         if progress.state is _PROBE:
+            # The last probe or its reply may be lost, so allow another probe.
             progress.paused = False
         elif progress.state is _SNAPSHOT:
+            # The offer may be lost, so repeat it once per election timeout.
             if (
                 progress.snapshot is not None
                 and raft.now - progress.snapshot_offered >= raft.config.election_timeout_us
             ):
                 self._offer_snapshot(reply.src, progress, progress.snapshot)
-        elif progress.match_at_heartbeat == progress.match < progress.next - 1 and (
-            progress.next >= raft.log.first
-        ):
-            # The peer acknowledged nothing since the last heartbeat. If entries were lost, it will reject
-            # this empty Append, which triggers retransmission.
-            self._send(reply.src, progress, [])
+        else:
+            is_stuck = progress.match_at_heartbeat == progress.match and progress.match < progress.next - 1
+            if is_stuck and progress.next >= raft.log.first:
+                # Entries are in flight, but the peer acknowledged nothing since the last heartbeat. If they
+                # were lost, it will reject this empty Append, which triggers retransmission.
+                self._send(reply.src, progress, [])
+
         progress.match_at_heartbeat = progress.match
 
     def unreachable(self, peer: NodeId) -> None:
@@ -382,19 +445,24 @@ class Leader:
             The peer's replication progress, or None if the peer is no longer a member.
         """
         progress = self._raft.progress.get(peer)
-        if progress is not None:
-            progress.contact = self._raft.now
-            if read_position > progress.read_position:
-                progress.read_position = read_position
-                self._confirm_reads()
+        if progress is None:
+            return None
+
+        progress.contact = self._raft.now
+        if read_position > progress.read_position:
+            progress.read_position = read_position
+            self._confirm_reads()
         return progress
 
     def _send_heartbeats(self) -> None:
         """Send each peer a heartbeat, with the commit index capped at the peer's match index. Thesis §3.5."""
         raft = self._raft
-        commit, position = raft.log.commit, self.reads.position
+        commit = raft.log.commit
+        position = self.reads.position
         for peer, progress in raft.progress.items():
-            raft.out.messages.append(Heartbeat(*raft.route_to(peer), min(progress.match, commit), position))
+            # Beyond its match index, the peer may have entries that differ from the committed ones.
+            peer_commit = min(progress.match, commit)
+            raft.out.messages.append(Heartbeat(*raft.route_to(peer), peer_commit, position))
 
     # Commit
 
@@ -407,15 +475,18 @@ class Leader:
         """
         raft = self._raft
         log = raft.log
+
         matches: dict[NodeId, int] = {peer: progress.match for peer, progress in raft.progress.items()}
         matches[raft.node] = log.durable
-        reached = Index(committed_index(raft.membership, matches))
-        if reached <= log.commit or log.term(reached) != raft.term:
+        quorum_index = Index(committed_index(raft.membership, matches))
+        if quorum_index <= log.commit or log.term(quorum_index) != raft.term:
             return
-        was_first = log.commit < self._term_start_index
-        raft.advance_commit(reached)
-        if was_first:
-            self.reads.unpark(reached)
+
+        is_first_of_term = log.commit < self._term_start_index
+        raft.advance_commit(quorum_index)
+        if is_first_of_term:
+            # The commit index is now known to be current, so the deferred reads have a read index.
+            self.reads.unpark(quorum_index)
 
     def _has_committed(self) -> bool:
         """Return True if this leader has committed an entry of its own term.
@@ -440,6 +511,7 @@ class Leader:
         if target == raft.node:
             self._transfer_target = NO_NODE
             return
+
         self._transfer_target = target
         self._transfer_deadline = Instant(raft.now + raft.config.election_timeout_us)
         self._send_timeout_now_if_ready()
@@ -481,8 +553,10 @@ class Leader:
             )
         if isinstance(change, Promote):
             self._require_caught_up(change.id)
+
         self._extend_beyond_all_ids()
-        return self._append_membership(Changer(raft.membership, Index(raft.log.last + 1)).simple(change))
+        changer = Changer(raft.membership, Index(raft.log.last + 1))
+        return self._append_membership(changer.simple(change))
 
     def _require_caught_up(self, id: NodeId) -> None:
         """Check that a learner can become a voter without delaying the next commit. Thesis §4.2.1.
@@ -495,9 +569,11 @@ class Leader:
         progress = raft.progress.get(id)
         if progress is None or id not in raft.membership.learners:
             raise UnknownMember(f"replica {id} is not a learner")
+
         lag = raft.log.last - progress.match
         if progress.state is not _REPLICATE or lag > raft.config.max_promote_lag:
             raise NotCaughtUp(f"cannot promote learner {id}: it is {lag} entries behind")
+
         contact_age_us = raft.now - progress.contact
         if contact_age_us >= raft.config.election_timeout_us:
             raise NotCaughtUp(
@@ -515,12 +591,13 @@ class Leader:
             MembershipError: If more than `_MAX_ID_GAP` entries would be needed.
         """
         raft = self._raft
-        greatest = max(all_members(raft.membership))
-        if greatest - raft.log.last > _MAX_ID_GAP:
+        greatest_id = max(all_members(raft.membership))
+        if greatest_id - raft.log.last > _MAX_ID_GAP:
             raise MembershipError(
-                f"replica ID {greatest} is too far beyond the last log index, {raft.log.last}"
+                f"replica ID {greatest_id} is too far beyond the last log index, {raft.log.last}"
             )
-        while raft.log.last < greatest:
+
+        while raft.log.last < greatest_id:
             raft.append_own(EntryKind.NOOP, b"")
 
     def _append_membership(self, membership: Membership) -> EntryId:
@@ -532,22 +609,29 @@ class Leader:
         entry = raft.append_own(EntryKind.CONFIG, encode_membership(membership))
         raft.adopt_membership(entry.index, membership)
         self._track_members()
+
         if not is_voter(membership, self._transfer_target):
+            # Only a voter can take over, so cancel the transfer.
             self._transfer_target = NO_NODE
+
         self.advance_commit()
         self._confirm_reads()
         return entry
 
     def _track_members(self) -> None:
+        """Start tracking the progress of new members, and stop tracking that of removed members."""
         raft = self._raft
         self._is_membership_transitional = (
             bool(raft.membership.outgoing) or raft.node not in raft.membership.voters
         )
         """Whether this leader must leave a joint configuration or step down once the membership commits."""
-        members = all_members(raft.membership) - {raft.node}
-        for peer in raft.progress.keys() - members:
+
+        peers = all_members(raft.membership) - {raft.node}
+        for peer in raft.progress.keys() - peers:
             del raft.progress[peer]
-        for peer in sorted(members - raft.progress.keys()):
+
+        # The log of a new peer is unknown, so probing starts at the end of the leader's log.
+        for peer in sorted(peers - raft.progress.keys()):
             raft.progress[peer] = Progress(
                 next=Index(raft.log.last + 1),
                 inflights=Inflights(raft.config.max_inflight_messages, raft.config.max_inflight_bytes),
@@ -560,7 +644,8 @@ class Leader:
         Thesis §4.3.
         """
         raft = self._raft
-        self._append_membership(Changer(raft.membership, Index(raft.log.last + 1)).leave_joint())
+        changer = Changer(raft.membership, Index(raft.log.last + 1))
+        self._append_membership(changer.leave_joint())
 
     def _transfer_after_removal(self) -> None:
         """Hand leadership to the most up-to-date voter after this leader's removal is committed.
@@ -568,11 +653,14 @@ class Leader:
         The leader did not count toward the quorum that committed the removal. Thesis §4.2.2.
         """
         raft = self._raft
+
+        # This is the last chance to send the commit index, so do not delay it.
         self._notify_at = raft.now
         self._replicate()
+
         voters = sorted(raft.membership.voters & raft.progress.keys())
-        best = max(voters, key=lambda voter: raft.progress[voter].match)
-        raft.out.messages.append(TimeoutNow(*raft.route_to(best)))
+        successor = max(voters, key=lambda voter: raft.progress[voter].match)
+        raft.out.messages.append(TimeoutNow(*raft.route_to(successor)))
 
     # Snapshots
 
@@ -587,6 +675,7 @@ class Leader:
             progress.become_probe()
             progress.paused = True
             return
+
         progress.become_snapshot()
         raft.snapshot_requests.append(CreateSnapshot(peer))
 
@@ -598,7 +687,9 @@ class Leader:
         """
         progress = self._raft.progress.get(peer)
         if progress is None or progress.state is not _SNAPSHOT or progress.snapshot is not None:
+            # The peer is no longer waiting for a snapshot to be created.
             return
+
         if meta is None or meta.index + 1 < self._raft.log.first:
             progress.abandon_snapshot()
         else:
@@ -618,7 +709,9 @@ class Leader:
         progress = self._raft.progress.get(peer)
         if progress is None or progress.state is not _SNAPSHOT:
             return
+
         if ok:
+            # The peer still has to install the snapshot, so send no entries until it replies.
             progress.become_probe()
             progress.paused = True
         else:
@@ -648,7 +741,8 @@ class Leader:
     def _confirm_reads(self) -> None:
         if not len(self.reads):
             return
-        for read, index in self.reads.confirm(self._confirmed_position()):
+        position = self._confirmed_position()
+        for read, index in self.reads.confirm(position):
             self._send_read_index(read, index)
 
     def _send_read_index(self, read: PendingRead, index: Index) -> None:

@@ -51,9 +51,13 @@ class RaftLog:
             DataLost: If the applied or commit index is past the end of the log, or if the state machine needs
                 entries that have been compacted.
         """
-        first, last = recovered.first_index, recovered.last_index
-        # During a repair, the log may still lack entries that the state machine has already applied.
-        applied = recovered.applied if recovered.repair_target == NO_LOG else min(recovered.applied, last)
+        first = recovered.first_index
+        last = recovered.last_index
+        applied = recovered.applied
+        if recovered.repair_target != NO_LOG:
+            # During a repair, the log may still lack entries that the state machine has already applied.
+            applied = min(applied, last)
+
         for description, index in (("applied", applied), ("committed", recovered.hard_state.commit)):
             if index > last:
                 raise DataLost(
@@ -64,15 +68,19 @@ class RaftLog:
                 f"entries are missing: the state machine has applied index {recovered.applied}, but the log "
                 f"starts at index {first}"
             )
+
         self.first = first
         self.last = last
         self.commit = Index(max(recovered.hard_state.commit, applied))
         self.applied = applied
         self.applying = applied
         self.durable = last
+
+        # Run k is the sequence of entries from index _run_starts[k] on that have the term _run_terms[k].
         self._previous_term = recovered.previous_term
         self._run_starts = [start for start, _ in recovered.term_runs]
         self._run_terms = [term for _, term in recovered.term_runs]
+
         self._max_tail_bytes = max_tail_bytes
         self._tail: list[Entry] = []
         self._tail_first = Index(last - len(recovered.tail) + 1)
@@ -80,8 +88,11 @@ class RaftLog:
         # of a range is therefore a single subtraction.
         self._ends: list[int] = []
         self._dropped_bytes = 0
+
+        # The last index and the size of each batch that was passed to the host and is not yet applied.
         self._applying_batches: deque[tuple[Index, int]] = deque()
         self._applying_bytes = 0
+
         self._cache(recovered.tail)
         if recovered.tail:
             require(
@@ -109,12 +120,16 @@ class RaftLog:
     def term(self, index: Index) -> Term | None:
         """Return the term of the entry at ``index``, or None if it is outside ``[first - 1, last]``."""
         if index < self.first:
+            # Of the compacted entries, only the last one has a known term.
             return self._previous_term if index == self.first - 1 else None
         if index > self.last:
             return None
+
         if index >= self._run_starts[-1]:
+            # Most lookups are in the newest run, which needs no search.
             return self._run_terms[-1]
-        return self._run_terms[bisect_right(self._run_starts, index) - 1]
+        run = bisect_right(self._run_starts, index) - 1
+        return self._run_terms[run]
 
     def known_term(self, index: Index) -> Term:
         """Return the term of the entry at ``index``.
@@ -129,8 +144,10 @@ class RaftLog:
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Return True if a log with this last entry is at least as up to date as this log. Thesis §3.6.1."""
-        own = self.last_term
-        return last_term > own or (last_term == own and last_index >= self.last)
+        own_term = self.last_term
+        if last_term != own_term:
+            return last_term > own_term
+        return last_index >= self.last
 
     def contradicts_committed(self, index: Index, term: Term) -> bool:
         """Return True if another log's entry (``index``, ``term``) conflicts with committed entries here.
@@ -139,9 +156,14 @@ class RaftLog:
         not yet committed.
         """
         if index > self.commit:
+            # The entry follows the committed entries, so its term cannot be lower than theirs.
             return term < self.known_term(self.commit)
-        own = self.term(index)
-        return term > self._previous_term if own is None else term != own
+
+        own_term = self.term(index)
+        if own_term is None:
+            # The entry is compacted, so its term cannot be higher than that of the last compacted entry.
+            return term > self._previous_term
+        return term != own_term
 
     def newest_at_most(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Return the (index, term) of the newest entry at or below ``index`` with a term of at most ``term``.
@@ -163,7 +185,11 @@ class RaftLog:
                 return index, Term(0)
             if found <= term:
                 return index, found
-            index = Index(self._run_starts[bisect_right(self._run_starts, index) - 1] - 1)
+
+            # All entries of this run have a term that is too high, so continue before the run.
+            run = bisect_right(self._run_starts, index) - 1
+            index = Index(self._run_starts[run] - 1)
+
         return index, self.term(index) or Term(0)
 
     def append(self, entries: Sequence[Entry]) -> None:
@@ -174,6 +200,8 @@ class RaftLog:
             last=self.last,
             appended=entries[0].index,
         )
+
+        # A new run starts at each change of term, and at the first entry of an empty log.
         term = self.last_term
         for entry in entries:
             if entry.term != term or not self._run_terms:
@@ -186,6 +214,7 @@ class RaftLog:
                 term = entry.term
                 self._run_starts.append(entry.index)
                 self._run_terms.append(term)
+
         self.last = entries[-1].index
         self._cache(entries)
 
@@ -201,14 +230,16 @@ class RaftLog:
             truncate_from=truncate_from,
             commit=self.commit,
         )
+
         while self._run_starts and self._run_starts[-1] >= truncate_from:
             self._run_starts.pop()
             self._run_terms.pop()
         self.last = Index(truncate_from - 1)
         self.durable = min(self.durable, self.last)
-        keep = max(0, truncate_from - self._tail_first)
-        del self._tail[keep:]
-        del self._ends[keep:]
+
+        keep_count = max(0, truncate_from - self._tail_first)
+        del self._tail[keep_count:]
+        del self._ends[keep_count:]
         self._tail_first = min(self._tail_first, truncate_from)
 
     def slice(self, lo: Index, hi: Index) -> list[Entry] | None:
@@ -227,8 +258,11 @@ class RaftLog:
         if offset < 0:
             return None
         if lo >= self.last:
+            # There is at most one entry, so the size limit does not apply.
             return self._tail[offset:]
-        return self.slice(lo, self.reach(lo, Index(self.last + 1), max_bytes))
+
+        hi = self.reach(lo, Index(self.last + 1), max_bytes)
+        return self.slice(lo, hi)
 
     def reach(self, lo: Index, hi: Index, max_bytes: int) -> Index:
         """Return the exclusive end index of the longest prefix of ``[lo, hi)`` that fits in ``max_bytes``.
@@ -236,9 +270,12 @@ class RaftLog:
         The prefix has at least one entry. The entry at ``lo`` must be cached in memory.
         """
         offset = lo - self._tail_first
-        before = self._ends[offset - 1] if offset else self._dropped_bytes
-        end = self._tail_first + bisect_right(self._ends, before + max_bytes, offset)
-        return Index(min(hi, max(end, lo + 1)))
+        bytes_before = self._ends[offset - 1] if offset else self._dropped_bytes
+
+        # The cumulative sizes are sorted, so a binary search finds the first entry that does not fit.
+        end = self._tail_first + bisect_right(self._ends, bytes_before + max_bytes, offset)
+        end = max(end, lo + 1)
+        return Index(min(hi, end))
 
     def size(self, lo: Index, hi: Index) -> int:
         """Return the size in bytes of the entries in ``[lo, hi)``, counting only those cached in memory."""
@@ -263,6 +300,7 @@ class RaftLog:
             index=index,
             last=self.last,
         )
+
         self.durable = max(self.durable, index)
         if self._ends and self._ends[-1] - self._dropped_bytes > self._max_tail_bytes:
             self._evict()
@@ -280,16 +318,20 @@ class RaftLog:
         """
         if self._applying_bytes >= max_bytes * _MAX_APPLY_BATCHES:
             return None
+
         lo = Index(self.applying + 1)
         hi = Index(min(self.commit, self.durable) + 1)
         if lo >= hi:
             return None
+
         if lo >= self._tail_first:
             hi = self.reach(lo, hi, max_bytes)
             size = self.size(lo, hi)
         else:
+            # The entries must be read from disk. Their size is unknown, so they count as a full batch.
             hi = min(hi, self._tail_first, Index(lo + _MAX_UNCACHED_ENTRIES))
             size = max_bytes
+
         self.applying = Index(hi - 1)
         self._applying_batches.append((self.applying, size))
         self._applying_bytes += size
@@ -307,9 +349,14 @@ class RaftLog:
             applying=self.applying,
         )
         self.applied = index
-        handed = self._applying_batches
-        while handed and handed[0][0] <= index:
-            self._applying_bytes -= handed.popleft()[1]
+
+        batches = self._applying_batches
+        while batches:
+            batch_last, batch_bytes = batches[0]
+            if batch_last > index:
+                break
+            batches.popleft()
+            self._applying_bytes -= batch_bytes
 
     def compact(self, first: Index) -> None:
         """Discard the entries below ``first``, retaining only the term of entry ``first - 1``. Thesis §5."""
@@ -321,13 +368,18 @@ class RaftLog:
             first=first,
             applied=self.applied,
         )
+
         self._previous_term = self.known_term(Index(first - 1))
-        run = bisect_right(self._run_starts, first) - 1
         if first > self.last:
-            self._run_starts, self._run_terms = [], []
+            # No entries remain.
+            self._run_starts = []
+            self._run_terms = []
         else:
+            # The run that contains `first` now starts there, and the earlier runs are discarded.
+            run = bisect_right(self._run_starts, first) - 1
             self._run_starts = [first, *self._run_starts[run + 1 :]]
             self._run_terms = self._run_terms[run:]
+
         self.first = first
         if first > self._tail_first:
             self._drop_cached(first - self._tail_first)
@@ -337,11 +389,18 @@ class RaftLog:
         self.first = Index(index + 1)
         self.last = index
         self._previous_term = term
-        self._run_starts, self._run_terms = [], []
-        self._tail, self._ends = [], []
+        self._run_starts = []
+        self._run_terms = []
+
+        self._tail = []
+        self._ends = []
         self._tail_first = self.first
-        self.commit = self.durable = index
-        self.applied = self.applying = index
+
+        # Everything in the snapshot is committed, durable and applied.
+        self.commit = index
+        self.durable = index
+        self.applied = index
+        self.applying = index
         self._applying_batches.clear()
         self._applying_bytes = 0
 
@@ -357,6 +416,7 @@ class RaftLog:
         self._applying_bytes = 0
 
     def _bytes_before(self, index: Index) -> int:
+        """Return the cumulative size of the entries that were cached before the entry at ``index``."""
         offset = index - self._tail_first
         return self._ends[offset - 1] if offset > 0 else self._dropped_bytes
 
@@ -374,19 +434,22 @@ class RaftLog:
         Entries are evicted in bulk, because deleting from the front of a list moves all other items. An entry
         stays cached until it is both durable and committed, since it could not be reloaded reliably before.
         """
-        end = self._ends[-1]
+        # Shrink the cache to at most 7/8 of its limit, but always retain the newest entry.
         keep_bytes = self._max_tail_bytes - self._max_tail_bytes // 8
-        count = min(bisect_left(self._ends, end - keep_bytes) + 1, len(self._tail) - 1)
-        settled = min(self.durable, self.commit) + 1 - self._tail_first
-        if (count := min(count, settled)) > 0:
+        excess_count = bisect_left(self._ends, self._ends[-1] - keep_bytes) + 1
+        evictable_count = min(self.durable, self.commit) + 1 - self._tail_first
+        count = min(excess_count, evictable_count, len(self._tail) - 1)
+        if count > 0:
             self._drop_cached(count)
 
     def _drop_cached(self, count: int) -> None:
+        """Remove the oldest ``count`` entries from the cache, or all entries if it has fewer."""
         count = min(count, len(self._tail))
         if count:
             self._dropped_bytes = self._ends[count - 1]
             del self._tail[:count]
             del self._ends[:count]
+
         self._tail_first = Index(self._tail_first + count) if self._tail else Index(self.last + 1)
 
 
@@ -425,7 +488,9 @@ class WriteQueue:
         """The newest term and vote that are known to be durable."""
         self._next_token = Token(1)
         self._next_index = Index(log.last + 1)
+        """The first log index that is not yet part of a write."""
         self._truncate_from = Index(0)
+        """The index from which the next write must delete stored entries, or 0 if it deletes none."""
         self._issued: deque[_PendingWrite] = deque()
 
     @property
@@ -436,8 +501,12 @@ class WriteQueue:
     def truncated(self, truncate_from: Index) -> None:
         """Record that the entries at or above ``truncate_from`` were deleted from the log."""
         if truncate_from < self._next_index:
-            self._truncate_from = min(self._truncate_from or truncate_from, truncate_from)
+            # Some of the entries were already passed to the log store, so the next write must delete them.
+            if not self._truncate_from or truncate_from < self._truncate_from:
+                self._truncate_from = truncate_from
             self._next_index = truncate_from
+
+        # No write in flight can make the deleted indexes durable. See the example in the class docstring.
         for issued in self._issued:
             issued.last = min(issued.last, Index(truncate_from - 1))
 
@@ -458,13 +527,11 @@ class WriteQueue:
             commit_may_wait: Whether to ignore a change of the commit index.
         """
         written = self._written
-        return (
-            self._log.last >= self._next_index
-            or term != written.term
-            or vote != written.vote
-            or self._truncate_from > 0
-            or not (commit_may_wait or self._log.commit == written.commit)
-        )
+        if self._log.last >= self._next_index or self._truncate_from > 0:
+            return True
+        if term != written.term or vote != written.vote:
+            return True
+        return not commit_may_wait and self._log.commit != written.commit
 
     def take(self, term: Term, vote: NodeId, configs: ConfigHistory) -> WriteSet:
         """Return all changes since the last call as one atomic write.
@@ -476,19 +543,30 @@ class WriteQueue:
             vote: The replica's vote in that term.
             configs: The membership history, from which the memberships of the new entries are taken.
         """
-        log, written = self._log, self._written
-        lo, hi, token = self._next_index, Index(log.last + 1), self._next_token
-        has_promised = term != written.term or vote != written.vote
+        log = self._log
+        lo = self._next_index
+        hi = Index(log.last + 1)
         entries = log.slice(lo, hi) if lo < hi else []
         if entries is None:
             raise InvariantViolation(f"unwritten entries must be in memory next_index={lo}")
-        hard_state = None
-        if has_promised or log.commit != written.commit:
-            hard_state = self._written = HardState(term, vote, log.commit)
-        must_sync = lo < hi or has_promised or self._truncate_from > 0
+
+        written = self._written
+        has_new_term_or_vote = term != written.term or vote != written.vote
+        hard_state: HardState | None = None
+        if has_new_term_or_vote or log.commit != written.commit:
+            hard_state = HardState(term, vote, log.commit)
+            self._written = hard_state
+
+        token = self._next_token
+        must_sync = lo < hi or has_new_term_or_vote or self._truncate_from > 0
         write = WriteSet(token, hard_state, self._truncate_from, entries, configs.since(lo), must_sync)
-        self._issued.append(_PendingWrite(token, log.last if entries else _NO_INDEX, term, vote))
-        self._next_token, self._next_index, self._truncate_from = Token(token + 1), hi, _NO_INDEX
+
+        # Track the write until it is durable, and start collecting the next one.
+        last = log.last if entries else _NO_INDEX
+        self._issued.append(_PendingWrite(token, last, term, vote))
+        self._next_token = Token(token + 1)
+        self._next_index = hi
+        self._truncate_from = _NO_INDEX
         return write
 
     def persisted(self, token: Token) -> Index:
@@ -498,6 +576,7 @@ class WriteQueue:
             The highest log index that these writes made durable, or 0 if there is none.
         """
         require(token < self._next_token, "only an issued write can become durable", token=token)
+
         issued = self._issued
         last = _NO_INDEX
         while issued and issued[0].token <= token:

@@ -66,6 +66,8 @@ def majority_reached(voters: frozenset[NodeId], reached: Mapping[NodeId, int]) -
     """
     if not voters:
         return UNBOUNDED
+
+    # A majority has reached the median, or the lower of the two middle values if their number is even.
     ordered = sorted([reached.get(voter, 0) for voter in voters])
     return ordered[(len(ordered) - 1) // 2]
 
@@ -87,11 +89,15 @@ def majority_voted(voters: frozenset[NodeId], votes: Mapping[NodeId, bool]) -> V
     A voter that is missing from ``votes`` has not voted yet. Thesis §3.4.
     """
     granted = sum(votes.get(voter, False) for voter in voters)
-    rejected = sum(voter in votes for voter in voters) - granted
+    responded = sum(voter in votes for voter in voters)
+    rejected = responded - granted
     quorum = len(voters) // 2 + 1
+
+    # An empty set agrees, so that `outgoing` has no effect outside of a joint configuration.
     if granted >= quorum or not voters:
         return VoteResult.WON
     if rejected > len(voters) - quorum:
+        # Too few voters remain to form a quorum.
         return VoteResult.LOST
     return VoteResult.PENDING
 
@@ -105,7 +111,9 @@ def vote_result(membership: Membership, votes: Mapping[NodeId, bool]) -> VoteRes
     outgoing = majority_voted(membership.outgoing, votes)
     if VoteResult.LOST in (incoming, outgoing):
         return VoteResult.LOST
-    return min(incoming, outgoing)
+    if VoteResult.PENDING in (incoming, outgoing):
+        return VoteResult.PENDING
+    return VoteResult.WON
 
 
 def check_membership(membership: Membership) -> None:
@@ -127,9 +135,10 @@ def check_membership(membership: Membership) -> None:
         "learners_next must contain only outgoing voters",
         membership=membership,
     )
-    directory = [member.id for member in membership.members]
+
+    listed_ids = [member.id for member in membership.members]
     require(
-        directory == sorted(all_members(membership)),
+        listed_ids == sorted(all_members(membership)),
         "members must list each replica once, sorted by ID",
         membership=membership,
     )
@@ -159,7 +168,9 @@ class Changer:
             WouldRemoveLastVoter: If no voter would remain.
         """
         self._require_not_joint()
-        changed = self._with_current_members(self._apply(self._current, change))
+        applied = self._apply(self._current, change)
+        changed = self._with_current_members(applied)
+
         require(
             len(changed.voters ^ self._current.voters) <= 1,
             "a simple change must add or remove at most one voter",
@@ -175,15 +186,15 @@ class Changer:
         """
         current = self._current
         require(current.outgoing, "leave_joint requires a joint configuration", membership=current)
-        left = self._with_current_members(
-            Membership(
-                voters=current.voters,
-                learners=current.learners | current.learners_next,
-                members=current.members,
-            )
+
+        incoming = Membership(
+            voters=current.voters,
+            learners=current.learners | current.learners_next,
+            members=current.members,
         )
-        check_membership(left)
-        return left
+        changed = self._with_current_members(incoming)
+        check_membership(changed)
+        return changed
 
     def _require_not_joint(self) -> None:
         """Raise `ChangePending` if the current membership is a joint configuration. Thesis §4.3."""
@@ -191,7 +202,11 @@ class Changer:
             raise ChangePending("cannot change the membership while a joint configuration is in effect")
 
     def _apply(self, base: Membership, change: ConfigChange) -> Membership:
-        voters, learners, members = base.voters, base.learners, base.members
+        """Return ``base`` with ``change`` applied. A removed replica is still listed in ``members``."""
+        voters = base.voters
+        learners = base.learners
+        members = base.members
+
         match change:
             case AddLearner(name=name, address=address):
                 id = NodeId(self._index)
@@ -228,6 +243,7 @@ class Changer:
                 )
             case _:
                 assert_never(change)
+
         return Membership(voters=voters, learners=learners, members=members)
 
     def _with_current_members(self, changed: Membership) -> Membership:
@@ -263,7 +279,11 @@ class ConfigHistory:
         self._update_current()
 
     def _update_current(self) -> None:
-        self.index, self.current = self._configs[-1] if self._configs else (Index(0), EMPTY_MEMBERSHIP)
+        if self._configs:
+            self.index, self.current = self._configs[-1]
+        else:
+            self.index = Index(0)
+            self.current = EMPTY_MEMBERSHIP
 
     def append(self, index: Index, membership: Membership) -> None:
         """Record the membership at log index ``index``, which must follow all recorded ones."""
@@ -280,14 +300,22 @@ class ConfigHistory:
             True if the effective membership was rolled back.
         """
         count = len(self._configs)
-        while self._configs and self._configs[-1][0] >= truncate_from:
+        while self._configs:
+            newest_index, _ = self._configs[-1]
+            if newest_index < truncate_from:
+                break
             self._configs.pop()
+
         self._update_current()
         return len(self._configs) < count
 
     def compact(self, first_index: Index) -> None:
         """Discard the memberships before ``first_index``, except the one in effect at that index."""
-        while len(self._configs) > 1 and self._configs[1][0] < first_index:
+        while len(self._configs) > 1:
+            # The oldest membership is in effect until the index of its successor.
+            successor_index, _ = self._configs[1]
+            if successor_index >= first_index:
+                break
             del self._configs[0]
 
     def reset(self, index: Index, membership: Membership) -> None:
@@ -306,7 +334,9 @@ class ConfigHistory:
         """Return the (index, membership) pairs at or above log index ``index``, oldest first."""
         if self.index < index:
             return []
-        return [config for config in self._configs if config[0] >= index]
+        return [
+            (config_index, membership) for config_index, membership in self._configs if config_index >= index
+        ]
 
 
 def encode_membership(membership: Membership) -> bytes:
@@ -323,13 +353,17 @@ def encode_membership(membership: Membership) -> bytes:
         Bytes that `decode_membership` can decode.
     """
     sets = (membership.voters, membership.outgoing, membership.learners, membership.learners_next)
-    ids = [id for group in sets for id in sorted(group)]
+    ids: list[NodeId] = []
+    for id_set in sets:
+        ids += sorted(id_set)
+
     parts = [
         _HEAD.pack(_VERSION, *map(len, sets), len(membership.members)),
         struct.pack(f"<{len(ids)}Q", *ids),
     ]
     for member in membership.members:
-        name, address = member.name.encode(), member.address.encode()
+        name = member.name.encode()
+        address = member.address.encode()
         parts += [_MEMBER.pack(member.id, len(name), len(address)), name, address]
     return b"".join(parts)
 
@@ -351,20 +385,26 @@ def decode_membership(data: bytes) -> Membership:
         if version != _VERSION:
             raise BadFrame(f"unknown membership format version {version}")
         at = _HEAD.size
+
         sets = []
         for count in counts:
-            sets.append(frozenset(NodeId(id) for id in struct.unpack_from(f"<{count}Q", data, at)))
+            ids = struct.unpack_from(f"<{count}Q", data, at)
+            sets.append(frozenset(NodeId(id) for id in ids))
             at += 8 * count
+
         members = []
         for _ in range(members_count):
             id, name_length, address_length = _MEMBER.unpack_from(data, at)
             at += _MEMBER.size
             name = data[at : at + name_length].decode()
             at += name_length
-            members.append(Member(NodeId(id), name, data[at : at + address_length].decode()))
+            address = data[at : at + address_length].decode()
             at += address_length
+            members.append(Member(NodeId(id), name, address))
     except (struct.error, UnicodeDecodeError) as error:
         raise BadFrame(f"invalid membership: {error}") from error
+
+    # A slice past the end of the data raises no error, so a truncated address is only detected here.
     if at != len(data):
         raise BadFrame(f"invalid membership: expected {at} bytes, got {len(data)}")
     voters, outgoing, learners, learners_next = sets

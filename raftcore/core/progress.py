@@ -41,6 +41,7 @@ class Inflights:
         self._max_count = max_count
         self._max_bytes = max_bytes
         self._sent: deque[tuple[Index, int]] = deque()
+        """The last log index and the data size of each unacknowledged message, oldest first."""
         self._bytes = 0
 
     def __len__(self) -> int:
@@ -59,8 +60,12 @@ class Inflights:
     def free_to(self, match: Index) -> None:
         """Remove the messages that the peer has acknowledged, which end at or before ``match``."""
         sent = self._sent
-        while sent and sent[0][0] <= match:
-            self._bytes -= sent.popleft()[1]
+        while sent:
+            last, size = sent[0]
+            if last > match:
+                break
+            sent.popleft()
+            self._bytes -= size
 
     def clear(self) -> None:
         self._sent.clear()
@@ -110,6 +115,7 @@ class Progress:
         reached = self.match
         if self.state is _SNAPSHOT and self.snapshot is not None:
             reached = max(reached, self.snapshot.index)
+
         self._become(_PROBE)
         self.next = Index(reached + 1)
         self.sent_commit = min(self.sent_commit, self.match)
@@ -133,7 +139,8 @@ class Progress:
         After the peer's next heartbeat reply, the leader searches for the last matching entry, starting from
         ``next``. A snapshot transfer that is in progress continues.
         """
-        self.match = self.sent_commit = _NOTHING
+        self.match = _NOTHING
+        self.sent_commit = _NOTHING
         if self.state is not _SNAPSHOT:
             self._become(_PROBE)
             self.next = next
@@ -146,6 +153,7 @@ class Progress:
         """
         if match <= self.match:
             return False
+
         self.match = match
         self.next = max(self.next, Index(match + 1))
         self.paused = False
@@ -163,12 +171,19 @@ class Progress:
         """
         if self.state is _REPLICATE:
             if rejected_index <= self.match:
+                # The rejection is stale, because the peer has acknowledged that entry.
                 return False
+            # A pipelined message may be lost, so resume after the match index.
             self.become_probe()
             return True
+
         if self.state is _SNAPSHOT or rejected_index != self.next - 1:
+            # The rejection is not the reply to the current probe.
             return False
-        self.next = max(min(rejected_index, Index(resume_from + 1)), Index(self.match + 1))
+
+        # Move back to the entry after `resume_from`, and by at least one entry, but stay above `match`.
+        next_index = min(rejected_index, Index(resume_from + 1))
+        self.next = max(next_index, Index(self.match + 1))
         self.paused = False
         return True
 

@@ -107,8 +107,10 @@ class RaftCore:
         """Set the current time. Timers do not fire until `expire` is called."""
         state = self.state
         if not self._has_started:
+            # The core has no clock, so the election timer cannot start before the first call.
             self._has_started = True
-            state.now = state.started_at = now
+            state.now = now
+            state.started_at = now
             state.randomize_election_timeout()
         elif now > state.now:
             state.now = now
@@ -117,8 +119,15 @@ class RaftCore:
         """Return the time at which `expire` must next be called. Any new input may change it."""
         if not self._has_started:
             return self.state.now
-        own, reads = self._role.deadline(), self.state.forwarded_reads
-        return min(own, reads.deadline or own) if reads.count else own
+
+        deadline = self._role.deadline()
+        reads = self.state.forwarded_reads
+        if reads.count:
+            # Reads that have not been sent to the leader have no deadline yet.
+            reads_deadline = reads.deadline
+            if reads_deadline:
+                deadline = min(deadline, reads_deadline)
+        return deadline
 
     def expire(self) -> None:
         """Fire the timers that are due."""
@@ -150,12 +159,16 @@ class RaftCore:
             )
         if message.term != state.term and not self._handle_term_mismatch(message):
             return
+
         if isinstance(message, _FROM_LEADER):
+            # Only a leader sends these messages, and the message's term is now the current term.
             if state.leader != message.src or state.role is not _FOLLOWER:
                 self._follow(message.src)
             state.record_leader_contact()
-        if (role := self._role.step(message)) is not None:
-            self._become(role)
+
+        next_role = self._role.step(message)
+        if next_role is not None:
+            self._become(next_role)
 
     def _handle_term_mismatch(self, message: Message) -> bool:
         """Handle a message whose term is not the current term, and return False if it must be dropped.
@@ -169,15 +182,17 @@ class RaftCore:
             case PreVote() | NotMember():
                 return True
             case Vote():
+                # The role handles every vote request, including one that is stale or must be ignored.
                 if message.term > state.term and can_raise_term(state, message):
                     self._become_follower(message.term, NO_NODE)
                 return True
             case _ if message.term > state.term:
-                if not (isinstance(message, PreVoteReply) and message.granted):
+                is_granted_pre_vote = isinstance(message, PreVoteReply) and message.granted
+                if not is_granted_pre_vote:
                     self._become_follower(message.term, NO_NODE)
                 return True
-            # Reply with the current term, so that a deposed leader or a follower waiting for a read does not
-            # remain stuck in an old term. Thesis §3.3.
+            # The remaining cases have a lower term. Reply with the current term, so that a deposed leader or
+            # a follower waiting for a read does not remain stuck in an old term. Thesis §3.3.
             case Append() | Heartbeat() | Snapshot():
                 state.reply(HeartbeatReply(*state.route_to(message.src), 0))
             case ReadRequest():
@@ -208,7 +223,9 @@ class RaftCore:
 
         Return None if the message cannot be handled until the installation is complete.
         """
-        return self._role.reply_while_installing(message) if isinstance(self._role, Follower) else None
+        if not isinstance(self._role, Follower):
+            return None
+        return self._role.reply_while_installing(message)
 
     # Roles
 
@@ -224,15 +241,20 @@ class RaftCore:
             if role is Role.LEADER:
                 self._become_leader()
                 return
+
+            # Every other role starts as a follower without a leader. Only a real election starts a new term.
             term = Term(state.term + 1) if role is Role.CANDIDATE else state.term
             self._become_follower(term, NO_NODE)
             if role is Role.FOLLOWER:
                 return
+
             state.role = role
-            self._role = candidate = Candidate(state)
+            candidate = Candidate(state)
+            self._role = candidate
             if role is Role.PRE_CANDIDATE:
                 role = candidate.request_pre_votes()
             else:
+                # The candidate's own vote is counted in `persisted`, once it is durable.
                 state.vote = state.node
                 # A follower skips the pre-vote only in a leadership transfer. Thesis §3.10.
                 candidate.request_votes(transfer=previous is Role.FOLLOWER)
@@ -243,18 +265,23 @@ class RaftCore:
 
         Thesis §3.3.
         """
-        state, previous = self.state, self._role
+        state = self.state
+        previous = self._role
         require(term >= state.term, "the term must not decrease", term=state.term, to=term)
+
         if term > state.term:
+            # A vote is valid only in the term in which it was cast.
             state.term = term
             state.vote = NO_NODE
         if state.leader != leader:
             state.out.failed_reads += state.forwarded_reads.fail()
+
         state.role = Role.FOLLOWER
         state.leader = leader
         state.progress = {}
         state.randomize_election_timeout()
         self._role = Follower(state)
+
         if isinstance(previous, Leader):
             previous.resign()
 
@@ -266,6 +293,7 @@ class RaftCore:
             "a candidate's vote must be durable before it becomes the leader",
             term=state.term,
         )
+
         state.role = Role.LEADER
         state.leader = state.node
         state.installing = None
@@ -334,11 +362,16 @@ class RaftCore:
             NotLeader: If no leader is known.
             Busy: If too many reads are pending.
         """
-        role, forwarded = self._role, self.state.forwarded_reads
         if self.state.leader == NO_NODE:
             raise NotLeader
-        if (role.reads if isinstance(role, Leader) else forwarded).is_full:
+
+        # A leader confirms the read itself, and a follower forwards it to the leader.
+        role = self._role
+        forwarded = self.state.forwarded_reads
+        queue = role.reads if isinstance(role, Leader) else forwarded
+        if queue.is_full:
             raise Busy("too many reads are pending")
+
         self._next_read += 1
         if isinstance(role, Leader):
             role.read(PendingRead(LOCAL, self._next_read))
@@ -355,13 +388,18 @@ class RaftCore:
 
     def persisted(self, token: Token) -> None:
         """Record that the log write ``token`` and all earlier writes are durable."""
-        state, role = self.state, self._role
+        state = self.state
+        role = self._role
+
         last = state.writes.persisted(token)
         if last > state.log.durable:
             state.log.advance_durable(last)
             if isinstance(role, Leader):
+                # The leader's own copy of the entries may complete a quorum.
                 role.advance_commit()
+
         if isinstance(role, Candidate):
+            # The write may have included the candidate's vote for itself.
             self._become(role.persisted())
 
     def applied_to(self, index: Index) -> None:
@@ -410,45 +448,54 @@ class RaftCore:
 
     def is_idle(self) -> bool:
         """Return True if `ready` has nothing to return but entries to apply, and would set no timer."""
-        state, out = self.state, self.state.out
-        return self._role.is_idle() and not (
-            out.messages
-            or out.messages_after_persist
-            or out.reads
-            or out.failed_reads
-            or out.loads
-            or out.membership
-            or state.snapshot_requests
-            or state.repair_target != NO_LOG
-            or (state.role, state.term, state.leader) != self._reported_role
-            or state.writes.has_changes(
-                state.term, state.vote, commit_may_wait=state.now < self._store_commit_at
-            )
-        )
+        if not self._role.is_idle():
+            return False
+
+        state = self.state
+        out = state.out
+        if out.messages or out.messages_after_persist or out.reads or out.failed_reads:
+            return False
+        if out.loads or out.membership or state.snapshot_requests:
+            return False
+
+        # `ready` also checks whether a repair is complete, reports a new role and writes changes to the log.
+        if state.repair_target != NO_LOG:
+            return False
+        if (state.role, state.term, state.leader) != self._reported_role:
+            return False
+        commit_may_wait = state.now < self._store_commit_at
+        return not state.writes.has_changes(state.term, state.vote, commit_may_wait=commit_may_wait)
 
     def ready(self, *, may_apply: bool = True) -> Ready | None:
         """Return the actions that the host must perform since the last call, or None if there are none.
 
         If ``may_apply`` is false, committed entries are left for a later call.
         """
-        if (next_role := self._role.finish_iteration()) is not None:
+        next_role = self._role.finish_iteration()
+        if next_role is not None:
             self._become(next_role)
-        state, out = self.state, self.state.out
+
+        state = self.state
+        out = state.out
         if state.repair_target != NO_LOG:
             state.finish_repair_if_complete()
+
         # Messages that wait for an earlier write must not also wait for one that is never synced.
         commit_may_wait = state.now < self._store_commit_at or bool(out.messages_after_persist)
         if state.writes.has_changes(state.term, state.vote, commit_may_wait=commit_may_wait):
             out.write = state.writes.take(state.term, state.vote, state.configs)
             self._store_commit_at = state.now + state.config.commit_delay_us
+
         if may_apply and state.log.applying < state.log.commit:
             out.committed = state.log.next_apply_range(state.config.max_committed_bytes)
         if state.snapshot_requests:
             out.snapshot = state.snapshot_requests.popleft()
+
         role = (state.role, state.term, state.leader)
         if role != self._reported_role:
             self._reported_role = role
             out.role = RoleChange(*role)
+
         if not (
             out.messages
             or out.write
@@ -462,5 +509,6 @@ class RaftCore:
             or out.membership
         ):
             return None
+
         state.out = Ready()
         return out

@@ -62,7 +62,10 @@ class ReadQueue:
 
     def unpark(self, commit: Index) -> None:
         """Queue the deferred reads with read index ``commit``, once the term's first entry is committed."""
-        parked, self._parked = self._parked, []
+        parked = self._parked
+        self._parked = []
+
+        # `add` counts the reads again.
         self._count -= len(parked)
         for read in parked:
             self.add(read, commit)
@@ -74,6 +77,7 @@ class ReadQueue:
         heartbeats confirms.
         """
         if self.is_open:
+            # A later commit index is also a valid read index for the reads that are already in the batch.
             batch = self._batches[-1]
             batch.index = commit
             batch.reads.append(read)
@@ -98,13 +102,18 @@ class ReadQueue:
             self._count -= len(batch.reads)
             for read in batch.reads:
                 yield read, batch.index
+
         if not batches:
             self.is_open = False
 
     def fail(self) -> list[PendingRead]:
         """Remove and return all reads, so that they can be failed when the leader steps down."""
-        failed = self._parked + [read for batch in self._batches for read in batch.reads]
-        self._parked, self._count = [], 0
+        failed = list(self._parked)
+        for batch in self._batches:
+            failed += batch.reads
+
+        self._parked = []
+        self._count = 0
         self._batches.clear()
         return failed
 
@@ -127,6 +136,7 @@ class ForwardedReads:
         """The number of reads that are unsent or wait for the leader's reply."""
         self._unsent: list[int] = []
         self._in_flight: dict[int, tuple[Instant, list[int]]] = {}
+        """The deadline and the read ids of each request that was sent, by request id, oldest first."""
 
     @property
     def is_full(self) -> bool:
@@ -151,6 +161,7 @@ class ForwardedReads:
         """
         if not self._unsent:
             return None
+
         self._next_request += 1
         self._in_flight[self._next_request] = (deadline, self._unsent)
         self._unsent = []
@@ -166,12 +177,21 @@ class ForwardedReads:
         """Remove and return the ids of the reads that timed out because the request or its reply was lost."""
         if not self._in_flight:
             return []
+
         expired = [request for request, (deadline, _) in self._in_flight.items() if deadline <= now]
-        return [id for request in expired for id in self.complete_request(request)]
+        failed: list[int] = []
+        for request in expired:
+            failed += self.complete_request(request)
+        return failed
 
     def fail(self) -> list[int]:
         """Remove and return the ids of all reads, so that they can be failed when the leader changes."""
-        failed = [id for _, ids in self._in_flight.values() for id in ids] + self._unsent
+        failed: list[int] = []
+        for _, ids in self._in_flight.values():
+            failed += ids
+        failed += self._unsent
+
         self._in_flight.clear()
-        self._unsent, self.count = [], 0
+        self._unsent = []
+        self.count = 0
         return failed

@@ -58,7 +58,8 @@ class StallMonitor:
         self.interval_us = config.election_timeout_us
         self.stall: Stall | None = None
         """The first stall that the latest check found, or None if every replica makes progress."""
-        self._max_checks = max(_MIN_CHECKS, -(-config.stall_timeout_us // self.interval_us))
+        timeout_checks = -(-config.stall_timeout_us // self.interval_us)  # The division rounds up.
+        self._max_checks = max(_MIN_CHECKS, timeout_checks)
         self._watches: dict[RaftCore, _ReplicaWatch] = {}
 
     def check(self, cores: Collection[RaftCore]) -> None:
@@ -67,11 +68,16 @@ class StallMonitor:
         The caller must set the time of ``cores`` first. If the host is stalled, it must process their output
         afterward.
         """
+        # Start watching new replicas, and stop watching those that the host no longer has.
         self._watches = {
             core: self._watches.get(core) or _ReplicaWatch(core, self._max_checks) for core in cores
         }
-        stalls = [stall for watch in self._watches.values() if (stall := watch.sample()) is not None]
+
+        # Sampling counts the check, so every replica is sampled even after a stall is found.
+        samples = [watch.sample() for watch in self._watches.values()]
+        stalls = [stall for stall in samples if stall is not None]
         self.stall = stalls[0] if stalls else None
+
         for core, watch in self._watches.items():
             core.state.is_stalled = bool(stalls)
             watch.hand_over_if_stalled()
@@ -93,11 +99,16 @@ class _Wait:
         syncs all take too long is therefore stalled continuously.
         """
         if oldest and oldest == self._oldest:
+            # The same item is still waiting.
             self._checks += 1
-            self._is_stalled |= self._checks >= self._max_checks
+            if self._checks >= self._max_checks:
+                self._is_stalled = True
         else:
-            self._is_stalled &= self._checks >= self._max_checks
-            self._oldest, self._checks = oldest, 0
+            # The previous item has finished, or the queue was empty. Only a late finish continues a stall.
+            if self._checks < self._max_checks:
+                self._is_stalled = False
+            self._oldest = oldest
+            self._checks = 0
         return self._is_stalled
 
 
@@ -120,35 +131,57 @@ class _ReplicaWatch:
         """Record the replica's progress, and return its stall if it has one."""
         raft = self._core.state
         log = raft.log
+
+        # An entry can be applied only when it is both committed and durable.
+        has_unapplied = log.applied < min(log.commit, log.durable)
+        oldest_unapplied = log.applied + 1 if has_unapplied else 0
         is_log_stalled = self._log.sample(raft.writes.oldest_pending)
-        is_state_stalled = self._state.sample(
-            log.applied + 1 if log.applied < min(log.commit, log.durable) else 0
-        )
-        if is_log_stalled or is_state_stalled:
-            return Stall(raft.shard, StallKind.LOG if is_log_stalled else StallKind.STATE)
+        is_state_stalled = self._state.sample(oldest_unapplied)
+
+        if is_log_stalled:
+            return Stall(raft.shard, StallKind.LOG)
+        if is_state_stalled:
+            return Stall(raft.shard, StallKind.STATE)
         return None
 
     def hand_over_if_stalled(self) -> None:
         """Send a probe if the replica is a stalled leader, or act on the result of the previous probe."""
         raft = self._core.state
-        term = raft.term if raft.is_stalled and raft.role is Role.LEADER else Term(0)
+        is_stalled_leader = raft.is_stalled and raft.role is Role.LEADER
+        term = raft.term if is_stalled_leader else Term(0)
         if term != self._term:
-            self._term, self._probe = term, Index(0)
-            self._attempt_count = self._skipped_checks = 0
-        voters = sorted(raft.membership.voters & raft.progress.keys())
-        if not term or not voters or raft.commit < self._probe:
+            # A stalled leadership has started or ended, so earlier attempts no longer count.
+            self._term = term
+            self._probe = Index(0)
+            self._attempt_count = 0
+            self._skipped_checks = 0
+
+        other_voters = sorted(raft.membership.voters & raft.progress.keys())
+        if not term or not other_voters:
             return
-        probe, self._probe = self._probe, Index(0)
-        # The next check is due one election timeout after the probe. Allow for a late timer.
-        is_recent = 2 * (raft.now - self._probed_at) <= 3 * raft.config.election_timeout_us
-        successors = [voter for voter in voters if raft.progress[voter].match >= probe]
+        if raft.commit < self._probe:
+            # A quorum has not committed the last probe yet.
+            return
+
+        probe = self._probe
+        self._probe = Index(0)
+
+        # The next check is due one election timeout after the probe. Allow 50% more for a late timer.
+        probe_age_us = raft.now - self._probed_at
+        is_recent = 2 * probe_age_us <= 3 * raft.config.election_timeout_us
+        successors = [voter for voter in other_voters if raft.progress[voter].match >= probe]
+
         if probe and is_recent and successors:
-            # A successor that is stalled too ignores the request, so they take turns.
-            self._core.transfer_leadership(successors[self._attempt_count % len(successors)])
+            # The probe was committed in time. A successor that is stalled too ignores the request, so they
+            # take turns.
+            successor = successors[self._attempt_count % len(successors)]
+            self._core.transfer_leadership(successor)
             self._attempt_count += 1
             self._skipped_checks = 0
         elif self._skipped_checks < min(self._attempt_count - 1, self._max_checks):
             # Back off, because each attempt adds an entry and rejects commands for an election timeout.
             self._skipped_checks += 1
         else:
-            self._probe, self._probed_at = self._core.append_probe(), raft.now
+            # There is no usable probe, so start an attempt.
+            self._probe = self._core.append_probe()
+            self._probed_at = raft.now

@@ -139,7 +139,9 @@ class RaftState:
 
         It is 0 if there has been no contact since startup.
         """
-        return self.leader_contact if self.role is not Role.LEADER else Instant(self.quorum_contact())
+        if self.role is Role.LEADER:
+            return Instant(self.quorum_contact())
+        return self.leader_contact
 
     def quorum_contact(self) -> int:
         """Return the latest time T such that a quorum has responded to this leader at or after T.
@@ -257,12 +259,15 @@ class RaftState:
             index=meta.index,
             applied=log.applied,
         )
+
         self.installing = None
         self.recovered_applied = meta.index
         if self.keeps_log(meta):
+            # The log has the snapshot's last entry, so the entries after it remain valid.
             log.fast_forward_applied(meta.index)
             self.compact(Index(meta.index + 1))
         else:
+            # The log ends before the snapshot or conflicts with it, so the snapshot replaces the whole log.
             require(
                 meta.index > log.commit, "a snapshot must not replace committed entries", index=meta.index
             )

@@ -161,7 +161,10 @@ class ReplicaStatus:
     @property
     def leader_member(self) -> Member | None:
         """The member that this replica believes to be the leader, or None if it is unknown."""
-        return next((member for member in self.membership.members if member.id == self.leader), None)
+        for member in self.membership.members:
+            if member.id == self.leader:
+                return member
+        return None
 
 
 @dataclass(slots=True, frozen=True)
@@ -231,11 +234,13 @@ class Replica:
         self._pending = PendingTable(limits.undecided_wait_us)
         self._reads = ReadTable(limits.undecided_wait_us, limits.max_reads)
         self._applier = Applier(core.state, limits.max_apply_bytes)
+
         self._apply_delay_us = apply_delay_us
         self._apply_by: Instant | None = None
         """The latest time at which the delayed entries are applied, or None if none are delayed."""
         self._next_batch_at = Instant(0)
         """The time from which the delayed entries are applied as soon as no log write is in flight."""
+
         self._stopped = False
         self._is_holding = False
 
@@ -259,9 +264,9 @@ class Replica:
         if self._apply_by is not None and self._apply_by < deadline:
             deadline = self._apply_by
         if self._pending.orphans or self._reads.by_age:
-            for at in (self._pending.timeout_at(), self._reads.timeout_at()):
-                if at is not None and at < deadline:
-                    deadline = at
+            for timeout_at in (self._pending.timeout_at(), self._reads.timeout_at()):
+                if timeout_at is not None and timeout_at < deadline:
+                    deadline = timeout_at
         return deadline
 
     def step(self, message: Message) -> None:
@@ -325,9 +330,10 @@ class Replica:
         """
         if self._stopped:
             raise NotLeader(self.state.leader)
+
         self._check_leadership()
-        id = self.core.change_membership(change, based_on)
-        self._pending.add(PendingEntry(id.index, id.term, (), done))
+        entry_id = self.core.change_membership(change, based_on)
+        self._pending.add(PendingEntry(entry_id.index, entry_id.term, dones=(), change_done=done))
 
     def read(self, done: ReadDone) -> None:
         """Start a linearizable read, and call ``done`` when the state machine is safe to read. Thesis §6.4.
@@ -361,6 +367,7 @@ class Replica:
     def loaded(self, request: LoadEntries, entries: Sequence[Entry] | None) -> None:
         """Deliver the result of a `LoadEntries` request. ``entries`` is None if they have been compacted."""
         if request.peer == self.state.node:
+            # The entries were loaded to be applied locally, not to be sent to a peer.
             self._applier.loaded(request, entries)
         else:
             self.core.entries_loaded(request, entries)
@@ -375,15 +382,18 @@ class Replica:
         """
         entries = self._applier.applied(last)
         self.core.applied_to(last)
+
         pending = self._pending
         if pending.own or pending.orphans:
-            by_index = dict(results)
+            results_by_index = dict(results)
             for entry in entries:
-                winner, losers = pending.decided(entry.index, entry.term)
-                if winner is not None:
-                    winner.succeed(by_index.get(entry.index, ()))
-                for loser in losers:
-                    loser.fail(self._not_leader)
+                succeeded, superseded = pending.decided(entry.index, entry.term)
+                if succeeded is not None:
+                    succeeded.succeed(results_by_index.get(entry.index, ()))
+                # These entries can never be committed, so their commands are safe to retry.
+                for proposal in superseded:
+                    proposal.fail(self._not_leader)
+
         if self._reads.count:
             self._reads.release(self.state.applied)
 
@@ -420,6 +430,7 @@ class Replica:
         self._skip_applying(index)
 
     def _skip_applying(self, index: Index) -> None:
+        """Continue applying after ``index``, because the state machine's new data includes that entry."""
         self._applier.installed(index)
         for entry in self._pending.covered_by_snapshot(index):
             entry.fail(unknown_outcome)
@@ -439,38 +450,55 @@ class Replica:
         """
         log = self.state.log
         if log.applying < log.commit and (self._apply_by is None or self._is_apply_due()):
+            # Committed entries must either be applied now, or get a deadline.
             return False
-        return self.core.is_idle() and not (
-            self._queue.commands
-            or self._reads.arriving
-            or self._applier.next < self._applier.committed_end
-            or (self._pending.own and self.state.role is not _LEADER)
-        )
+        if not self.core.is_idle():
+            return False
+        if self._queue.commands or self._reads.arriving:
+            return False
+        if self._applier.next < self._applier.committed_end:
+            return False
+
+        # The entries of a former leader still need their timeout. See `_check_leadership`.
+        return not self._pending.own or self.state.role is _LEADER
 
     def take_actions(self) -> Actions | None:
         """Propose queued commands and return the actions for the host, or None if there is nothing to do."""
-        state, applier = self.state, self._applier
+        state = self.state
+        applier = self._applier
+
+        # Pass new commands and reads to the core first, so that its output includes them.
         if self._pending.own or self._queue.commands:
             self._check_leadership()
             if self._queue.commands and not self._is_holding:
                 self._propose_queued()
         if self._reads.arriving:
             self._reads.start_request(self.core.read, self._now)
+
+        # The core returns committed entries only while `_apply_by` is None.
         if state.log.applying >= state.log.commit:
+            # There are no committed entries to delay.
             self._apply_by = None
         elif self._is_apply_due():
-            self._apply_by, self._next_batch_at = None, Instant(self._now + self._apply_delay_us)
+            # Apply a batch now, and start the interval until the next one.
+            self._apply_by = None
+            self._next_batch_at = Instant(self._now + self._apply_delay_us)
         elif self._apply_by is None:
+            # These are the first entries of a batch. Wait for more, but only until the deadline.
             self._apply_by = Instant(self._now + self._apply_delay_us)
+
         ready = self.core.ready(may_apply=self._apply_by is None)
         actions = None if ready is None else self._route(ready)
         if applier.next >= applier.committed_end:
             return actions
+
+        # The applier may have entries from an earlier iteration, even if the core has no output.
         entries, load = applier.take()
         if actions is None:
             if not entries and load is None:
                 return None
             actions = Actions()
+
         if entries and entries[0].index <= self.state.recovered_applied:
             entries = self._skip_applied(entries)
         actions.apply = entries
@@ -519,27 +547,33 @@ class Replica:
         A follower applies one batch per ``apply_delay_us``, which costs much less than applying each entry
         separately. It also lets a log write finish first, because the leader waits for that write.
         """
+        if self.state.role is not _FOLLOWER or not self._apply_delay_us:
+            return True
+
         log = self.state.log
-        return (
-            self.state.role is not _FOLLOWER
-            or (log.durable == log.last and self._now >= self._next_batch_at)
-            or (self._apply_by is not None and self._now >= self._apply_by)
-            or not self._apply_delay_us
-            or self._reads.count > 0
-            or bool(self._pending.orphans)
-            or log.commit - log.applying >= _MAX_DELAYED_ENTRIES
-        )
+        if log.durable == log.last and self._now >= self._next_batch_at:
+            # The interval between batches has elapsed, and the whole log is durable.
+            return True
+        if self._apply_by is not None and self._now >= self._apply_by:
+            # The entries have been delayed for as long as is allowed.
+            return True
+        if self._reads.count > 0 or self._pending.orphans:
+            # A read, or a command that this replica proposed as the leader, may be waiting for the entries.
+            return True
+        return log.commit - log.applying >= _MAX_DELAYED_ENTRIES
 
     def _skip_applied(self, entries: Sequence[Entry]) -> Sequence[Entry]:
         """Return ``entries`` without those that the state machine had already applied at startup.
 
         Such entries are received again when a log that lost entries is repaired.
         """
-        skipped = entries[: self.state.recovered_applied - entries[0].index + 1]
+        applied_count = self.state.recovered_applied - entries[0].index + 1
+        skipped = entries[:applied_count]
         self.applied(skipped[-1].index, ())
         return entries[len(skipped) :]
 
     def _check_leadership(self) -> None:
+        """Start the timeouts of entries from a lost leadership, and fail queued commands on a non-leader."""
         is_leader = self.state.role is _LEADER
         leader_term: Term | None = self.state.term if is_leader else None
         self._pending.lose_leadership(leader_term, self._now)
@@ -548,23 +582,27 @@ class Replica:
 
     def _propose_queued(self) -> None:
         """Batch queued commands into log entries, until too many entries are uncommitted or unapplied."""
-        limits, pending = self._limits, self._pending
-        rounds = pending.uncommitted_rounds(self.state.commit) if pending.own else 0
+        limits = self._limits
+        pending = self._pending
+        uncommitted_count = pending.uncommitted_rounds(self.state.commit) if pending.own else 0
+
         while (
             self._queue.commands
-            and rounds < limits.max_rounds_in_flight
+            and uncommitted_count < limits.max_rounds_in_flight
             and pending.own_bytes < limits.max_unapplied_bytes
         ):
+            # The commands stay in the queue until the core has accepted their entry.
             group = self._queue.peek_group(
                 limits.max_group_bytes, limits.max_group_commands, limits.max_group_cost_us
             )
             try:
                 data = encode_group(group)
-                id = self.core.propose(data)
+                entry_id = self.core.propose(data)
             except Busy:
                 # The core's limit on uncommitted bytes is reached. The commands wait in the bounded queue.
                 return
             except PayloadTooLarge as error:
+                # Only this group fails. The commands after it may fit in an entry.
                 for done in self._queue.take(len(group)):
                     done(PayloadTooLarge(*error.args))
                 continue
@@ -574,18 +612,23 @@ class Replica:
             except TransferInProgress as error:
                 self._queue.fail_all(partial(TransferInProgress, *error.args))
                 return
-            pending.add(PendingEntry(id.index, id.term, self._queue.take(len(group)), None, len(data)))
-            rounds += 1
+
+            dones = self._queue.take(len(group))
+            pending.add(PendingEntry(entry_id.index, entry_id.term, dones, change_done=None, size=len(data)))
+            uncommitted_count += 1
 
     def _route(self, ready: Ready) -> Actions:
+        """Handle the committed entries and reads in the core's output, and return the rest for the host."""
         if ready.committed is not None:
             self._applier.committed(ready.committed)
+
         if ready.reads or ready.failed_reads:
             for read in ready.reads:
                 self._reads.confirmed(read.id, read.index)
             for id in ready.failed_reads:
                 self._reads.failed(id, self._read_failed())
             self._reads.release(self.state.applied)
+
         return Actions(
             messages=ready.messages,
             write=ready.write,
@@ -614,11 +657,16 @@ class Applier:
     def __init__(self, raft: RaftState, max_bytes: int) -> None:
         self._raft = raft
         self._max_bytes = max_bytes
+
         self.next = Index(raft.applied + 1)
+        """The index of the next entry to pass to the state machine."""
         self.committed_end = self.next
+        """The exclusive end of the committed entries that `take` may return."""
         self._applying_batches: deque[Entry] = deque()
         self._applying_bytes = 0
+
         self._load: LoadEntries | None = None
+        """The request to the log store that is in flight, or None."""
         self._loads_count = 0
         self._loaded: list[Entry] = []
 
@@ -640,9 +688,12 @@ class Applier:
         lo = self.next
         if lo >= self.committed_end or self._applying_bytes >= self._max_bytes or self._load is not None:
             return (), None
+
+        # Use the result of the last load if there is one, and otherwise the entries in memory.
         entries: Sequence[Entry] | None = self._loaded or self._raft.log.slice(lo, self.committed_end)
         self._loaded = []
         if entries is None:
+            # The id is negative, whereas the leader's requests for its peers have positive ids.
             self._loads_count += 1
             self._load = LoadEntries(
                 id=-self._loads_count,
@@ -652,6 +703,7 @@ class Applier:
                 max_bytes=self._max_bytes,
             )
             return (), self._load
+
         taken = self._within_bound(entries)
         require(taken, "a batch to apply must not be empty", wanted=lo)
         require(taken[0].index == lo, "entries must be applied in order", wanted=lo)
@@ -660,11 +712,13 @@ class Applier:
             "entries must be committed before they are applied",
             committed_end=self.committed_end,
         )
+
         self.next = Index(lo + len(taken))
         self._applying_batches.extend(taken)
         return taken, None
 
     def _within_bound(self, entries: Sequence[Entry]) -> Sequence[Entry]:
+        """Return the entries up to the one that reaches the size limit, and count them as being applied."""
         size = self._applying_bytes
         for count, entry in enumerate(entries, 1):
             size += len(entry.data)
@@ -678,6 +732,7 @@ class Applier:
         """Store the entries that were loaded for a request from `take`. Stale results are ignored."""
         if request != self._load:
             return
+
         self._load = None
         require(entries, "unapplied entries must not be compacted", request=request)
         self._loaded = [entry for entry in entries or () if entry.index < self.committed_end]
@@ -691,17 +746,20 @@ class Applier:
             last=last,
             next=self.next,
         )
-        back: list[Entry] = []
+
+        applied_entries: list[Entry] = []
         while applying and applying[0].index <= last:
             entry = applying.popleft()
             self._applying_bytes -= len(entry.data)
-            back.append(entry)
-        return back
+            applied_entries.append(entry)
+        return applied_entries
 
     def installed(self, last: Index) -> None:
         """Skip the entries up to ``last``, because an installed snapshot includes them."""
         if last < self.next and not self._applying_batches:
+            # The cursor is already past `last`, and no entries are being applied.
             return
+
         self._applying_batches.clear()
         self._applying_bytes = 0
         self._load = None
@@ -731,6 +789,7 @@ class PendingEntry:
         """
         if self.change_done is not None:
             self.change_done(self.index)
+
         require(
             len(results) == len(self.dones),
             "the state machine must return one result per command",
@@ -755,6 +814,8 @@ class CommandQueue:
     def __init__(self, max_bytes: int, max_commands: int) -> None:
         self._max_bytes = max_bytes
         self._max_commands = max_commands
+
+        # The three deques are parallel: each has one item for each queued command.
         self.commands: deque[bytes] = deque()
         self._dones: deque[Done] = deque()
         self._costs_us: deque[int] = deque()
@@ -772,6 +833,7 @@ class CommandQueue:
                 f"the command queue is full ({len(self.commands)} commands, {self._bytes} bytes); retry "
                 "after a delay"
             )
+
         self._bytes = size
         self.commands.append(command)
         self._dones.append(done)
@@ -784,7 +846,8 @@ class CommandQueue:
         if it exceeds a limit.
         """
         group: list[bytes] = []
-        size = total_us = 0
+        size = 0
+        total_us = 0
         for command, cost_us in zip(self.commands, self._costs_us, strict=True):
             size += len(command)
             total_us += cost_us
@@ -796,16 +859,20 @@ class CommandQueue:
     def take(self, count: int) -> Sequence[Done]:
         """Remove the first ``count`` commands, and return their callbacks."""
         if count == len(self.commands):
-            dones = self._dones
-            self.commands, self._dones, self._bytes = deque(), deque(), 0
+            # The whole queue is taken, so return its callbacks without copying them.
+            all_dones = self._dones
+            self.commands = deque()
+            self._dones = deque()
+            self._bytes = 0
             self._costs_us.clear()
-            return dones
-        pop = self.commands.popleft
-        self._bytes -= sum(len(pop()) for _ in range(count))
+            return all_dones
+
+        dones: list[Done] = []
         for _ in range(count):
+            self._bytes -= len(self.commands.popleft())
             self._costs_us.popleft()
-        pop_done = self._dones.popleft
-        return [pop_done() for _ in range(count)]
+            dones.append(self._dones.popleft())
+        return dones
 
     def fail_all(self, make_error: Callable[[], RaftError]) -> None:
         """Remove all commands, and call each callback with a new error from ``make_error``."""
@@ -863,6 +930,7 @@ class PendingTable:
             now: The current time.
         """
         if self.own and self.own[0].term != leader_term:
+            # All entries in `own` have the same term, so they become orphans together.
             for entry in self.own:
                 entry.timeout_at = Instant(now + self._undecided_wait_us)
             self.orphans.extend(self.own)
@@ -878,37 +946,43 @@ class PendingTable:
         Returns:
             The pending entry that was applied or None, and the entries that can no longer be committed.
         """
-        winner: PendingEntry | None = None
-        losers: list[PendingEntry] = []
+        succeeded: PendingEntry | None = None
+        superseded: list[PendingEntry] = []
+
+        # `own` is in index order, so the decided entries are at its front.
         while self.own and self.own[0].index <= index:
             entry = self.own.popleft()
             self.own_bytes -= entry.size
             if entry.index == index and entry.term == term:
-                winner = entry
+                succeeded = entry
             else:
-                losers.append(entry)
+                superseded.append(entry)
+
+        # Orphans can come from several terms and are ordered by timeout, so each one must be checked.
         if self.orphans:
             undecided: deque[PendingEntry] = deque()
             for entry in self.orphans:
                 if entry.index > index:
                     undecided.append(entry)
                 elif entry.index == index and entry.term == term:
-                    winner = entry
+                    succeeded = entry
                 else:
-                    losers.append(entry)
+                    superseded.append(entry)
             self.orphans = undecided
-        return winner, losers
+
+        return succeeded, superseded
 
     def covered_by_snapshot(self, last: Index) -> list[PendingEntry]:
         """Return and remove the pending entries up to ``last``, the index of an installed snapshot.
 
         Their outcome is unknown, because a snapshot does not show which entries it was built from.
         """
-        expired = [entry for entry in chain(self.own, self.orphans) if entry.index <= last]
+        covered = [entry for entry in chain(self.own, self.orphans) if entry.index <= last]
+
         self.own = deque(entry for entry in self.own if entry.index > last)
         self.orphans = deque(entry for entry in self.orphans if entry.index > last)
         self.own_bytes = sum(entry.size for entry in self.own)
-        return expired
+        return covered
 
     def timeout_at(self) -> Instant | None:
         """Return the time at which the next pending entry times out, or None if none has a timeout."""
@@ -956,6 +1030,8 @@ class ReadTable:
     def __init__(self, wait_us: int, max_reads: int) -> None:
         self._wait_us = wait_us
         self._max_reads = max_reads
+
+        # A read moves from `arriving` to `_unconfirmed`, and then to `_confirmed`.
         self.arriving: list[ReadDone] = []
         self._unconfirmed: dict[int, _ReadBatch] = {}
         self._confirmed: list[tuple[Index, int, _ReadBatch]] = []
@@ -965,8 +1041,11 @@ class ReadTable:
         equal indexes in order.
         """
         self._confirmed_count = 0
+
         self.by_age: deque[_ReadBatch] = deque()
+        """The started batches, oldest first. A completed batch remains until `timeout_at` discards it."""
         self.count = 0
+        """The number of reads that have not completed."""
 
     def add(self, done: ReadDone) -> None:
         """Add a read, to be started by the next call of `start_request`.
@@ -981,34 +1060,40 @@ class ReadTable:
 
     def start_request(self, read: Callable[[], int], now: Instant) -> None:
         """Call ``read`` to request one confirmation for all reads that arrived since the last call."""
-        waiting = _ReadBatch(self.arriving, Instant(now + self._wait_us))
+        batch = _ReadBatch(self.arriving, Instant(now + self._wait_us))
         self.arriving = []
+
         try:
-            waiting.id = read()
+            batch.id = read()
         except RaftError as error:
-            self._finish(waiting, error)
+            self._finish(batch, error)
             return
-        self._unconfirmed[waiting.id] = waiting
-        self.by_age.append(waiting)
+
+        self._unconfirmed[batch.id] = batch
+        self.by_age.append(batch)
 
     def confirmed(self, id: int, index: Index) -> None:
         """Record the read index of the request ``id``. Its reads complete once that index is applied."""
-        waiting = self._unconfirmed.pop(id, None)
-        if waiting is not None:
+        batch = self._unconfirmed.pop(id, None)
+        if batch is not None:
             self._confirmed_count += 1
-            heappush(self._confirmed, (index, self._confirmed_count, waiting))
+            heappush(self._confirmed, (index, self._confirmed_count, batch))
 
     def failed(self, id: int, error: RaftError) -> None:
         """Fail the reads of the request ``id`` with ``error``."""
-        waiting = self._unconfirmed.pop(id, None)
-        if waiting is not None:
-            self._finish(waiting, error)
+        batch = self._unconfirmed.pop(id, None)
+        if batch is not None:
+            self._finish(batch, error)
 
     def release(self, applied: Index) -> None:
         """Complete the confirmed reads whose read index is at most ``applied``."""
         confirmed = self._confirmed
-        while confirmed and confirmed[0][0] <= applied:
-            self._finish(heappop(confirmed)[2], applied)
+        while confirmed:
+            read_index, _, batch = confirmed[0]
+            if read_index > applied:
+                break
+            heappop(confirmed)
+            self._finish(batch, applied)
 
     def timeout_at(self) -> Instant | None:
         """Return the time at which the oldest pending read times out, or None if there is none."""
@@ -1019,27 +1104,35 @@ class ReadTable:
 
     def expire(self, now: Instant) -> None:
         """Fail the reads that have timed out, so that a lost message cannot block a client forever."""
-        at = self.timeout_at()
-        while at is not None and at <= now:
-            waiting = self.by_age.popleft()
-            self._unconfirmed.pop(waiting.id, None)
-            self._finish(waiting, ReadFailed("the read timed out before a leader confirmed it"))
-            at = self.timeout_at()
+        timeout_at = self.timeout_at()
+        while timeout_at is not None and timeout_at <= now:
+            # A batch that is already confirmed stays in the heap, and `_finish` ignores it later.
+            batch = self.by_age.popleft()
+            self._unconfirmed.pop(batch.id, None)
+            self._finish(batch, ReadFailed("the read timed out before a leader confirmed it"))
+            timeout_at = self.timeout_at()
 
     def fail_all(self) -> None:
         """Fail all pending reads, because the replica is stopping."""
-        arriving, self.arriving = self.arriving, []
-        waiting = [*self._unconfirmed.values(), *(row[2] for row in self._confirmed)]
+        batches = list(self._unconfirmed.values())
+        batches += [batch for _, _, batch in self._confirmed]
+        batches.append(_ReadBatch(self.arriving, Instant(0)))
+
+        # Empty the table first, because a callback may call the replica again.
+        self.arriving = []
         self._unconfirmed.clear()
         self._confirmed.clear()
         self.by_age.clear()
-        for row in (*waiting, _ReadBatch(arriving, Instant(0))):
-            self._finish(row, ReadFailed("the replica stopped"))
 
-    def _finish(self, waiting: _ReadBatch, outcome: Index | RaftError) -> None:
-        if waiting.is_completed:
+        for batch in batches:
+            self._finish(batch, ReadFailed("the replica stopped"))
+
+    def _finish(self, batch: _ReadBatch, outcome: Index | RaftError) -> None:
+        """Pass ``outcome`` to the callbacks of a batch, unless the batch has already completed."""
+        if batch.is_completed:
             return
-        waiting.is_completed = True
-        self.count -= len(waiting.dones)
-        for done in waiting.dones:
+
+        batch.is_completed = True
+        self.count -= len(batch.dones)
+        for done in batch.dones:
             done(outcome)

@@ -59,16 +59,24 @@ class ClockSynchronizer:
         self._leadership = leadership
         self._builder = builder
         self._on_change = on_change
+
         self._wake = asyncio.Event()
-        self._compare_at_us = self._suspect_until_us = 0
+        """Set to request a comparison."""
+        self._compare_at_us = 0
+        """The uptime from which the next periodic comparison is due."""
+        self._suspect_until_us = 0
+        """The uptime until which the clocks are compared at every tick."""
         self._failure_count = 0
+        """The number of consecutive comparisons that did not reach a majority."""
         self._gap_count = 0
+        """The number of times that this peer's clock may have jumped."""
         self._is_holding = False
         """Whether commands are held back until the next comparison, because the clock may have jumped."""
         self._is_setting = False
         """Whether a command that changes the offset is in flight."""
         self._inherited_write_us: int | None = None
         """The timestamp of the last write before a new leader's first comparison, until the leader begins."""
+
         host.time.on_gap = self._on_gap
 
     def check_leadership(self) -> None:
@@ -78,14 +86,22 @@ class ClockSynchronizer:
         """
         if self._leadership.is_ready_leader:
             return
+
         if not self._leadership.is_caught_up:
             self._host.time.stop_leading()
             self._inherited_write_us = None
-        elif (machine := self._state.machine) is not None and len(voters := self._voters()) == 1:
-            self._host.time.now_us()
-            self._correct({}, voters, machine)
-        else:
-            self._wake.set()
+            return
+
+        machine = self._state.machine
+        if machine is not None:
+            voters = self._voters()
+            if len(voters) == 1:
+                # The only voter needs no responses, so it can begin immediately.
+                self._host.time.now_us()
+                self._correct({}, voters, machine)
+                return
+
+        self._wake.set()
 
     async def run(self) -> None:
         """Compare the voters' clocks periodically until canceled.
@@ -110,36 +126,54 @@ class ClockSynchronizer:
 
     def tick(self) -> None:
         """Check the leader's clock for a jump, and request a comparison if one is due."""
-        if self._leadership.is_caught_up:
-            self._host.time.now_us()
-            if self._is_blocked or self._host.time.clocks.uptime_us() >= self._compare_at_us:
-                self._wake.set()
+        if not self._leadership.is_caught_up:
+            return
+
+        self._host.time.now_us()  # Reading the clock calls `_on_gap` if it may have jumped.
+        if self._is_blocked or self._host.time.clocks.uptime_us() >= self._compare_at_us:
+            self._wake.set()
 
     async def step(self) -> None:
         """Compare the voters' clocks if this peer is the leader and a comparison was requested."""
-        host, is_requested = self._host, self._wake.is_set()
-        host.time.now_us()
+        host = self._host
+        is_requested = self._wake.is_set()
+        host.time.now_us()  # Reading the clock calls `_on_gap` if it may have jumped.
         self._wake.clear()
         if not is_requested or not self._leadership.is_caught_up:
             return
-        gap_count, is_blocked, started_us = self._gap_count, self._is_blocked, host.time.clocks.uptime_us()
+
+        gap_count_before = self._gap_count
+        is_urgent = self._is_blocked
+        started_us = host.time.clocks.uptime_us()
         responses = await host.request_clocks(
-            _RESPONSE_TIMEOUT_S, send_time=lambda: not self._is_blocked, urgent=is_blocked
+            _RESPONSE_TIMEOUT_S, send_time=lambda: not self._is_blocked, urgent=is_urgent
         )
+
         host.time.now_us()
-        machine, voters = self._state.machine, self._voters()
-        # Readings from before a jump would appear to confirm it.
-        if machine is None or not self._leadership.is_caught_up or gap_count != self._gap_count:
+        machine = self._state.machine
+        voters = self._voters()
+        if machine is None or not self._leadership.is_caught_up:
             return
+        if gap_count_before != self._gap_count:
+            # Readings from before a jump would appear to confirm it.
+            return
+
+        # A correction needs the clocks of a majority of the voters, including this peer's own.
         responses = {name: reading for name, reading in responses.items() if name in voters}
-        if 2 * (len(responses) + 1) <= len(voters):
+        clock_count = len(responses) + 1
+        if 2 * clock_count <= len(voters):
             self._failure_count += 1
             if self._failure_count % _FAILURES_PER_WARNING == 0:
                 _log.warning("clock_quorum_timed_out", responses=len(responses))
             return
+
         self._failure_count = 0
         self._correct(responses, voters, machine)
-        self._compare_at_us = started_us + (_COMPARE_US if started_us >= self._suspect_until_us else 0)
+
+        if started_us < self._suspect_until_us:
+            self._compare_at_us = started_us  # Compare again at the next tick.
+        else:
+            self._compare_at_us = started_us + _COMPARE_US
 
     @property
     def _is_blocked(self) -> bool:
@@ -147,23 +181,30 @@ class ClockSynchronizer:
         return self._is_holding or not self._leadership.is_ready_leader
 
     def _on_gap(self) -> None:
+        """Hold commands back until the next comparison, because this peer's clock may have jumped."""
         self._gap_count += 1
-        if self._leadership.is_caught_up:
-            self._wake.set()
-            if not self._is_holding and len(self._voters()) > 1:
-                self._is_holding = True
-                self._host.hold_commands()
+        if not self._leadership.is_caught_up:
+            return
+
+        self._wake.set()
+        # The only voter has no other clock that could disprove its own.
+        if not self._is_holding and len(self._voters()) > 1:
+            self._is_holding = True
+            self._host.hold_commands()
 
     def _correct(
         self, responses: Mapping[str, ClockReading], voters: list[str], machine: TaskMachine
     ) -> None:
         """Correct cluster time and its offset, and let the writes proceed that were waiting for that."""
-        time, is_ready = self._host.time, self._leadership.is_ready_leader
+        time = self._host.time
+        is_ready = self._leadership.is_ready_leader
         if not is_ready:
             self._builder.forget_stamps()
             if self._inherited_write_us is None:
                 self._inherited_write_us = machine.clock_us
-        skewed_before, was_synchronized = time.skewed_clocks, time.is_synchronized
+
+        skewed_before = time.skewed_clocks
+        was_synchronized = time.is_synchronized
         behind_us, step_us = time.correct(
             self._host.config.name,
             responses,
@@ -171,23 +212,26 @@ class ClockSynchronizer:
             offset_us=machine.clock.offset_us,
             last_write_us=machine.clock_us,
         )
+        has_jumped = abs(behind_us) > STEP_US
+
         if not was_synchronized:
-            if machine.clock_us and (stopped_us := time.now_us() - machine.clock_us) > STEP_US:
-                _log.info("clock_caught_up", by=_format_signed(stopped_us), by_s=stopped_us / 1e6)
-        elif abs(behind_us) > STEP_US:
+            self._log_catch_up(machine)
+        elif has_jumped:
             _log.warning("clock_corrected", by=_format_signed(behind_us), by_s=behind_us / 1e6)
         if abs(behind_us) > _SUSPECT_ERROR_US or not is_ready:
             self._suspect_until_us = time.clocks.uptime_us() + _SUSPECT_US
-        for name in sorted(time.skewed_clocks.keys() - skewed_before.keys()):
-            _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(time.skewed_clocks[name]))
-        for name in sorted(skewed_before.keys() - time.skewed_clocks.keys()):
-            _log.info("peer_clock_agrees", peer=name)
+        _log_skew_changes(skewed_before, time.skewed_clocks)
+
+        # Discard the held commands if their timestamps may come from a clock that jumped.
         if self._is_holding:
             self._is_holding = False
-            if abs(behind_us) > STEP_US and (is_ready or self._is_setting):
+            may_have_proposed = is_ready or self._is_setting
+            if has_jumped and may_have_proposed:
                 self._restart()
                 return
             self._host.release_commands()
+
+        # A new leader begins only once the offset of the wall clock is right.
         if self._is_setting:
             return
         if step_us:
@@ -199,6 +243,15 @@ class ClockSynchronizer:
             # The next leader continues from the time that the followers receive with the next comparison.
             self._wake.set()
 
+    def _log_catch_up(self, machine: TaskMachine) -> None:
+        """Log how far cluster time has advanced since the last write, if that is more than `STEP_US`."""
+        if not machine.clock_us:
+            return
+
+        stopped_us = self._host.time.now_us() - machine.clock_us
+        if stopped_us > STEP_US:
+            _log.info("clock_caught_up", by=_format_signed(stopped_us), by_s=stopped_us / 1e6)
+
     def _restart(self) -> None:
         """Discard everything that was derived from a clock that has jumped."""
         self._leadership.restart()
@@ -209,6 +262,8 @@ class ClockSynchronizer:
         self._wake.set()
 
     def _set_offset(self, offset_us: int, step_us: int) -> None:
+        """Propose a command that changes the wall clock's offset from `offset_us` by `step_us`."""
+
         def on_done(result: bytes | RaftError) -> None:
             self._is_setting = False
             if isinstance(result, RaftError):
@@ -232,6 +287,16 @@ class ClockSynchronizer:
         return list(names)
 
 
+def _log_skew_changes(before: Mapping[str, int], after: Mapping[str, int]) -> None:
+    """Log each peer whose clock has started or stopped differing from the cluster's clock."""
+    for name in sorted(after.keys() - before.keys()):
+        _log.warning("peer_clock_differs", peer=name, ahead=_format_signed(after[name]))
+    for name in sorted(before.keys() - after.keys()):
+        _log.info("peer_clock_agrees", peer=name)
+
+
 def _format_signed(duration_us: int) -> str:
     """Format a duration with its sign, such as ``-2:00:00``."""
-    return ("-" if duration_us < 0 else "+") + str(timedelta(milliseconds=round(abs(duration_us) / 1000)))
+    sign = "-" if duration_us < 0 else "+"
+    magnitude = timedelta(milliseconds=round(abs(duration_us) / 1000))
+    return sign + str(magnitude)

@@ -34,6 +34,7 @@ _MAX_INODES: Final = 1_000
 Below this cap, the number is the disk's total number of inodes divided by `_RESERVE_DIVISOR`.
 """
 _FILLING_S: Final = 1.0
+"""How long a disk must have been full before its ballast file is shrunk, in seconds."""
 _ALLOCATION_RETRY_S: Final = 60.0
 """Delay before another attempt to create the ballast file, in seconds.
 
@@ -151,40 +152,51 @@ class Disks:
         """
         now_s = time.monotonic()
         for name, space in self.rooms().items():
-            left_bytes = _ballast_bytes(space) // 2
-            if space.free_bytes >= left_bytes:
+            half_bytes = _ballast_bytes(space) // 2
+            if space.free_bytes >= half_bytes:
                 self._full_since_s.pop(name, None)
-            elif now_s - self._full_since_s.setdefault(name, now_s) >= _FILLING_S and needed:
-                _truncate_ballast(space, left_bytes)
+                continue
+
+            full_since_s = self._full_since_s.setdefault(name, now_s)
+            if now_s - full_since_s >= _FILLING_S and needed:
+                _truncate_ballast(space, half_bytes)
 
     def allocate_ballast(self) -> None:
         """Create a ballast file on each disk. This placeholder sets space aside for the next startup.
 
         The file gets half of its normal size if the full size would leave the disk low on space.
         """
-        now_s, devices = time.monotonic(), set()
+        now_s = time.monotonic()
         if now_s < self._ballast_at_s:
             return
+
+        # Directories on the same disk share one ballast file.
+        seen_devices: set[int] = set()
         for space in self.rooms().values():
             device = space.directory.stat().st_dev
-            if device not in devices:
-                devices.add(device)
-                try:
-                    _allocate_ballast(space)
-                except OSError as error:
-                    self._ballast_at_s = now_s + _ALLOCATION_RETRY_S
-                    _log.warning(
-                        "ballast_allocation_failed", directory=str(space.directory), error=str(error)
-                    )
+            if device in seen_devices:
+                continue
+            seen_devices.add(device)
+
+            try:
+                _allocate_ballast(space)
+            except OSError as error:
+                self._ballast_at_s = now_s + _ALLOCATION_RETRY_S
+                _log.warning("ballast_allocation_failed", directory=str(space.directory), error=str(error))
 
     def _measure(self, directory: Path) -> DiskSpace:
-        usage, files = shutil.disk_usage(directory), os.statvfs(directory)
+        usage = shutil.disk_usage(directory)
+        file_system = os.statvfs(directory)
         reserve_bytes = default_reserve(usage.total) if self._reserve_bytes is None else self._reserve_bytes
+
         # File systems that do not count inodes report a total of 0.
-        wanted = min(files.f_files // _RESERVE_DIVISOR, _MAX_INODES)
-        if files.f_favail >= wanted:
+        reserve_inodes = min(file_system.f_files // _RESERVE_DIVISOR, _MAX_INODES)
+        free_inodes = file_system.f_favail
+        if free_inodes >= reserve_inodes:
             return DiskSpace(directory, usage.free, reserve_bytes)
-        free_bytes = min(usage.free, reserve_bytes * files.f_favail // wanted)
+
+        # Express the shortage in bytes: half of the reserved inodes count as half of the reserved bytes.
+        free_bytes = min(usage.free, reserve_bytes * free_inodes // reserve_inodes)
         return DiskSpace(directory, free_bytes, reserve_bytes, lacks_inodes=True)
 
 
@@ -200,6 +212,7 @@ def _truncate_ballast(space: DiskSpace, left_bytes: int) -> None:
     ballast = space.directory / _NAME
     if _allocated_bytes(ballast) <= left_bytes:
         return
+
     if left_bytes:
         os.truncate(ballast, left_bytes)
     else:
@@ -213,9 +226,12 @@ def _truncate_ballast(space: DiskSpace, left_bytes: int) -> None:
 
 
 def _allocate_ballast(space: DiskSpace) -> None:
-    ballast, wanted_bytes = space.directory / _NAME, _ballast_bytes(space)
+    ballast = space.directory / _NAME
+    wanted_bytes = _ballast_bytes(space)
     if space.spare_bytes < wanted_bytes:
         wanted_bytes //= 2
+
+    # The file never takes more than half of the free space.
     if _allocated_bytes(ballast) < wanted_bytes and space.free_bytes >= 2 * wanted_bytes:
         _allocate(ballast, wanted_bytes)
 

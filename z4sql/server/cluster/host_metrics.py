@@ -39,6 +39,8 @@ class HostMonitor:
         self.latest: HostSample | None = None
         """The most recent sample, or None until the host has joined a cluster."""
         self._host = host
+
+        # Load
         self._busy = Gauge(
             "z4_host_busy_ratio", "Fraction of wall-clock time that each worker was busy.", ["worker"]
         )
@@ -50,6 +52,8 @@ class HostMonitor:
             "Commands rejected before they were added to the log.",
             ["reason"],
         )
+
+        # Durations of disk operations, and contact with the leader
         self._syncs = BatchHistogram(
             "z4_raft_log_fsync_duration_seconds", "Duration of Raft log fsync calls.", _SYNC_S
         )
@@ -66,6 +70,8 @@ class HostMonitor:
         )
         self._contact_gaps_us: deque[int] = deque(maxlen=_WINDOW_SAMPLES)
         self._syncs_s: deque[tuple[float, ...]] = deque(maxlen=_WINDOW_SAMPLES)
+
+        # Queues
         self._max_queued = Gauge(
             "z4_raft_max_queued_commands", "Queue length above which commands are rejected."
         )
@@ -74,6 +80,8 @@ class HostMonitor:
         )
         self._reads = Gauge("z4_raft_pending_reads", "Reads waiting for their read index.")
         self._unapplied = Gauge("z4_raft_unapplied_entries", "Committed entries that are not yet applied.")
+
+        # Storage
         self._stalled = Gauge(
             "z4_raft_state_stalled", "1 if writes to the state store are stalled, otherwise 0."
         )
@@ -86,6 +94,8 @@ class HostMonitor:
         self._restores = Counter("z4_state_restores_total", "Damaged states restored from another peer.")
         self._log_bytes = Gauge("z4_raft_log_bytes", "Size of the Raft log on disk.")
         self._snapshot_bytes = Gauge("z4_raft_snapshot_bytes", "Total size of the snapshots on disk.")
+
+        # Other members
         self._lag = Gauge(
             "z4_raft_member_lag_entries", "Replication lag of each member, in log entries.", ["member"]
         )
@@ -114,13 +124,17 @@ class HostMonitor:
         self._restores.inc(shares.restores)
         for error_name, count in shares.rejected.items():
             self._rejected.labels(_to_upper_snake_case(error_name)).inc(count)
+
         self._syncs.add(shares.syncs_s)
         self._syncs_s.append(shares.syncs_s)
         self._snapshot_durations.add(shares.snapshots_s)
+
         self._missed_heartbeats.inc(shares.contact_gaps)
         self._contact_gaps_us.append(shares.contact_gap_us)
         self._contact_gap.set(max(self._contact_gaps_us) / 1e6)
         self._repairing.set(bool(host.log_damage))
+
+        # The remaining figures exist only while the host is a member of a cluster.
         status = host.status()
         if status is None:
             return
@@ -129,13 +143,21 @@ class HostMonitor:
         except NotLeader:
             # The host has just been removed from the cluster.
             return
-        syncs_s = sorted(duration_s for samples in self._syncs_s for duration_s in samples)
-        sync_s = syncs_s[len(syncs_s) * 99 // 100] if syncs_s else 0.0
-        self.latest = HostSample(shares, status, report, sync_s)
+
+        self.latest = HostSample(shares, status, report, self._compute_sync_p99_s())
         self._export(self.latest)
 
-    def _export(self, reading: HostSample) -> None:
-        status, report = reading.status, reading.report
+    def _compute_sync_p99_s(self) -> float:
+        """Return the 99th percentile of the recent fsync times, or 0 if there were no fsyncs."""
+        syncs_s = sorted(duration_s for samples in self._syncs_s for duration_s in samples)
+        if not syncs_s:
+            return 0.0
+        return syncs_s[len(syncs_s) * 99 // 100]
+
+    def _export(self, sample: HostSample) -> None:
+        status = sample.status
+        report = sample.report
+
         self._max_queued.set(self._host.config.limits.max_queued_commands)
         self._pending.set(status.pending_commands)
         self._reads.set(status.pending_reads)
@@ -143,11 +165,15 @@ class HostMonitor:
         self._stalled.set(report.stalled)
         self._log_bytes.set(report.log_bytes)
         self._snapshot_bytes.set(report.snapshot_bytes)
+
+        # Clear the labels first, so that former members and finished transfers disappear.
         names = {member.id: member.name for member in status.membership.members}
         for gauge in (self._lag, self._last_contact, self._transfers, self._clocks):
             gauge.clear()
+
         for name in names.values():
-            self._clocks.labels(name).set(self._host.time.skewed_clocks.get(name, 0) / 1e6)
+            skew_us = self._host.time.skewed_clocks.get(name, 0)
+            self._clocks.labels(name).set(skew_us / 1e6)
         for lag in report.followers:
             self._lag.labels(lag.name).set(lag.entries)
             self._last_contact.labels(lag.name).set(lag.last_contact_ms / 1000)

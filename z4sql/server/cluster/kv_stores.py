@@ -65,7 +65,8 @@ class KvStores:
         """Return the local `KvShard` for `shard`, creating it if needed. The replica need not exist yet."""
         store = self._stores.get(shard)
         if store is None:
-            store = self._stores[shard] = KvShard(self._host, shard, max_bytes=self._max_bytes)
+            store = KvShard(self._host, shard, max_bytes=self._max_bytes)
+            self._stores[shard] = store
             store.start()
             self._bus.serve(shard, store)
         return store
@@ -98,6 +99,7 @@ class KvStores:
         """
         if name in ("", NAMES[KEYS]):
             return KEYS
+
         shard = self._registry.shard(name)
         if shard is None:
             try:
@@ -110,6 +112,7 @@ class KvStores:
                     retry_ms=50,
                 ) from None
             shard = self._registry.shard(name)
+
         if shard is None:
             # Do not use NOT_FOUND, which a client would mistake for a missing key.
             raise invalid(
@@ -120,7 +123,10 @@ class KvStores:
     def leader(self, shard: ShardId) -> grpc.aio.Channel | None:
         """Return the channel to the leader of `shard`, or None if the leader is unknown or is this peer."""
         leader = self._host.leader(shard)
-        channels = [] if leader is None else self._channels_to([leader.name])
+        if leader is None:
+            return None
+
+        channels = self._channels_to([leader.name])
         return channels[0] if channels else None
 
     def others(self, shard: ShardId) -> list[grpc.aio.Channel]:
@@ -130,19 +136,24 @@ class KvStores:
         peers that have a replica, because they may know the leader. The list is empty while an election is
         probably in progress.
         """
-        leader, status = self._host.leader(shard), self._host.status(shard)
+        leader = self._host.leader(shard)
+        status = self._host.status(shard)
         if leader is not None:
             return self._channels_to([leader.name])
         if status is None:
+            # This peer has no replica, so only the registry knows which peers have one.
             return self._channels_to(self._registry.replica_hosts(shard))
+
         contact_gap_us = self._host.contact_gap_us(shard)
         election_us = _ELECTION_TIMEOUTS * self._host.config.core.election_timeout_us
         if contact_gap_us is not None and contact_gap_us < election_us:
             return []
+
         # This peer may be partitioned from the leader but able to reach the other members.
         return self._channels_to([member.name for member in status.membership.members])
 
     def _channels_to(self, names: Iterable[str]) -> list[grpc.aio.Channel]:
+        """Return the channels to the peers `names`, except this peer and those without a known address."""
         own = self._host.config.name
         channels = [self._leadership.channel_to(name) for name in names if name != own]
         return [channel for channel in channels if channel is not None]

@@ -53,7 +53,7 @@ _TRANSFER_TIMEOUT_S: Final = 2.0
 _LOG_REPEAT_INTERVAL_S: Final = 60.0
 _MAX_UNTOUCHED_BYTES: Final = 512 << 20
 """The most free space that is withheld from the writes of workers, however large the reserve is."""
-_FLOOR_DIVISOR: Final = 4
+_LAST_RESERVE_DIVISOR: Final = 4
 """A peer keeps 1/N of its disk reserve free for writes that it cannot avoid, where N is this number."""
 _HYSTERESIS_DIVISOR: Final = 16
 """Controls how much space must be freed before a disk is no longer considered low on space.
@@ -120,11 +120,13 @@ class MemberReports:
         self._faults = faults
         self._sql = sql
         self._name = host.config.name
+
         self._reports: dict[str, tuple[float, pb.MemberReport]] = {}
         """The latest status report of each member, with the `time.monotonic` time at which it arrived.
 
         A follower only receives the reports of members that are low on disk space.
         """
+
         self._is_low = False
         self._disk_error = ""
         """The reason why the disk is considered low on space, if the cause is not simply too few free
@@ -136,7 +138,9 @@ class MemberReports:
         """The time at which the leader last confirmed that the other peers form a majority with enough
         disk space.
         """
+
         self._rejection = ""
+        """The error message with which the leader rejects new tasks, or an empty string."""
         self._has_reserve = False
         """True if a majority of the voters has space for the writes that workers need to finish tasks."""
 
@@ -148,11 +152,11 @@ class MemberReports:
         status = self._host.status()
         if status is None or status.role is not Role.LEADER:
             return pb.MemberReportResponse()
+
         self._store_report(report)
+        others_with_space = self._voters_with_space(status) - {report.member_id}
         return pb.MemberReportResponse(
-            others_have_disk_space=self._is_majority(
-                status, self._voters_with_space(status) - {report.member_id}
-            ),
+            others_have_disk_space=self._is_majority(status, others_with_space),
             low_disk_members=self._low(),
         )
 
@@ -163,7 +167,12 @@ class MemberReports:
 
     def find_stalled(self) -> set[str]:
         """Return the members that have recently reported a stall. Only the leader knows all of them."""
-        return {name for name in self._reports if (report := self.of(name)) is not None and report.stall}
+        stalled: set[str] = set()
+        for name in self._reports:
+            report = self.of(name)
+            if report is not None and report.stall:
+                stalled.add(name)
+        return stalled
 
     @property
     def has_disk_space(self) -> bool:
@@ -172,14 +181,18 @@ class MemberReports:
 
     def describe_indexing_pause(self) -> str:
         """Return why the leader must not add stored tasks to the search index, or an empty string."""
-        short = [
-            report
-            for report in filter(None, map(self.of, sorted(self._reports)))
-            if report.disk_low
-            or report.disk_free_bytes - report.disk_reserve_bytes
-            < min(report.disk_reserve_bytes, _INDEXING_MARGIN_BYTES)
-        ]
-        return _describe_low_disks(short)
+        short_of_space: list[pb.MemberReport] = []
+        for name in sorted(self._reports):
+            report = self.of(name)
+            if report is None:
+                continue
+
+            spare_bytes = report.disk_free_bytes - report.disk_reserve_bytes
+            margin_bytes = min(report.disk_reserve_bytes, _INDEXING_MARGIN_BYTES)
+            if report.disk_low or spare_bytes < margin_bytes:
+                short_of_space.append(report)
+
+        return _describe_low_disks(short_of_space)
 
     def check_disk_space(self, shard: ShardId = TASKS, *, may_use_reserve: bool = False) -> None:
         """Check that there is enough disk space to add data to `shard`.
@@ -199,14 +212,22 @@ class MemberReports:
 
         The result is an empty string if a majority of the voters has enough space.
         """
-        if not (low := self._low()):
+        low = self._low()
+        if not low:
             return ""
+
+        # Prefer the membership of the local replica to the registry's record of it.
         status = self._host.status(shard)
-        known = self._registry.placements().get(shard, ShardPlacement())
-        voters = (known if status is None else describe_placement(status.membership)).voters
-        low = [item for item in low if item.member_id in voters]
-        if 2 * (len(voters) - len(low)) > len(voters):
+        placement = self._registry.placements().get(shard, ShardPlacement())
+        if status is not None:
+            placement = describe_placement(status.membership)
+
+        voters = placement.voters
+        low = [report for report in low if report.member_id in voters]
+        with_space_count = len(voters) - len(low)
+        if 2 * with_space_count > len(voters):
             return ""
+
         return (
             "cannot write values until a majority of this store's peers have enough disk space: "
             f"{_describe_low_disks(low)}. Delete keys or add disk space, then retry"
@@ -242,17 +263,35 @@ class MemberReports:
         return self._disks.tightest()
 
     def _handle_disk_space(self, space: DiskSpace) -> None:
-        slack_bytes = space.reserve_bytes // _HYSTERESIS_DIVISOR if self._is_low else 0
+        """Decide whether this peer is low on disk space, and limit its writes accordingly."""
+        was_low = self._is_low
+        slack_bytes = space.reserve_bytes // _HYSTERESIS_DIVISOR if was_low else 0
         has_little = space.spare_bytes < slack_bytes
         # Some file system quotas can only be detected by a failed write.
-        was_low, self._is_low = self._is_low, has_little or self._host.is_disk_full
-        self._disk_error = ""
-        if self._is_low and (space.lacks_inodes or not has_little):
-            self._disk_error = (
-                "few inodes are left" if space.lacks_inodes else "a disk quota may be exhausted"
-            )
+        self._is_low = has_little or self._host.is_disk_full
+
+        if self._is_low and space.lacks_inodes:
+            self._disk_error = "few inodes are left"
+        elif self._is_low and not has_little:
+            self._disk_error = "a disk quota may be exhausted"
+        else:
+            self._disk_error = ""
+
+        self._log_disk_space(space, was_low=was_low)
+        self._host.set_space_saving(saving=self._is_low)
+
+        # Give the state priority over the log, because entries must be applied before the log can be
+        # truncated.
+        sample = self._host_monitor.latest
+        is_stuck = self._is_low and sample is not None and sample.report.stalled
+        is_almost_full = space.free_bytes < space.reserve_bytes // _LAST_RESERVE_DIVISOR
+        self._host.hold_log(held=self._is_dispensable and (is_stuck or is_almost_full))
+
+    def _log_disk_space(self, space: DiskSpace, *, was_low: bool) -> None:
+        """Log when a shortage starts and stops, and repeat the warning while it lasts."""
         now_s = time.monotonic()
-        if self._is_low and (not was_low or now_s - self._low_logged_s > _LOG_REPEAT_INTERVAL_S):
+        is_repeat_due = now_s - self._low_logged_s > _LOG_REPEAT_INTERVAL_S
+        if self._is_low and (not was_low or is_repeat_due):
             self._low_logged_s = now_s
             _log.warning(
                 "disk_low",
@@ -263,15 +302,31 @@ class MemberReports:
             )
         elif was_low and not self._is_low:
             _log.info("disk_space_recovered", directory=str(space.directory), free_bytes=space.free_bytes)
-        self._host.set_space_saving(saving=self._is_low)
-        reading = self._host_monitor.latest
-        # Give the state priority over the log, because entries must be applied before the log can be
-        # truncated.
-        is_stuck = self._is_low and reading is not None and reading.report.stalled
-        has_none = space.free_bytes < space.reserve_bytes // _FLOOR_DIVISOR
-        self._host.hold_log(held=self._is_dispensable and (is_stuck or has_none))
 
     async def _report(self, space: DiskSpace) -> None:
+        """Record this peer's own report, and then act on it as the leader or send it to the leader."""
+        report = self._build_report(space)
+        self._store_report(report)
+
+        status = self._host.status()
+        if status is None:
+            return
+        if self._is_low:
+            await self._transfer_store_leadership()
+
+        if status.role is Role.LEADER:
+            self._dispensable_at_s = -math.inf
+            await self._lead(status)
+            return
+
+        self._rejection = ""
+        if not status.leader:
+            # Without a leader, the others may not form a majority, so this peer accepts entries again.
+            self._dispensable_at_s = -math.inf
+            return
+        await self._send_to_leader(report)
+
+    def _build_report(self, space: DiskSpace) -> pb.MemberReport:
         report = pb.MemberReport(
             member_id=self._name,
             disk_free_bytes=space.free_bytes,
@@ -287,21 +342,10 @@ class MemberReports:
         )
         if expires_us := self._certificates.expiry_us:
             set_timestamp(report.certificate_expires_at, expires_us)
-        self._store_report(report)
-        status = self._host.status()
-        if status is None:
-            return
-        if self._is_low:
-            await self._transfer_store_leadership()
-        if status.role is Role.LEADER:
-            self._dispensable_at_s = -math.inf
-            await self._lead(status)
-            return
-        self._rejection = ""
-        if not status.leader:
-            # Without a leader, the others may not form a majority, so this peer accepts entries again.
-            self._dispensable_at_s = -math.inf
-            return
+        return report
+
+    async def _send_to_leader(self, report: pb.MemberReport) -> None:
+        """Send this peer's `report`, and adopt the leader's view of the other members' disks."""
         try:
             reply = await self._forwarding.call_leader(
                 Rpc.REPORT_MEMBER, report.SerializeToString(), _TIMEOUT_S, wait_s=_POLL_S
@@ -309,23 +353,34 @@ class MemberReports:
         except CallError as error:
             _log.debug("member_report_not_delivered", reason=error.message)
             return
-        response = (
-            pb.MemberReportResponse() if reply is None else pb.MemberReportResponse.FromString(reply.data)
-        )
+
+        if reply is None:
+            # This peer has become the leader in the meantime.
+            response = pb.MemberReportResponse()
+        else:
+            response = pb.MemberReportResponse.FromString(reply.data)
+
         self._reports.clear()
-        for item in (*response.low_disk_members, report):
-            self._store_report(item)
-        can_spare = response.others_have_disk_space and all(
-            self._successors(store) for _, store in self._stores()
-        )
-        self._dispensable_at_s = time.monotonic() if can_spare else -math.inf
+        for low_report in response.low_disk_members:
+            self._store_report(low_report)
+        self._store_report(report)
+
+        # This peer is dispensable if the task shard and each of its stores have a majority without it.
+        if response.others_have_disk_space and all(self._successors(store) for _, store in self._stores()):
+            self._dispensable_at_s = time.monotonic()
+        else:
+            self._dispensable_at_s = -math.inf
 
     def _describe_damage(self) -> str:
-        if not (damage := self._host.damage()):
+        """Return the names of the damaged shards and the first one's problem, or an empty string."""
+        damage = self._host.damage()
+        if not damage:
             return ""
+
         names = ", ".join(NAMES.get(shard, f"shard {shard}") for shard in damage)
-        text = f"{names}: {next(iter(damage.values()))}"
-        return text.encode()[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
+        first_problem = next(iter(damage.values()))
+        encoded = f"{names}: {first_problem}".encode()
+        return encoded[:_MAX_DAMAGE_BYTES].decode(errors="ignore")
 
     def _store_report(self, report: pb.MemberReport) -> None:
         self._reports[report.member_id] = (time.monotonic(), report)
@@ -350,7 +405,10 @@ class MemberReports:
     async def _transfer_store_leadership(self) -> None:
         """Transfer the leadership of each key-value store that has a healthy majority without this peer."""
         for shard, store in self._stores():
-            if store.role is Role.LEADER and (successors := self._successors(store)):
+            if store.role is not Role.LEADER:
+                continue
+            successors = self._successors(store)
+            if successors:
                 await self._transfer_leadership(store, successors, shard)
 
     async def _lead(self, status: ReplicaStatus) -> None:
@@ -361,6 +419,7 @@ class MemberReports:
         """
         with_space = self._voters_with_space(status)
         low = self._low()
+
         rejection = ""
         if low and not self._is_majority(status, with_space):
             rejection = (
@@ -368,18 +427,15 @@ class MemberReports:
                 f"{_describe_low_disks(low)}. Purge tasks or add disk space, then retry"
             )
         if bool(rejection) != bool(self._rejection):
-            _log.warning(
-                "creates_rejected" if rejection else "creates_accepted", low=[item.member_id for item in low]
-            )
+            event = "creates_rejected" if rejection else "creates_accepted"
+            _log.warning(event, low=[report.member_id for report in low])
         self._rejection = rejection
-        with_reserve = {
-            item.member_id
-            for item in low
-            if not item.disk_error
-            and item.disk_free_bytes > min(item.disk_reserve_bytes // 2, _MAX_UNTOUCHED_BYTES)
-        }
+
+        # For the writes of workers, a voter that is low on space still counts while it has enough reserve.
+        with_reserve = {report.member_id for report in low if _has_usable_reserve(report)}
         voters = describe_placement(status.membership).voters
         self._has_reserve = self._is_majority(status, with_space | with_reserve.intersection(voters))
+
         now_s = time.monotonic()
         successors = with_space - self._registry.draining() - self.find_stalled()
         if self._is_low and successors and now_s - self._transferred_at_s > _TRANSFER_INTERVAL_S:
@@ -389,8 +445,10 @@ class MemberReports:
     async def _transfer_leadership(
         self, status: ReplicaStatus, successors: set[str], shard: ShardId = TASKS
     ) -> None:
-        matches = {member.name: status.match.get(member.id, 0) for member in status.membership.members}
-        furthest = max(successors, key=lambda name: matches[name])
+        """Transfer the leadership of `shard` to the successor that has replicated the most entries."""
+        match_indexes = {member.name: status.match.get(member.id, 0) for member in status.membership.members}
+        furthest = max(successors, key=lambda name: match_indexes[name])
+
         try:
             await self._host.transfer_leadership(furthest, _TRANSFER_TIMEOUT_S, shard)
         except RaftError as error:
@@ -400,30 +458,40 @@ class MemberReports:
 
     def _voters_with_space(self, status: ReplicaStatus) -> set[str]:
         """Return the names of the reachable voters that have not reported low disk space."""
-        reading = self._host_monitor.latest
-        followers = () if reading is None else reading.report.followers
+        sample = self._host_monitor.latest
+        followers = () if sample is None else sample.report.followers
         unreachable = {
             follower.node for follower in followers if follower.last_contact_ms > _UNREACHABLE_AFTER_MS
         }
-        return {
-            member.name
-            for member in status.membership.members
-            if member.id in status.membership.voters
-            and member.id not in unreachable
-            and not ((report := self.of(member.name)) is not None and report.disk_low)
-        }
+
+        with_space: set[str] = set()
+        for member in status.membership.members:
+            if member.id not in status.membership.voters or member.id in unreachable:
+                continue
+            report = self.of(member.name)
+            if report is None or not report.disk_low:
+                with_space.add(member.name)
+        return with_space
 
     def _is_majority(self, status: ReplicaStatus, names: set[str]) -> bool:
         return 2 * len(names) > len(status.membership.voters)
 
 
+def _has_usable_reserve(report: pb.MemberReport) -> bool:
+    """Return True if a member that is low on space can still store the writes of workers."""
+    untouched_bytes = min(report.disk_reserve_bytes // 2, _MAX_UNTOUCHED_BYTES)
+    return not report.disk_error and report.disk_free_bytes > untouched_bytes
+
+
 def _describe_low_disks(low: list[pb.MemberReport]) -> str:
-    return ", ".join(
-        f"{item.member_id} is low on disk space ({item.disk_error})"
-        if item.disk_error
-        else (
-            f"{item.member_id} has {item.disk_free_bytes / _MB:.0f} MB free (reserve: "
-            f"{item.disk_reserve_bytes / _MB:.0f} MB)"
-        )
-        for item in low
-    )
+    descriptions: list[str] = []
+    for report in low:
+        if report.disk_error:
+            descriptions.append(f"{report.member_id} is low on disk space ({report.disk_error})")
+        else:
+            free_mb = report.disk_free_bytes / _MB
+            reserve_mb = report.disk_reserve_bytes / _MB
+            descriptions.append(
+                f"{report.member_id} has {free_mb:.0f} MB free (reserve: {reserve_mb:.0f} MB)"
+            )
+    return ", ".join(descriptions)

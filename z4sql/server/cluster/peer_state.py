@@ -45,6 +45,7 @@ class PeerState:
         self.on_replica(shard)
         if shard != TASKS:
             return KvShard.machine(self._directory, shard, node)
+
         self.replica = node
         self.machine = TaskMachine(state_directory(self._directory, shard, node))
         return self.machine
@@ -58,7 +59,9 @@ class PeerState:
         """Return the task shard's store, or None if there is no replica or a snapshot is replacing the
         store.
         """
-        return self.machine.store if self.machine is not None and self.machine.is_open else None
+        if self.machine is None or not self.machine.is_open:
+            return None
+        return self.machine.store
 
     def clock_us(self) -> int:
         """Return the monotonic cluster time of the newest applied command."""
@@ -70,7 +73,11 @@ class PeerState:
         The caller may yield to the event loop between names, because no RocksDB iterator stays open.
         """
         after = ""
-        while (reader := self.reader()) and (names := reader.namespace_names(after, _NAMES_PER_READ)):
+        # Each page gets a new reader, because a snapshot can replace the store between two pages.
+        while reader := self.reader():
+            names = reader.namespace_names(after, _NAMES_PER_READ)
+            if not names:
+                return
             yield from names
             after = names[-1]
 
@@ -131,4 +138,6 @@ class ClusterClock:
         Until this peer has learned the cluster time, the local system clock is used instead.
         """
         time = self._time
-        return time.now_us() + self._state.offset_us() if time.is_synchronized else time.clocks.wall_us()
+        if not time.is_synchronized:
+            return time.clocks.wall_us()
+        return time.now_us() + self._state.offset_us()

@@ -26,6 +26,7 @@ NAMES: Final = {TASKS: "tasks", REGISTRY: "registry", KEYS: "keys"}
 
 
 _OTHERS: Final = "shard-"
+"""The prefix of the backup files of every shard except the task shard."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -51,11 +52,14 @@ def known_shards(host: Host, registry: Registry) -> Iterator[KnownShard]:
         status = host.status(shard)
         if status is not None or shard in created:
             yield _known(name, status, ShardPlacement())
+
+    # The key-value shards that users have created
     placements = registry.placements()
     for shard, wanted in registry.shards().items():
         status = host.status(shard)
         if status is not None or shard in placements:
-            yield _known(wanted.name, status, placements.get(shard, ShardPlacement()), wanted.replica_count)
+            placement = placements.get(shard, ShardPlacement())
+            yield _known(wanted.name, status, placement, wanted.replica_count)
 
 
 def _known(
@@ -73,8 +77,10 @@ def _known(
     """
     if status is None:
         return KnownShard(name, placement, replica_count=replica_count)
+
     leader = status.leader_member
-    placement = describe_placement(status.membership, "" if leader is None else leader.name)
+    leader_name = "" if leader is None else leader.name
+    placement = describe_placement(status.membership, leader_name)
     return KnownShard(name, placement, status.applied, replica_count)
 
 
@@ -83,12 +89,14 @@ def describe_membership_problems(divergence: DivergenceMonitor) -> dict[str, str
 
     Each description continues a sentence that starts with the shard, and ends with the remedy.
     """
-    return {
-        NAMES[shard]: f"differs from its intended membership: {'; '.join(differences)}. Start or remove any "
-        "unreachable peer, or else run `z4t leader move`. If that does not help, remove the named peer and "
-        "add it again"
-        for shard, differences in divergence.check().items()
-    }
+    problems: dict[str, str] = {}
+    for shard, differences in divergence.check().items():
+        problems[NAMES[shard]] = (
+            f"differs from its intended membership: {'; '.join(differences)}. Start or remove any "
+            "unreachable peer, or else run `z4t leader move`. If that does not help, remove the named peer "
+            "and add it again"
+        )
+    return problems
 
 
 def shard_names(registry: Registry) -> dict[ShardId, str]:

@@ -47,10 +47,12 @@ def build_event(declaration: Declaration, request: bytes, response: bytes | None
     """
     if declaration.audit is None:
         return None
+
     message = get_request_type(declaration.path).FromString(request)
     namespace = None if declaration.namespaces is None else attrgetter(declaration.namespaces)(message)
-    event = AuditEvent(declaration.audit, namespace, 1)
+    event = AuditEvent(declaration.audit, namespace, count=1)
     _refine(message, response, event)
+
     is_noop = isinstance(message, pb.ChangeTasksRequest) and (message.dry_run or event.count == 0)
     return None if is_noop else event
 
@@ -71,12 +73,17 @@ def _refine_change_task(request: pb.ChangeTaskRequest, _response: bytes | None, 
 @_refine.register
 def _refine_change_tasks(request: pb.ChangeTasksRequest, response: bytes | None, event: AuditEvent) -> None:
     event.action = request.change
-    event.details = {
-        name: value for name in ("task_name", "error_fingerprint") if (value := getattr(request, name))
-    }
+
+    details: dict[str, object] = {}
+    if request.task_name:
+        details["task_name"] = request.task_name
+    if request.error_fingerprint:
+        details["error_fingerprint"] = request.error_fingerprint
     if request.metadata:
         # The pairs often identify a person, and erasure does not reach the audit log.
-        event.details = {**event.details, "selected_by": "metadata"}
+        details["selected_by"] = "metadata"
+    event.details = details
+
     if response is not None:
         event.count = pb.ChangeTasksResponse.FromString(response).changed
 
@@ -109,7 +116,8 @@ def _refine_set_limit(request: pb.SetLimitRequest, _response: bytes | None, even
 @_refine.register
 def _refine_set_quota(request: pb.SetQuotaRequest, _response: bytes | None, event: AuditEvent) -> None:
     limits = {field.name: value for field, value in request.ListFields() if field.name != "namespace"}
-    event.namespace, event.details = request.namespace, {"quota": limits}
+    event.namespace = request.namespace
+    event.details = {"quota": limits}
 
 
 @_refine.register
@@ -160,13 +168,15 @@ def _refine_drain_member(request: pb.DrainMemberRequest, _response: bytes | None
 
 @_refine.register
 def _refine_set_placement(request: pb.Placement, _response: bytes | None, event: AuditEvent) -> None:
-    event.count, event.details = None, {"placement": MessageToDict(request)}
+    event.count = None
+    event.details = {"placement": MessageToDict(request)}
 
 
 @_refine.register
 def _refine_set_faults(request: pb.SetFaultsRequest, _response: bytes | None, event: AuditEvent) -> None:
     faults = MessageToDict(request)
-    event.details = {"member": faults.pop("memberId", None), "faults": faults}
+    member = faults.pop("memberId", None)
+    event.details = {"member": member, "faults": faults}
 
 
 @_refine.register
@@ -178,12 +188,14 @@ def _refine_backup(_request: pb.BackupRequest, _response: bytes | None, event: A
 def _refine_create_shard(request: pb.CreateShardRequest, _response: bytes | None, event: AuditEvent) -> None:
     if request.change:
         event.action = "set_shard"
-    event.count, event.details = None, {"shard": request.name}
+    event.count = None
+    event.details = {"shard": request.name}
 
 
 @_refine.register
 def _refine_delete_shard(request: pb.DeleteShardRequest, _response: bytes | None, event: AuditEvent) -> None:
-    event.count, event.details = None, {"shard": request.name}
+    event.count = None
+    event.details = {"shard": request.name}
 
 
 @_refine.register
@@ -192,7 +204,8 @@ def _refine_place_replica(
 ) -> None:
     if request.undo:
         event.action = "remove_replica"
-    event.count, event.details = None, {"shard": request.shard, "member": request.member_id}
+    event.count = None
+    event.details = {"shard": request.shard, "member": request.member_id}
 
 
 def _to_dict(request: Message, *omitted: str) -> dict[str, object]:

@@ -64,19 +64,29 @@ class AuditLog:
         declaration = DECLARATIONS.get(path)
         if declaration is None or declaration.audit is None or is_forwarded(context):
             return
-        if isinstance(end, bytes):
-            event = build_event(declaration, request, end)
-            if event is not None and event.action == "write_keys":
-                self._count_key_writes(_caller(context), event.count or 1)
-            elif event is not None and declaration.audit_aggregated:
-                self._gather(
-                    _caller(context), event.action, event.namespace, event.count or 1, **event.details
-                )
-            elif event is not None:
-                _write_event(_caller(context), event)
-        elif end.code in _UNKNOWN and (event := build_event(declaration, request, None)) is not None:
-            event.count, event.details = None, {**event.details, "reason": end.message}
-            _write_event(_caller(context), event, outcome="unknown")
+
+        if not isinstance(end, bytes):
+            if end.code not in _UNKNOWN:
+                return
+            # The call failed, but its change may have been applied.
+            event = build_event(declaration, request, None)
+            if event is not None:
+                event.count = None
+                event.details = {**event.details, "reason": end.message}
+                _write_event(_caller(context), event, outcome="unknown")
+            return
+
+        event = build_event(declaration, request, end)
+        if event is None:
+            return
+
+        caller = _caller(context)
+        if event.action == "write_keys":
+            self._count_key_writes(caller, event.count or 1)
+        elif declaration.audit_aggregated:
+            self._gather(caller, event.action, event.namespace, event.count or 1, **event.details)
+        else:
+            _write_event(caller, event)
 
     def record_batch(self, counts: Mapping[str, int], context: CallHeaders) -> None:
         """Record the creation of a batch of tasks in the audit log. Batches of one task are not audited.
@@ -106,21 +116,28 @@ class AuditLog:
         """
         if max_events is None:
             self._gather_key_writes()
+
         for key in list(islice(self._gathered, max_events)):
             caller, action, namespace, details = key
-            _write_event(caller, AuditEvent(action, namespace, self._gathered.pop(key), dict(details)))
+            count = self._gathered.pop(key)
+            _write_event(caller, AuditEvent(action, namespace, count, dict(details)))
+
         if self._gathered:
             asyncio.get_running_loop().call_soon(self.flush, max_events)
 
     def _count_key_writes(self, caller: _Caller, count: int) -> None:
-        host = caller._replace(address=caller.address.rpartition(":")[0])
-        if host in self._key_writes:
-            self._key_writes[host] += count
+        """Log a caller's first write of keys promptly, and only count its later ones until the hour ends."""
+        host, _, _port = caller.address.rpartition(":")
+        writer = caller._replace(address=host)
+        if writer in self._key_writes:
+            self._key_writes[writer] += count
             return
+
+        # The first writer starts the hour.
         if not self._key_writes:
             asyncio.get_running_loop().call_later(_KEY_WRITES_S, self._gather_key_writes)
         if len(self._key_writes) < _MAX_KEY_WRITERS:
-            self._key_writes[host] = 0
+            self._key_writes[writer] = 0
         self._gather(caller, "write_keys", None, count)
 
     def _gather_key_writes(self) -> None:
@@ -132,12 +149,14 @@ class AuditLog:
     def _gather(
         self, caller: _Caller, action: str, namespace: str | None, count: int, **details: object
     ) -> None:
+        """Add `count` to an aggregated event. The first pending event schedules the next `flush`."""
         if not self._gathered:
             asyncio.get_running_loop().call_later(_GATHER_S, self.flush, _EVENTS_PER_ITERATION)
         self._gathered[caller, action, namespace, tuple(details.items())] += count
 
 
 def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> None:
+    reason_field = {"client_reason": caller.reason} if caller.reason else {}
     _log.info(
         "audit",
         action=event.action,
@@ -146,7 +165,7 @@ def _write_event(caller: _Caller, event: AuditEvent, outcome: str = "done") -> N
         namespace=event.namespace,
         count=event.count,
         outcome=outcome,
-        **({"client_reason": caller.reason} if caller.reason else {}),
+        **reason_field,
         **event.details,
     )
 

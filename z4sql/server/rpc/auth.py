@@ -91,19 +91,28 @@ def _compile_scope(declaration: Declaration) -> Callable[[bytes], Sequence[str]]
     The function returns an empty name for an empty field. It raises `CallError` if the request cannot be
     parsed, so that no handler receives an unchecked request.
     """
-    fields = [field for field in (declaration.namespaces, declaration.key_prefix, *declaration.keys) if field]
+    declared = (declaration.namespaces, declaration.key_prefix, *declaration.keys)
+    fields = [field for field in declared if field]
     if not fields:
-        return lambda _: [_ALL] if declaration.defaults_to_all else []
-    if declaration.path == Rpc.GET_TASK_STREAM:  # The first message has one of two types.
-        return lambda data: [parse_subscription(data)[0]]
+        if declaration.defaults_to_all:
+            return lambda _: [_ALL]
+        return lambda _: []
+    if declaration.path == Rpc.GET_TASK_STREAM:
+        return _read_subscribed_namespace
+
     kind = get_request_type(declaration.path)
     # A task with a scope can affect the tasks of every namespace that matches it. A grant allows the scope as
     # a name only if it covers the whole pattern.
-    if scope_field := _SCOPE_FIELDS.get(kind.DESCRIPTOR.name):
+    scope_field = _SCOPE_FIELDS.get(kind.DESCRIPTOR.name)
+    if scope_field:
         fields.append(scope_field)
+
+    # The names can be in several fields.
     if declaration.keys or scope_field:
         readers = [_compile_field(kind, field) for field in fields]
         return lambda data: _read_all(parse(kind, data), readers)
+
+    # The names are in one field.
     read = _compile_field(kind, fields[0])
     if declaration.key_prefix:
         return lambda data: [prefix + _ALL for prefix in read(parse(kind, data))]
@@ -119,8 +128,12 @@ def _compile_field(kind: type[Message], field: str) -> Callable[[Message], list[
     """
     head, _, rest = field.partition(".")
     if rest and kind.DESCRIPTOR.fields_by_name[head].is_repeated:
-        get_items, get_name = attrgetter(head), attrgetter(rest)
+        # The items of a batch often repeat a name, which needs only one check.
+        get_items = attrgetter(head)
+        get_name = attrgetter(rest)
         return lambda request: list(set(map(get_name, get_items(request))))
+
+    # The default value in an empty message shows whether the field is a string or a list.
     get_value = attrgetter(field)
     if isinstance(get_value(kind()), str):
         return lambda request: [get_value(request)]
@@ -131,16 +144,25 @@ def _read_all(request: Message, readers: Iterable[Callable[[Message], list[str]]
     return [name for read in readers for name in read(request)]
 
 
+def _read_subscribed_namespace(data: bytes) -> list[str]:
+    """Return the namespace in the first message of a GetTaskStream call, which has one of two types."""
+    namespace, _will_ack = parse_subscription(data)
+    return [namespace]
+
+
 def _read_updated_namespaces(data: bytes) -> list[str]:
     """Return the names in an UpdateNamespaceRequest. A pattern already covers the namespaces of its hooks."""
     request = parse(pb.UpdateNamespaceRequest, data)
     has_hook = request.on_dead and not request.namespace.endswith(_ALL)
-    return [request.namespace, request.namespace + HOOK_SUFFIX] if has_hook else [request.namespace]
+    if has_hook:
+        return [request.namespace, request.namespace + HOOK_SUFFIX]
+    return [request.namespace]
 
 
 _SCOPES: Final = {
     declaration.path: _compile_scope(declaration) for declaration in (*_DECLARATIONS.values(), _UNDECLARED)
 } | {Rpc.UPDATE_NAMESPACE.value: _read_updated_namespaces}
+"""The function that extracts the namespaces or keys from an encoded request, by path."""
 
 
 class _Call(NamedTuple):
@@ -154,7 +176,7 @@ class AuthorizedCall:
     permissions.
     """
 
-    __slots__ = ("_call", "_checked_version", "_declaration", "_guard", "_role", "_scopes", "_user")
+    __slots__ = ("_call", "_declaration", "_guard", "_has_checked_first", "_role", "_scopes", "_user")
 
     def __init__(self, guard: Guard, call: _Call) -> None:
         """Authenticate and authorize the caller.
@@ -167,7 +189,8 @@ class AuthorizedCall:
         self._declaration = _DECLARATIONS.get(call.path, _UNDECLARED)
         self._role = _ROLES[self._declaration.role]
         self._user = self._authorize()
-        self._checked_version = False
+        self._has_checked_first = False
+        """True once the first message was checked, if the RPC declares that only that message counts."""
         self._scopes: Sequence[str] = ()
         """The namespaces from the first message of a stream, which `reauthorize` authorizes again."""
 
@@ -192,12 +215,18 @@ class AuthorizedCall:
                 request cannot be parsed.
         """
         first_only = self._declaration.first_message_only
-        if self._checked_version or self._user is PEER or not (first_only or self._user.restricted):
+        if self._has_checked_first or self._user is PEER:
             return
-        named = _SCOPES[self._declaration.path](data)
+        # The first message is read even for an unrestricted user, who may be restricted while the stream
+        # is open.
+        if not first_only and not self._user.restricted:
+            return
+
+        names = _SCOPES[self._declaration.path](data)
         if first_only:
-            self._checked_version, self._scopes = True, named
-        self._check(named)
+            self._has_checked_first = True
+            self._scopes = names
+        self._check(names)
 
     def reauthorize(self) -> None:
         """Repeat the authentication and authorization of a call that is still open.
@@ -228,16 +257,25 @@ class AuthorizedCall:
         """Return `response` without the data that the caller is not permitted to read."""
         if not self._declaration.redacted:
             return response
-        can_read = not self._user.restricted if self._role is UserRole.READ else self._user.has(UserRole.READ)
+
+        if self._role is UserRole.READ:
+            # The caller already has the read role, but needs it in all namespaces.
+            can_read = not self._user.restricted
+        else:
+            can_read = self._user.has(UserRole.READ)
         return response if can_read else redact_response(self._call.path, request, response)
 
     def _authorize(self) -> User:
+        """Authenticate the caller, and check its role and the headers of the call."""
         path, metadata, address = self._call
-        user, role = self._guard.authenticate(metadata, address), self._role
+        user = self._guard.authenticate(metadata, address)
         if user is PEER:
             return user
+
+        role = self._role
         if not user.has(role):
             raise self._deny(user, role, f"for {path}")
+
         for key, value in metadata:
             if key == FORWARDED:
                 raise self._deny(user, UserRole.ADMIN, "to forward calls, which only peers may do")
@@ -257,14 +295,16 @@ class AuthorizedCall:
             reason="ROLE_REQUIRED",
         )
 
-    def _check(self, named: Sequence[str]) -> None:
-        for namespace in named:
+    def _check(self, names: Sequence[str]) -> None:
+        """Raise PERMISSION_DENIED unless the caller may access all of the namespaces or keys `names`."""
+        for namespace in names:
             # If the name is empty, the handler either rejects it or uses the one in the metadata, which has
             # already been checked.
             if namespace and not self.can_access(namespace):
                 of_keys = bool(self._declaration.keys or self._declaration.key_prefix)
-                logged = None if of_keys or namespace == _ALL else namespace
-                raise self._deny(self._user, self._role, _describe_scope(namespace, of_keys=of_keys), logged)
+                where = _describe_scope(namespace, of_keys=of_keys)
+                logged_namespace = None if of_keys or namespace == _ALL else namespace
+                raise self._deny(self._user, self._role, where, logged_namespace)
 
 
 class Guard:
@@ -301,6 +341,7 @@ class Guard:
         """
         if path.startswith(_PUBLIC):
             return None
+
         decoded = [
             (key, value.decode(errors="replace") if isinstance(value, bytes) else value)
             for key, value in metadata
@@ -321,10 +362,14 @@ class Guard:
         user = None if token is None else self._users.by_token(token)
         if user is None:
             host = parse_host(address)
-            if token is not None:
+            if token is None:
+                self.log.record_failure(None, host, "TOKEN_MISSING")
+            else:
                 self._wrong_tokens.record_failure("", host, is_known=False)
-            self.log.record_failure(None, host, "TOKEN_MISSING" if token is None else "WRONG_TOKEN")
+                self.log.record_failure(None, host, "WRONG_TOKEN")
             raise token_required()
+
+        # Only the first call of a connection is logged as a login.
         if user is not PEER and (user.name, address) not in self._logged:
             self._logged[user.name, address] = None
             if len(self._logged) > _MAX_LOGGED_CONNECTIONS:
@@ -351,7 +396,9 @@ class Guard:
         token = _bearer_token(metadata)
         if token is None or self._users.by_token(token) is not None:
             return 0.0
-        is_guessing = self._wrong_tokens.count_failures("", parse_host(address)) >= _FREE_WRONG_TOKENS
+
+        failure_count = self._wrong_tokens.count_failures("", parse_host(address))
+        is_guessing = failure_count >= _FREE_WRONG_TOKENS
         return _WRONG_TOKEN_DELAY_S if is_guessing else 0.0
 
     async def sign_in(self, metadata: Sequence[tuple[str, str]], address: str) -> tuple[User, str | None]:
@@ -365,13 +412,14 @@ class Guard:
                 checked because other attempts for this name and address keep failing.
         """
         header = next((value for key, value in metadata if key == AUTHORIZATION), "")
-        if header[: len(_BASIC)].lower() != _BASIC:
+        scheme = header[: len(_BASIC)].lower()
+        if scheme != _BASIC:
             return self.authenticate(metadata, address), None
-        try:
-            name, password = b64decode(header[len(_BASIC) :], validate=True).decode().split(":", 1)
-        except ValueError:
-            name = password = ""
-        host, is_known = parse_host(address), self._users.by_name(name) is not None
+
+        name, password = _decode_basic_credentials(header[len(_BASIC) :])
+        host = parse_host(address)
+        is_known = self._users.by_name(name) is not None
+
         try:
             await self._passwords.wait(name, host)
         except (Throttled, asyncio.CancelledError) as error:
@@ -386,6 +434,7 @@ class Guard:
                 field="authorization",
                 retry_ms=_THROTTLED_RETRY_MS,
             ) from None
+
         token = self._users.token_for(name, password)
         user = self._users.by_token(token) if token else None
         if user is None:
@@ -397,8 +446,18 @@ class Guard:
                 reason="WRONG_PASSWORD",
                 field="authorization",
             )
+
         self.log.record_login(user.name, host)
         return user, token
+
+
+def _decode_basic_credentials(encoded: str) -> tuple[str, str]:
+    """Return the user name and password in Base64-encoded ``NAME:PASSWORD``. Both are empty if malformed."""
+    try:
+        name, password = b64decode(encoded, validate=True).decode().split(":", 1)
+    except ValueError:
+        return "", ""
+    return name, password
 
 
 def decode_authorization(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
@@ -407,6 +466,7 @@ def decode_authorization(headers: Iterable[tuple[bytes, bytes]]) -> Metadata:
 
 
 def _bearer_token(metadata: Metadata) -> str | None:
+    """Return the token of the first ``authorization: Bearer TOKEN`` header. The scheme ignores case."""
     for key, value in metadata:
         if key == AUTHORIZATION and isinstance(value, str) and value[: len(_BEARER)].lower() == _BEARER:
             return value[len(_BEARER) :].strip()
@@ -428,10 +488,15 @@ def _describe_scope(name: str, *, of_keys: bool) -> str:
     """Describe the namespace, key or key prefix `name` for a PERMISSION_DENIED message."""
     if len(name) > MAX_KEY_BYTES + len(_ALL):
         return f"for a name of {len(name)} characters"
+
     prefix = name.removesuffix(_ALL)
+    if of_keys and name != prefix:
+        return f"for keys with the prefix {prefix!r}"
     if of_keys:
-        return f"for keys with the prefix {prefix!r}" if name != prefix else f"for the key {name!r}"
-    return f"in namespace {name!r}" if prefix else "in all namespaces"
+        return f"for the key {name!r}"
+    if prefix:
+        return f"in namespace {name!r}"
+    return "in all namespaces"
 
 
 class _Stream:
@@ -450,7 +515,7 @@ class OpenStreams:
         self._guard = guard
         self._streams: set[_Stream] = set()
         self._version = guard.version
-        self._check_timer = False
+        self._is_check_scheduled = False
 
     @contextmanager
     def watched(self, admitted: AuthorizedCall) -> Iterator[None]:
@@ -464,29 +529,34 @@ class OpenStreams:
         stream = _Stream(admitted, task)
         self._streams.add(stream)
         self._schedule_check()
+
         try:
             yield
         except BaseException:
+            # If `_check` canceled the task, its error is raised below instead.
             if stream.error is None:
                 raise
         finally:
             self._streams.discard(stream)
+
         if stream.error is not None:
             task.uncancel()
             raise stream.error
 
     def _schedule_check(self) -> None:
-        if not self._check_timer:
-            self._check_timer = True
+        if not self._is_check_scheduled:
+            self._is_check_scheduled = True
             asyncio.get_running_loop().call_later(_POLL_S, self._recheck_streams)
 
     def _recheck_streams(self) -> None:
-        self._check_timer = False
+        self._is_check_scheduled = False
+
         version = self._guard.version
         if version != self._version:
             self._version = version
             for stream in self._streams:
                 self._check(stream)
+
         if self._streams:
             self._schedule_check()
 

@@ -32,36 +32,46 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
             the reason is truncated and the kind is omitted instead.
     """
     headers = cast("dict[str, str]", dict(context.invocation_metadata() or ()))  # Only -bin keys have bytes.
+
     reason = _to_printable(unquote(_decode_utf8(headers.get(REASON_HEADER, ""))))
-    if is_checked and (size_bytes := len(reason.encode())) > MAX_REASON_BYTES:
-        raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")
     kind = headers.get(REASON_KIND_HEADER, "")
-    if is_checked and kind and kind not in _KINDS:
-        raise invalid(REASON_KIND_HEADER, f"must be one of {', '.join(_KINDS)}")
+    if is_checked:
+        size_bytes = len(reason.encode())
+        if size_bytes > MAX_REASON_BYTES:
+            raise invalid(REASON_HEADER, f"has {size_bytes} bytes; the limit is {MAX_REASON_BYTES}")
+        if kind and kind not in _KINDS:
+            raise invalid(REASON_KIND_HEADER, f"must be one of {', '.join(_KINDS)}")
+    if kind not in _KINDS:
+        kind = ""
+
+    # Only a peer may name another author, unless authentication is disabled.
     caller = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
     if FORWARDED in headers and (caller is PEER or caller is None):
-        user, address = (unquote(headers.get(key, ""))[:_MAX_NAME_CHARACTERS] for key in (_USER, _ADDRESS))
+        user = unquote(headers.get(_USER, ""))[:_MAX_NAME_CHARACTERS]
+        address = unquote(headers.get(_ADDRESS, ""))[:_MAX_NAME_CHARACTERS]
     else:
         user = caller.name if caller else ""
         # grpcio prefixes the address with its family and percent-encodes it.
         address = unquote(context.peer().removeprefix("ipv4:").removeprefix("ipv6:"))
-    return pb.Author(
-        user=user, address=address, reason=reason[:MAX_REASON_BYTES], kind=kind if kind in _KINDS else ""
-    )
+
+    return pb.Author(user=user, address=address, reason=reason[:MAX_REASON_BYTES], kind=kind)
 
 
 def read_creator(context: CallHeaders) -> str:
     """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.formats.events`."""
     user = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
-    header = dict(context.invocation_metadata() or ()).get(PRODUCER_HEADER, "")
-    return _join_creator(user.name if user else "", header[:_MAX_PRODUCER_CHARACTERS])
+    user_name = user.name if user else ""
+    producer = dict(context.invocation_metadata() or ()).get(PRODUCER_HEADER, "")
+    return _join_creator(user_name, producer[:_MAX_PRODUCER_CHARACTERS])
 
 
 @lru_cache(1_024)
 def _join_creator(user: str, producer: str) -> str:
-    parts = (_to_printable(unquote(part))[:_MAX_PART_CHARACTERS] for part in producer.split("/", 2))
+    """Join `user` and the at most three parts of the header `producer` with NUL characters."""
+    parts = [_to_printable(unquote(part))[:_MAX_PART_CHARACTERS] for part in producer.split("/", 2)]
+    creator = "\0".join(("", user, *parts)).rstrip("\0")
     # Only the client's own parts can be truncated, because they come last.
-    return truncate_utf8("\0".join(("", user, *parts)).rstrip("\0").encode(), MAX_DETAIL_BYTES).decode()
+    return truncate_utf8(creator.encode(), MAX_DETAIL_BYTES).decode()
 
 
 def _to_printable(text: str) -> str:
@@ -72,8 +82,11 @@ def _to_printable(text: str) -> str:
 def is_automatic(context: CallHeaders) -> bool:
     """Return True if the call's reason marks it as the bookkeeping of a framework such as Celery."""
     headers = dict(context.invocation_metadata() or ())
-    reason, kind = headers.get(REASON_HEADER, ""), str(headers.get(REASON_KIND_HEADER, ""))
-    return bool(reason or kind) and classify(ReasonKind, unquote(reason), kind) in AUTOMATIC_KINDS
+    reason = headers.get(REASON_HEADER, "")
+    kind = str(headers.get(REASON_KIND_HEADER, ""))
+    if not reason and not kind:
+        return False
+    return classify(ReasonKind, unquote(reason), kind) in AUTOMATIC_KINDS
 
 
 def encode_author(author: pb.Author) -> Metadata:

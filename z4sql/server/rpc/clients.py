@@ -19,9 +19,14 @@ CLIENT_HEADER: Final = "z4-forwarded-client"
 def name_client(user: User | None, address: str, metadata: Metadata) -> str:
     """Return the name of a call's client. `user` is None if authentication is disabled."""
     if user is not None and user is not PEER:
-        return f"{'' if user.is_only_user else user.name}@{address}"
-    if FORWARDED in (headers := dict(metadata)):
-        return f"{unquote(headers.get(CLIENT_HEADER, '@'))} {address}"
+        user_name = "" if user.is_only_user else user.name
+        return f"{user_name}@{address}"
+
+    headers = dict(metadata)
+    if FORWARDED in headers:
+        # The follower has named the client, and `address` is the follower's own.
+        forwarded_client = unquote(headers.get(CLIENT_HEADER, "@"))
+        return f"{forwarded_client} {address}"
     return f"@{address}"
 
 
@@ -32,5 +37,5 @@ def encode_client(client: str) -> Metadata:
 
 def get_tenant(client: str) -> str:
     """Return the name under which `client` shares a limit: its user, or itself if it has no user."""
-    user = client.rpartition("@")[0]
+    user, _, _address = client.rpartition("@")
     return f"{user}@" if user else client

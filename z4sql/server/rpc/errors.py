@@ -106,15 +106,22 @@ class CallError(Exception):
         for key, value in error.trailing_metadata() or ():
             if key == _DETAILS_KEY:
                 status = Status.FromString(value)
-        info, bad_request = ErrorInfo(), BadRequest()
-        for detail in status.details if status is not None else ():
-            if not detail.Unpack(info):
-                detail.Unpack(bad_request)
-        field = bad_request.field_violations[0].field if bad_request.field_violations else ""
+
+        info = ErrorInfo()
+        bad_request = BadRequest()
+        if status is not None:
+            for detail in status.details:
+                # `Unpack` returns False, and changes nothing, if the detail has another type.
+                if not detail.Unpack(info):
+                    detail.Unpack(bad_request)
+        violations = bad_request.field_violations
+        field = violations[0].field if violations else ""
+
         message = error.details() or error.code().name
         was_sent = status is not None or not message.startswith(_NEVER_SENT)
         if not was_sent:  # Clients also recognize gRPC's words, so the remedy follows them.
             message += ". This peer cannot reach another one, such as a failed leader. Retry in a few seconds"
+
         problem = cls(error.code(), message, reason=info.reason, field=field)
         problem._remote_status = status
         problem.is_lost = status is None and problem.code in _LOST and was_sent
@@ -145,6 +152,7 @@ class CallError(Exception):
         """Return the error as a ``google.rpc.Status`` message, including its details."""
         if self._remote_status is not None:
             return self._remote_status
+
         details = [_pack(ErrorInfo(reason=self.reason, domain=DOMAIN))]
         if self.field:
             violation = BadRequest.FieldViolation(field=self.field, description=self.message)
@@ -153,7 +161,9 @@ class CallError(Exception):
             delay = Duration()
             delay.FromMilliseconds(self.retry_ms)
             details.append(_pack(RetryInfo(retry_delay=delay)))
-        return Status(code=self.code.value[0], message=self.message, details=details)
+
+        code_number, _code_name = self.code.value
+        return Status(code=code_number, message=self.message, details=details)
 
 
 def _truncate_middle(message: str) -> str:
@@ -161,10 +171,15 @@ def _truncate_middle(message: str) -> str:
 
     The start and the end are preserved, because they hold the field name and the remedy.
     """
-    if len(encoded := message.encode(errors="replace")) <= _MAX_MESSAGE_BYTES:
+    encoded = message.encode(errors="replace")
+    if len(encoded) <= _MAX_MESSAGE_BYTES:
         return message
-    head, tail = encoded[: _MAX_MESSAGE_BYTES // 2], encoded[-_MAX_MESSAGE_BYTES // 2 :]
-    return f"{head.decode(errors='ignore')}...{tail.decode(errors='ignore')}"
+
+    # A character that is cut in two is dropped.
+    half_bytes = _MAX_MESSAGE_BYTES // 2
+    head = encoded[:half_bytes].decode(errors="ignore")
+    tail = encoded[-half_bytes:].decode(errors="ignore")
+    return f"{head}...{tail}"
 
 
 def _pack(detail: ErrorInfo | BadRequest | RetryInfo) -> Any:
@@ -211,7 +226,8 @@ def request_id_reused() -> CallError:
 
 def unique_key_held(task_id: str, *, is_redrive: bool = False) -> CallError:
     """Return the error for a write that was rejected because task `task_id` holds the unique key."""
-    code, message = StatusCode.ALREADY_EXISTS, f"unique_key: already held by task {task_id}"
+    code = StatusCode.ALREADY_EXISTS
+    message = f"unique_key: already held by task {task_id}"
     if is_redrive:
         code = StatusCode.FAILED_PRECONDITION
         message += ", which has not finished. Let that task do the work, or cancel it and repeat the redrive"

@@ -43,6 +43,7 @@ _WAIT_S: Final = 5.0
 _POLL_S: Final = 0.25
 _MIN_CALL_S: Final = 0.05
 _OUTDATED_S: Final = 3_600.0
+"""How long a channel stays open after its certificates were replaced, in seconds."""
 _CHANNEL: Final = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.keepalive_time_ms", 5_000),
@@ -91,7 +92,9 @@ class Leadership:
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
         self._changed = asyncio.Event()
         self._leader_since_index: int | None = None
+        """The log index that this peer must apply before it acts as the leader, or None if it is not one."""
         self._has_started = False
+        """True if `begin` was called since this peer's last election or `restart`."""
         self.inherited_write_us = 0
         """The cluster time of the last write before this peer last became the leader, or 0 if it had none."""
         self._term = 0
@@ -123,13 +126,19 @@ class Leadership:
 
         See `z4sql.server.cluster.clock_sync`.
         """
-        self._has_started, self.inherited_write_us = True, inherited_write_us
+        self._has_started = True
+        self.inherited_write_us = inherited_write_us
         self._changed.set()
 
     def restart(self) -> None:
         """Stop executing calls until the entries in the log have been applied and `begin` is called again."""
-        if self.is_elected and (status := self._host.status()) is not None:
-            self._leader_since_index, self._has_started = status.last_index, False
+        if not self.is_elected:
+            return
+
+        status = self._host.status()
+        if status is not None:
+            self._leader_since_index = status.last_index
+            self._has_started = False
 
     @property
     def is_elected(self) -> bool:
@@ -152,11 +161,17 @@ class Leadership:
         deadline = loop.time() + timeout_s
         while True:
             leader = self.current()
-            if leader is not None and (leader.local or (leader.service_address and not self.is_elected)):
-                return leader
+            if leader is not None:
+                if leader.local:
+                    return leader
+                # If this peer is elected but not ready, it waits instead of calling its own address.
+                if leader.service_address and not self.is_elected:
+                    return leader
+
             left_s = deadline - loop.time()
             if left_s <= 0:
                 return None
+
             self._changed.clear()
             try:
                 # Poll, because registrations and applied entries do not cause a role change.
@@ -178,14 +193,16 @@ class Leadership:
         if self._dialer.has_changed():
             for previous in self._channels.values():
                 self._outdated.add(previous)
-                asyncio.get_running_loop().call_later(_OUTDATED_S, self._end, previous)
+                asyncio.get_running_loop().call_later(_OUTDATED_S, self._close_outdated, previous)
             self._channels.clear()
+
         channel = self._channels.get((address, user_name))
         if channel is None:
-            channel = self._channels[address, user_name] = self._dialer.dial(address, self._host.cluster_id)
+            channel = self._dialer.dial(address, self._host.cluster_id)
+            self._channels[address, user_name] = channel
         return channel
 
-    def _end(self, channel: grpc.aio.Channel) -> None:
+    def _close_outdated(self, channel: grpc.aio.Channel) -> None:
         if channel in self._outdated:
             self._closing = asyncio.create_task(channel.close())
             self._outdated.remove(channel)
@@ -200,6 +217,7 @@ class Leadership:
             self._leader_since_index = None
             self._has_started = False
         elif self._leader_since_index is None or status.term != self._term:
+            # This peer has just been elected.
             self._leader_since_index = status.last_index
             self._has_started = False
         self._term = status.term
@@ -288,22 +306,23 @@ class Forwarding:
         response = await self.unary(rpc, data, context, rpc.declaration.timeout_s)
         if response is None:
             return None
+
         kind: Any = get_response_type(rpc)
         if "forwarded_to" not in kind.DESCRIPTOR.fields_by_name:
             return response.data
-        address: bytes = kind(forwarded_to=response.address).SerializeToString()
-        return response.data + address
+
+        # Concatenating two encoded messages merges their fields.
+        suffix: bytes = kind(forwarded_to=response.address).SerializeToString()
+        return response.data + suffix
 
     async def run_on_leader(
         self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[R]], request: Q, context: Context
     ) -> R:
         """Call `rpc` from within this peer: run `handler` if this peer is the leader, or else `forward`."""
         data = await self.forward(rpc, request.SerializeToString(), context)
-        return (
-            await handler(request, context)
-            if data is None
-            else cast("R", get_response_type(rpc).FromString(data))
-        )
+        if data is None:
+            return await handler(request, context)
+        return cast("R", get_response_type(rpc).FromString(data))
 
     async def unary(
         self, path: str, data: bytes, context: Context, timeout_s: float | None = TIMEOUT_S
@@ -325,16 +344,22 @@ class Forwarding:
         """
         if self._must_execute(context):
             return None
+
         left_s = context.time_remaining()
-        timeout_s = timeout_s if left_s is None else left_s
+        if left_s is not None:
+            timeout_s = left_s
+
         user_name = context.admitted.user_name if isinstance(context, AuthorizedContext) else ""
         metadata = _metadata(context)
         if DECLARATIONS[path].audit:
             metadata = (*metadata, *encode_author(read_author(context)))
+
         try:
             return await self.call_leader(path, data, timeout_s, metadata, user_name=user_name)
         except CallError as problem:
-            raise change_outcome_unknown() if problem.is_lost else problem from None
+            if problem.is_lost:
+                raise change_outcome_unknown() from None
+            raise problem from None
 
     async def call_leader(
         self,
@@ -367,14 +392,22 @@ class Forwarding:
         """
         loop = asyncio.get_running_loop()
         started_s = loop.time()
-        leader = await self._leadership.wait(wait_s if timeout_s is None else min(timeout_s, wait_s))
+        if timeout_s is not None:
+            wait_s = min(timeout_s, wait_s)
+
+        leader = await self._leadership.wait(wait_s)
         if leader is None:
             raise no_leader()
         on_leader()
         if leader.local:
             return None
+
         call = self._leadership.channel(leader.service_address, user_name).unary_unary(path)
-        left_s = None if timeout_s is None else max(_MIN_CALL_S, timeout_s - (loop.time() - started_s))
+        left_s: float | None = None
+        if timeout_s is not None:
+            waited_s = loop.time() - started_s
+            left_s = max(_MIN_CALL_S, timeout_s - waited_s)
+
         try:
             response: bytes = await call(data, timeout=left_s, metadata=((FORWARDED, "1"), *metadata))
         except grpc.aio.AioRpcError as error:
@@ -391,19 +424,35 @@ class Forwarding:
         """
         if self._must_execute(context):
             return False
+
         leader = await self._leadership.wait(_WAIT_S)
         if leader is None:
             raise no_leader()
         if leader.local:
             return False
-        call = self._leadership.channel(leader.service_address).stream_stream(path)(
-            metadata=((FORWARDED, "1"), *_metadata(context))
-        )
+
+        open_stream = self._leadership.channel(leader.service_address).stream_stream(path)
+        call = open_stream(metadata=((FORWARDED, "1"), *_metadata(context)))
+        await self._relay(context, call, leader.service_address)
+        return True
+
+    async def _relay(self, context: Context, call: grpc.aio.StreamStreamCall, address: str) -> None:
+        """Copy messages in both directions between a client and the leader at `address`.
+
+        A second task sends the client's messages, and a third one watches for a change of leader. Each of
+        them stops the relay by canceling `call`.
+        """
+
+        def cancel_if_rejected(ended: asyncio.Task[None]) -> None:
+            # A message that this peer rejects is not forwarded. Cancel the call, or both the leader and the
+            # client would keep waiting.
+            if _find_send_error(ended) is not None:
+                call.cancel()
+
         sending = call_task(_send(context, call))
-        # A message that this peer rejects is not forwarded. Cancel the call, or both the leader and the
-        # client would keep waiting.
-        sending.add_done_callback(lambda ended: _find_send_error(ended) is None or call.cancel())
-        watching = asyncio.create_task(self._watch(leader.service_address, call))
+        sending.add_done_callback(cancel_if_rejected)
+        watching = asyncio.create_task(self._watch(address, call))
+
         try:
             while (response := await call.read()) is not grpc.aio.EOF:
                 await context.write(response)
@@ -411,19 +460,23 @@ class Forwarding:
                 raise broken_stream()
         except grpc.aio.AioRpcError as error:
             problem = CallError.from_forwarded(error)
-            # gRPC reports INTERNAL if the other side closes a stream during a write.
-            raise _find_send_error(sending) or (broken_stream() if problem.is_lost else problem) from None
+            if problem.is_lost:
+                # gRPC reports INTERNAL if the other side closes a stream during a write.
+                problem = broken_stream()
+            raise _find_send_error(sending) or problem from None
         except asyncio.CancelledError:
-            if (send_error := _find_send_error(sending)) is not None:
+            send_error = _find_send_error(sending)
+            if send_error is not None:
                 raise send_error from None
-            if not call.cancelled() or watching.cancelled() or not watching.done():
-                raise
-            raise leadership_moved() from None
+
+            has_leader_changed = watching.done() and not watching.cancelled()
+            if call.cancelled() and has_leader_changed:
+                raise leadership_moved() from None
+            raise
         finally:
             sending.cancel()
             watching.cancel()
             call.cancel()
-        return True
 
     async def find(self, read: Callable[[], T], context: CallHeaders, *, linearizable: bool = False) -> T:
         """Call `read` to look up an object in the local replica, and return the result.
@@ -435,12 +488,13 @@ class Forwarding:
             CallError: The error from `read`, or UNAVAILABLE if this peer cannot confirm that it is up to
                 date. NOT_FOUND is raised only after catching up.
         """
-        try:
-            if not linearizable:
+        if not linearizable:
+            try:
                 return read()
-        except CallError as error:
-            if error.code is not StatusCode.NOT_FOUND:
-                raise
+            except CallError as error:
+                if error.code is not StatusCode.NOT_FOUND:
+                    raise
+
         await self.catch_up(context)
         return read()
 
@@ -496,6 +550,7 @@ class Forwarding:
             self._host.propose(make(), done)
         except NotAccepted as error:
             raise from_raft(error) from None
+
         try:
             async with asyncio.timeout(timeout_s):
                 return await applied
@@ -519,9 +574,9 @@ class Forwarding:
         while True:
             await asyncio.sleep(_POLL_S)
             leader = self._leadership.current()
-            if self._leadership.is_elected or (
-                leader is not None and leader.service_address not in ("", address)
-            ):
+            # An empty address proves nothing, because the leader's registration may not have arrived yet.
+            has_moved = leader is not None and leader.service_address not in ("", address)
+            if self._leadership.is_elected or has_moved:
                 call.cancel()
                 return
 
@@ -531,7 +586,10 @@ def _find_send_error(sending: asyncio.Task[None]) -> CallError | None:
 
     Return None if the task is still running or stopped for another reason.
     """
-    error = sending.exception() if sending.done() and not sending.cancelled() else None
+    if not sending.done() or sending.cancelled():
+        return None
+
+    error = sending.exception()
     return error if isinstance(error, CallError) else None
 
 
@@ -549,9 +607,11 @@ def _metadata(context: Context) -> Metadata:
     Values that are not printable ASCII are omitted. They can arrive in HTTP headers, but gRPC cannot send
     them. Handlers that need the namespace reject such values.
     """
-    cluster_header = (pair for pair in context.invocation_metadata() or () if pair[0] in NAMESPACE_KEYS)
-    printable = (pair for pair in cluster_header if is_printable_ascii(pair[1]))
-    return (*printable, *encode_client(identify_client(context)))
+    headers = context.invocation_metadata() or ()
+    namespaces = [
+        (key, value) for key, value in headers if key in NAMESPACE_KEYS and is_printable_ascii(value)
+    ]
+    return (*namespaces, *encode_client(identify_client(context)))
 
 
 class Dialer:
@@ -567,7 +627,7 @@ class Dialer:
 
     def __init__(self, tls: TlsFiles | None = None, token: Callable[[], str] = lambda: "") -> None:
         self._tls = tls
-        self._mark = None if tls is None else tls.fingerprint()
+        self._fingerprint = None if tls is None else tls.fingerprint()
         self._credentials = None if tls is None else channel_credentials(tls)
         self._token = token
         self.authenticator: PeerAuthenticator | None = None
@@ -582,15 +642,19 @@ class Dialer:
         """Return True if the TLS files or the trusted peer certificates have changed since the last call."""
         if self._tls is None:
             return False
+
         try:
-            mark, pinned = self._tls.fingerprint(), self._peer_certificates()
-            if mark == self._mark and pinned == self._pinned:
+            fingerprint = self._tls.fingerprint()
+            pinned = self._peer_certificates()
+            if fingerprint == self._fingerprint and pinned == self._pinned:
                 return False
             self._credentials = channel_credentials(self._tls, pinned)
         except OSError:
             # A file can be missing briefly while it is replaced. The listeners log it if it stays missing.
             return False
-        self._mark, self._pinned = mark, pinned
+
+        self._fingerprint = fingerprint
+        self._pinned = pinned
         return True
 
     def _peer_certificates(self) -> frozenset[bytes] | None:
@@ -614,6 +678,8 @@ class Dialer:
 
 
 class _Token:
+    """The base of the interceptors that add the peer token and the cluster ID to each outgoing call."""
+
     def __init__(self, token: Callable[[], str], cluster_id: str) -> None:
         self._token = token
         self._cluster = ((CLUSTER_ID, cluster_id),) if cluster_id else ()

@@ -123,12 +123,14 @@ def make_admission_check(methods: Methods) -> Callable[[str, Metadata, str], int
 
     def admit(path: str, metadata: Metadata, address: str) -> int:
         try:
-            is_large_allowed = methods.admit(path, metadata, address) and not path.startswith(
-                _STANDARD_SERVICES
-            )
-            return MAX_MESSAGE_BYTES if is_large_allowed else _MAX_UNAUTHENTICATED_MESSAGE_BYTES
+            user_name = methods.admit(path, metadata, address)
         except CallError as rejection:
             raise _end_with(rejection) from None
+
+        # The name is empty if the method requires no authentication.
+        if user_name and not path.startswith(_STANDARD_SERVICES):
+            return MAX_MESSAGE_BYTES
+        return _MAX_UNAUTHENTICATED_MESSAGE_BYTES
 
     return admit
 
@@ -164,8 +166,11 @@ class UserConnections:
             connections.
         """
         user = self._guard.identify(headers)
-        if user is None or not self._shares.acquire(user.name, limit, is_exempt=is_exempt(user)):
+        if user is None:
             return False
+        if not self._shares.acquire(user.name, limit, is_exempt=is_exempt(user)):
+            return False
+
         self._owners[connection] = user
         return True
 
@@ -177,12 +182,21 @@ class UserConnections:
 
 def build_listener_config(guard: Guard | None) -> ListenerConfig:
     """Return the settings of the service port. Without a `guard`, every caller is trusted like a peer."""
+    if guard is None:
+        return ListenerConfig(
+            is_authenticated=lambda _headers: True,
+            shares=None,
+            malformed=malformed_response(guarded=False),
+            client_header=CLIENT_HEADER.encode(),
+            is_proxy=lambda _headers: True,
+        )
+
     return ListenerConfig(
-        is_authenticated=guard.has_valid_token if guard is not None else lambda _headers: True,
-        shares=UserConnections(guard) if guard is not None else None,
-        malformed=malformed_response(guarded=guard is not None),
+        is_authenticated=guard.has_valid_token,
+        shares=UserConnections(guard),
+        malformed=malformed_response(guarded=True),
         client_header=CLIENT_HEADER.encode(),
-        is_proxy=lambda headers: guard is None or guard.identify(headers) is PEER,
+        is_proxy=lambda headers: guard.identify(headers) is PEER,
     )
 
 
@@ -198,11 +212,8 @@ def malformed_response(*, guarded: bool) -> Headers:
         message = f"{missing.message}. No token can be read from {_MALFORMED_HEADERS}"
         error = CallError(missing.code, message, reason=missing.reason, field=missing.field)
 
-    return (
-        (b":status", b"401" if guarded else b"400"),
-        CONTENT_TYPE,
-        *status_fields(_end_with(error)),
-    )
+    http_status = b"401" if guarded else b"400"
+    return ((b":status", http_status), CONTENT_TYPE, *status_fields(_end_with(error)))
 
 
 def _end_with(error: CallError) -> CallEnded:

@@ -101,8 +101,10 @@ class HealthService:
         self._to_notify: deque[asyncio.Future[None]] = deque()
 
     def set_serving(self, serving: bool) -> None:
-        if not self._is_stopping:
-            self._set(HealthCheckResponse.SERVING if serving else HealthCheckResponse.NOT_SERVING)
+        if self._is_stopping:
+            return
+        status = HealthCheckResponse.SERVING if serving else HealthCheckResponse.NOT_SERVING
+        self._set(status)
 
     def set_stopping(self) -> None:
         """Report NOT_SERVING permanently, ignoring later calls of `set_serving`."""
@@ -123,6 +125,7 @@ class HealthService:
                 sent = status
                 await context.write(HealthCheckResponse(status=status))
                 continue  # The status may have changed during the write.
+
             change = asyncio.get_running_loop().create_future()
             self._waiting[change] = None
             try:
@@ -134,6 +137,8 @@ class HealthService:
         if status == self._status:
             return
         self._status = status
+
+        # If the queue is not empty, a call of `_notify_watchers` is already scheduled.
         is_notifying = bool(self._to_notify)
         self._to_notify.extend(self._waiting)
         self._waiting.clear()
@@ -141,6 +146,7 @@ class HealthService:
             self._notify_watchers()
 
     def _notify_watchers(self) -> None:
+        """Wake a few watchers, and leave the rest to later event loop iterations."""
         for _ in range(min(_NOTIFICATIONS_PER_STEP, len(self._to_notify))):
             change = self._to_notify.popleft()
             if not change.done():
@@ -162,6 +168,7 @@ class Health:
         self._shards = shards
         self._shards_deadline_s: float | None = None
         """The `time.monotonic` time until which readiness depends on the shards, once the wait has begun."""
+
         self.state = Readiness.STARTING
         """The peer's readiness, as determined by the latest call of `check_ready`."""
         self.on_change: Callable[[Readiness], None] = lambda _state: None
@@ -173,9 +180,12 @@ class Health:
         """The fixed readiness and reason that are reported during startup and shutdown, or None at other
         times.
         """
+
         self._ready_at_s = time.monotonic()
         self._logged: tuple[Readiness, bool] | None = None
+        """The unready state that was logged last, and whether it had lasted long enough for a warning."""
         self._log_due_s = 0.0
+
         self._caught_up = False
         self._catching_up: asyncio.Task[None] | None = None
         self._guard = JobGuard("readiness")
@@ -213,10 +223,13 @@ class Health:
         if found is None:
             # A snapshot may be replacing the registry, which does not change the readiness.
             found = self.state, "this peer cannot read its state"
+
         # The peer may have started to stop during the check.
         state, reason = self._phase or found
         self._publish(state, reason)
-        return "" if state is Readiness.READY else f"{state}: {reason}. {_REMEDIES[state]}"
+        if state is Readiness.READY:
+            return ""
+        return f"{state}: {reason}. {_REMEDIES[state]}"
 
     def find_read_rejection(self) -> CallError | None:
         """Return the error for a read of the local replica if this peer is a stalled follower.
@@ -236,27 +249,30 @@ class Health:
     def _publish(self, state: Readiness, reason: str) -> None:
         """Set `state`. Log each change, and repeat the message for as long as the peer is not ready."""
         now_s = time.monotonic()
+        # A period of unreadiness is measured from the call that finds the peer no longer ready.
         if Readiness.READY in (state, self.state):
             self._ready_at_s = now_s
         if state is not self.state:
             self.state = state
             self.on_change(state)
-        duration_s = round(now_s - self._ready_at_s)
-        is_lasting = duration_s >= _USUAL_S
+
         if state is Readiness.READY:
             if self._logged is not None:
                 self._logged = None
                 _log.info("peer_ready")
-        elif self._logged != (state, is_lasting) or now_s >= self._log_due_s:
-            self._logged, self._log_due_s = (state, is_lasting), now_s + _LOG_INTERVAL_S
-            log = _log.warning if is_lasting else _log.info
-            log(
-                "peer_not_ready",
-                state=state.value,
-                reason=reason,
-                remedy=_REMEDIES[state],
-                duration_s=duration_s,
-            )
+            return
+
+        duration_s = round(now_s - self._ready_at_s)
+        is_lasting = duration_s >= _USUAL_S
+        if self._logged == (state, is_lasting) and now_s < self._log_due_s:
+            return
+
+        self._logged = (state, is_lasting)
+        self._log_due_s = now_s + _LOG_INTERVAL_S
+        log = _log.warning if is_lasting else _log.info
+        log(
+            "peer_not_ready", state=state.value, reason=reason, remedy=_REMEDIES[state], duration_s=duration_s
+        )
 
     async def _check_readiness(self) -> tuple[Readiness, str]:
         """Return this peer's readiness in its cluster, and the reason if it is not ready.
@@ -267,10 +283,10 @@ class Health:
         """
         status = self._host.status()
         if status is None:
-            return (
-                Readiness.REMOVED if self._host.is_removed else Readiness.JOINING,
-                self._host.not_member_reason,
-            )
+            state = Readiness.REMOVED if self._host.is_removed else Readiness.JOINING
+            return state, self._host.not_member_reason
+
+        # Problems of this peer's own storage
         if damage := self._host.log_damage:
             return Readiness.REPAIRING, damage
         if self._host.is_halted():
@@ -278,30 +294,37 @@ class Health:
         if self._host.stall:
             self._caught_up = False
             return Readiness.STALLED, self._host.stall
+
+        # Problems of the cluster
         if not status.leader and status.is_awaiting_membership:
             return (
                 Readiness.JOINING,
                 "no leader has finished adding this peer. If `z4t add-peer` was interrupted, run it again",
             )
         if status.leader_member is None:
-            voters = describe_placement(status.membership).voters
-            quorum = f"an election needs {len(voters) // 2 + 1} of the voters {', '.join(sorted(voters))}"
-            return Readiness.LEADERLESS, f"this peer has no known leader{f', and {quorum}' if voters else ''}"
-        name = self._host.config.name
+            return Readiness.LEADERLESS, _describe_missing_leader(status)
+
         # A draining leader stays ready until another peer has taken over.
+        name = self._host.config.name
         if status.leader_member.name != name and name in self._registry.draining():
             return Readiness.DRAINING, "this peer is being drained"
+
         if not self._caught_up:
-            if self._catching_up is None or self._catching_up.done():
-                self._catching_up = asyncio.create_task(self._catch_up())
-            await asyncio.wait((self._catching_up,), timeout=_CATCH_UP_S)
-        if self._caught_up:
-            reason = self._check_first_readiness()
-            return Readiness.JOINING if reason else Readiness.READY, reason
-        return (
-            Readiness.JOINING,
-            f"this peer is catching up with the leader (applied index: {status.applied})",
-        )
+            await self._wait_for_catch_up()
+        if not self._caught_up:
+            reason = f"this peer is catching up with the leader (applied index: {status.applied})"
+            return Readiness.JOINING, reason
+
+        reason = self._check_first_readiness()
+        if reason:
+            return Readiness.JOINING, reason
+        return Readiness.READY, ""
+
+    async def _wait_for_catch_up(self) -> None:
+        """Wait briefly for `_catch_up`, starting it if necessary. The attempt continues after the timeout."""
+        if self._catching_up is None or self._catching_up.done():
+            self._catching_up = asyncio.create_task(self._catch_up())
+        await asyncio.wait((self._catching_up,), timeout=_CATCH_UP_S)
 
     def _check_first_readiness(self) -> str:
         """Return why a peer that started without data is not ready for the first time, or an empty string.
@@ -310,30 +333,41 @@ class Health:
         the others vote in every shard.
         """
         now_s = time.monotonic()
+        # The deadline is None before the wait, and 0 if the wait is over or was never needed.
         if self._shards_deadline_s is None:
             self._shards_deadline_s = now_s + _SHARDS_TIMEOUT_S if self._host.newcomers else 0.0
-        if self._shards_deadline_s and (reason := self._find_missing_replica()):
+        if not self._shards_deadline_s:
+            return ""
+
+        reason = self._find_missing_replica()
+        if reason:
             if now_s < self._shards_deadline_s:
                 return reason
             _log.warning("shard_wait_timed_out", reason=reason, waited_s=_SHARDS_TIMEOUT_S)
+
         self._shards_deadline_s = 0.0
         return ""
 
     def _find_missing_replica(self) -> str:
         """Describe a shard in which one of `Host.newcomers` lacks its final role, or return ""."""
         host = self._host
-        voters = host.newcomers - self._registry.readers()
+        expected_voters = host.newcomers - self._registry.readers()
         if host.config.is_reader:
-            voters -= {host.config.name}
+            expected_voters -= {host.config.name}
+
         for shard, shard_name in self._shards.items():
             status = host.status(shard)
             if status is None or status.membership_index > status.commit:
                 return f"the shard {shard_name} is being set up"
+
             placement = describe_placement(status.membership)
             if shard == FIRST_SHARD and self._registry.has_enough_voters():
-                voters = frozenset(placement.voters)
+                # No further newcomer is promoted, so expect the first shard's voters in the other shards.
+                expected_voters = frozenset(placement.voters)
+
+            # A newcomer that does not vote has its final role only if it is a learner and should stay one.
             for name in sorted(host.newcomers.difference(placement.voters)):
-                if name in voters or name not in placement.learners:
+                if name in expected_voters or name not in placement.learners:
                     return f"{name} has not finished joining the shard {shard_name}"
         return ""
 
@@ -352,3 +386,13 @@ class Health:
         if not status.leader:
             self._caught_up = False
         self._changed.set()
+
+
+def _describe_missing_leader(status: ReplicaStatus) -> str:
+    voters = describe_placement(status.membership).voters
+    if not voters:
+        return "this peer has no known leader"
+
+    quorum = len(voters) // 2 + 1
+    names = ", ".join(sorted(voters))
+    return f"this peer has no known leader, and an election needs {quorum} of the voters {names}"

@@ -216,12 +216,17 @@ def get_limit(field: FieldDescriptor) -> Limit:
     kind = field.containing_type
     if kind is None or not kind.full_name.startswith("z4.") or kind.GetOptions().map_entry:
         return Limit()
+
     is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
     has_size = is_map or field.type in (field.TYPE_STRING, field.TYPE_BYTES)
-    default = Limit(_TEXT.max_bytes if has_size else 0, _DEFAULT_MAX_ITEMS if field.is_repeated else 0)
-    if any(default):
-        default = _LIMITS_BY_NAME.get(field.name, default)
-    return LIMITS.get(kind.name, {}).get(field.name, default)
+    max_bytes = _TEXT.max_bytes if has_size else 0
+    max_items = _DEFAULT_MAX_ITEMS if field.is_repeated else 0
+    limit = Limit(max_bytes, max_items)
+
+    # A field of fixed size ignores the limit for its name, which is meant for a string or a list.
+    if max_bytes or max_items:
+        limit = _LIMITS_BY_NAME.get(field.name, limit)
+    return LIMITS.get(kind.name, {}).get(field.name, limit)
 
 
 @cache
@@ -231,12 +236,14 @@ def _compile_checks(kind: Descriptor) -> tuple[_Check, ...]:
     for field in kind.fields:
         limit = get_limit(field)
         nested = () if field.message_type is None else _compile_checks(field.message_type)
-        if nested or (any(limit) and not limit.per_item):
+        is_enforced_here = any(limit) and not limit.per_item
+        if nested or is_enforced_here:
             checks.append(_Check(field.name, field, limit, nested))
     return tuple(checks)
 
 
 def _run_checks(message: Message, checks: tuple[_Check, ...], path: str) -> None:
+    """Enforce `checks` on `message`, whose own field path in the request is `path`."""
     for name, field, limit, nested in checks:
         if field.is_repeated:
             if values := getattr(message, name):
@@ -244,8 +251,10 @@ def _run_checks(message: Message, checks: tuple[_Check, ...], path: str) -> None
         elif nested:
             if message.HasField(name):
                 _run_checks(getattr(message, name), nested, _join(path, name))
-        elif (size := _count_bytes(getattr(message, name))) > limit.max_bytes:
-            raise invalid(_join(path, name), f"has {size} bytes; the limit is {limit.max_bytes}")
+        else:
+            size = _count_bytes(getattr(message, name))
+            if size > limit.max_bytes:
+                raise invalid(_join(path, name), f"has {size} bytes; the limit is {limit.max_bytes}")
 
 
 def _check_collection(values: Any, limit: Limit, nested: tuple[_Check, ...], path: str) -> None:
@@ -256,6 +265,7 @@ def _check_collection(values: Any, limit: Limit, nested: tuple[_Check, ...], pat
     """
     if len(values) > limit.max_items:
         raise invalid(path, f"has {len(values)} items; the limit is {limit.max_items}")
+
     if nested:
         for position, value in enumerate(values):
             _run_checks(value, nested, f"{path}[{position}]")
@@ -263,12 +273,17 @@ def _check_collection(values: Any, limit: Limit, nested: tuple[_Check, ...], pat
         size = sum([_count_bytes(key) + _count_bytes(values[key]) for key in values])
         if size > limit.max_bytes:
             raise invalid(path, f"has {size} bytes; the limit is {limit.max_bytes}")
-    elif limit.max_bytes and (size := max(map(_count_bytes, values))) > limit.max_bytes:
-        raise invalid(path, f"has an item of {size} bytes; the limit is {limit.max_bytes}")
+    elif limit.max_bytes:
+        size = max(map(_count_bytes, values))
+        if size > limit.max_bytes:
+            raise invalid(path, f"has an item of {size} bytes; the limit is {limit.max_bytes}")
 
 
 def _count_bytes(value: str | bytes) -> int:
-    return len(value if isinstance(value, bytes) or value.isascii() else value.encode())
+    """Return the size of `value` in UTF-8, without encoding a string that is ASCII."""
+    if isinstance(value, bytes) or value.isascii():
+        return len(value)
+    return len(value.encode())
 
 
 def _join(path: str, name: str) -> str:

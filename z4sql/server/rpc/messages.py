@@ -40,6 +40,9 @@ _MAX_UNCOUNTED_BYTES: Final = 1 << 20
 """Requests up to this size skip the `_MAX_FIELDS` check, because they always decode within milliseconds."""
 _MAX_FLAT_BYTES: Final = 8
 """A nested message up to this size is counted as a single field for the `_MAX_FIELDS` check."""
+_VARINT: Final = 0
+_LENGTH_DELIMITED: Final = 2
+"""The protobuf wire type of strings, bytes and nested messages."""
 _FIXED_BYTES: Final = {1: 8, 5: 4}
 """Size of a fixed-width field in bytes, by protobuf wire type."""
 _HISTORY: Final = (Extra.ERROR_FINGERPRINT, Extra.FAILURES, Extra.DERIVED)
@@ -69,16 +72,23 @@ def timestamp_us(at: Timestamp, *, allow_empty: bool = False) -> int:
         return INVALID_NANOS_US
     if not (at.seconds or nanos or allow_empty):
         return EMPTY_TIME_US
-    return at.seconds * 1_000_000 + -(-nanos // 1000)
+    microseconds = -(-nanos // 1000)  # Division that rounds up
+    return at.seconds * 1_000_000 + microseconds
 
 
 def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     """Convert a task to its API message. If `with_events` is False, omit its events and failures."""
-    optional = {name: getattr(task, name) for name in compress(_FIELD_NAMES, _read_fields(task))}
+    # Only the optional fields that have a value are set.
+    present_names = compress(_FIELD_NAMES, _read_fields(task))
+    optional = {name: getattr(task, name) for name in present_names}
     if with_events:
-        optional |= {name: value for name in _DERIVED_NAMES if (value := getattr(task, name))}
+        for name in _DERIVED_NAMES:
+            value = getattr(task, name)
+            if value:
+                optional[name] = value
     if task.batch_result:
         optional["batch_result"] = task.batch_result._asdict()
+
     message = pb.Task(
         id=task.id,
         namespace=task.namespace,
@@ -94,6 +104,7 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
         blocker_kind=task.blocker_kind,
         **optional,
     )
+
     set_timestamp(message.deliver_at, task.deliver_at_us)
     set_timestamp(message.created_at, task.created_at_us)
     for stamp, time_us in (
@@ -105,22 +116,25 @@ def task_message(task: Task, *, with_events: bool = True) -> pb.Task:
     ):
         if time_us is not None:
             set_timestamp(stamp, time_us)
+
     for step in task.steps:
         message.steps.add(**_convert_item(step))
-    if with_events:
-        message.error_fingerprint = task.error_fingerprint
-        for failure in task.failures:
-            message.failures.add(**_convert_item(failure))
-        for event in task.events:
-            added = message.events.add(
-                kind=EVENT_NAMES[event.kind],
-                attempt=event.attempt,
-                detail=event.detail,
-                user=event.user,
-                reason=event.reason,
-                cause=event.cause,
-            )
-            set_timestamp(added.at, event.at_us)
+    if not with_events:
+        return message
+
+    message.error_fingerprint = task.error_fingerprint
+    for failure in task.failures:
+        message.failures.add(**_convert_item(failure))
+    for event in task.events:
+        added = message.events.add(
+            kind=EVENT_NAMES[event.kind],
+            attempt=event.attempt,
+            detail=event.detail,
+            user=event.user,
+            reason=event.reason,
+            cause=event.cause,
+        )
+        set_timestamp(added.at, event.at_us)
     return message
 
 
@@ -128,8 +142,14 @@ def _convert_item(item: Failure | Step) -> dict[str, Any]:
     """Return the fields of the API message of a failure or a step."""
     fields = item._asdict()
     for name in item._fields:
-        if name.endswith("_us") and (at_us := fields.pop(name)) is not None:
-            set_timestamp(fields.setdefault(name.removesuffix("_us"), Timestamp()), at_us)
+        if not name.endswith("_us"):
+            continue
+
+        # The integer `NAME_us` becomes the timestamp `NAME`, or is omitted if it is None.
+        at_us = fields.pop(name)
+        if at_us is not None:
+            stamp = fields.setdefault(name.removesuffix("_us"), Timestamp())
+            set_timestamp(stamp, at_us)
     return fields
 
 
@@ -144,6 +164,7 @@ def namespace_message(name: str, settings: NamespaceSettings, clock: ClockSteps)
         rate_limit_per_key_text=format_rate(settings.rate_limit_per_key),
         **values,
     )
+
     if settings.paused_until_us is not None:
         set_timestamp(message.paused_until, settings.paused_until_us)
     set_timestamp(message.created_at, clock.to_wall_clock(settings.created_at_us))
@@ -167,6 +188,7 @@ def parse(kind: type[M], data: bytes) -> M:
     """
     if len(data) > _MAX_UNCOUNTED_BYTES and _count_fields(kind.DESCRIPTOR, data, 0, len(data)) > _MAX_FIELDS:
         raise malformed(f"the request has more than {_MAX_FIELDS} fields. Split it into smaller requests")
+
     try:
         request = kind.FromString(data)
     except DecodeError:
@@ -185,16 +207,31 @@ def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) ->
     with suppress(IndexError):  # The decoder rejects truncated or damaged data.
         while at < end and fields <= _MAX_FIELDS:
             fields += 1
+
+            # A field starts with a tag, which is `field_number << 3 | wire_type`.
             # One-byte numbers are read inline, because a call for each would take ten times as long.
-            tag, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
+            tag = data[at]
+            if tag <= 0x7F:
+                at += 1
+            else:
+                tag, at = _varint(data, at)
+
             wire_type = tag & 7
-            if wire_type not in (0, 2):
+            if wire_type not in (_VARINT, _LENGTH_DELIMITED):
                 at += _FIXED_BYTES.get(wire_type, 0)
                 continue
-            value, at = (data[at], at + 1) if data[at] <= 0x7F else _varint(data, at)
-            if wire_type == 2:
-                if value > _MAX_FLAT_BYTES and tag >> 3 in nested:
-                    fields = _count_fields(nested[tag >> 3], data, at, at + value, fields)
+
+            # The next number is either the field's value or its length.
+            value = data[at]
+            if value <= 0x7F:
+                at += 1
+            else:
+                value, at = _varint(data, at)
+
+            if wire_type == _LENGTH_DELIMITED:
+                field_number = tag >> 3
+                if value > _MAX_FLAT_BYTES and field_number in nested:
+                    fields = _count_fields(nested[field_number], data, at, at + value, fields)
                 at += value
     return fields
 
@@ -202,12 +239,14 @@ def _count_fields(kind: Any, data: bytes, at: int, end: int, fields: int = 0) ->
 @cache
 def _find_nested_types(kind: Descriptor) -> dict[int, Descriptor]:
     """Return the message types inside ``kind`` that can contain a list or a map, by field number."""
-    types = {field.number: field.message_type for field in kind.fields if field.message_type is not None}
-    return {
-        number: nested
-        for number, nested in types.items()
-        if any(field.is_repeated or field.message_type is not None for field in nested.fields)
-    }
+    types: dict[int, Descriptor] = {}
+    for field in kind.fields:
+        nested = field.message_type
+        if nested is None:
+            continue
+        if any(inner.is_repeated or inner.message_type is not None for inner in nested.fields):
+            types[field.number] = nested
+    return types
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
@@ -218,9 +257,10 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
     """
     value = 0
     for shift in range(0, 70, 7):
-        value |= (data[at] & 0x7F) << shift
+        byte = data[at]
         at += 1
-        if data[at - 1] <= 0x7F:
+        value |= (byte & 0x7F) << shift
+        if byte <= 0x7F:  # The high bit is clear in the last byte.
             return value, at
     raise IndexError
 
@@ -245,16 +285,19 @@ def parse_subscription(data: bytes) -> tuple[str, bool]:
             return request.namespace, False
     except CallError as error:
         problem = error
+
     try:
         start = parse(pb.PullRequest, data).start_req
         if start.namespace:
             return start.namespace, True
     except CallError as error:
+        # An error that names a field means that the message was decoded, but exceeds a limit.
         if error.field:
             raise
         # A message that is malformed in only one of the two forms merely lacks its namespace.
         if problem is not None and not problem.field:
             problem = error
+
     if problem is not None:
         raise problem
     raise invalid("namespace", "is required in the first message")
@@ -288,7 +331,9 @@ def fill_task(task: pb.Task, delivery: Delivery) -> None:
 
     This function reads the stored record directly, which is about three times as fast as `task_message`.
     """
-    record, clock = Record(delivery.record), delivery.clock
+    record = Record(delivery.record)
+    clock = delivery.clock
+
     task.id = delivery.task_id
     task.namespace = delivery.namespace
     task.payload = delivery.payload
@@ -298,9 +343,11 @@ def fill_task(task: pb.Task, delivery: Delivery) -> None:
     task.last_error = record.last_error.decode()
     task.request_id = record.request_id.decode()
     task.etag = etag(delivery.record).hex()
+
     metadata, _ = _decode_json(record.metadata.decode())
     for name, value in metadata.items():
         task.metadata[name] = value
+
     deliver_at_us = deliver_at_of(delivery.task_key)
     set_timestamp(task.deliver_at, deliver_at_us)
     _fill_extras(task, record, clock)
@@ -325,6 +372,7 @@ def _fill_times(task: pb.Task, record: Record, clock: ClockSteps) -> None:
             # Use the current offset, so that `lease_until` minus the attempt time is the lease duration even
             # if the clock was stepped.
             record.last_attempt_at_us = attempt_at_us + clock.offset_us
+
     for name, time_us in (
         ("created_at", record.created_at_us),
         ("last_retry", record.last_attempt_at_us),
@@ -347,5 +395,7 @@ def _fill_extras(task: pb.Task, record: Record, clock: ClockSteps) -> None:
             for step in read_steps(record, clock):
                 task.steps.add(**_convert_item(step))
         elif field is not None:
-            is_integer = field.type is FieldType.INTEGER
-            setattr(task, field.name, int.from_bytes(value, "little") if is_integer else value)
+            if field.type is FieldType.INTEGER:
+                setattr(task, field.name, int.from_bytes(value, "little"))
+            else:
+                setattr(task, field.name, value)

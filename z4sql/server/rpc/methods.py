@@ -157,12 +157,14 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         self._cluster_version = cluster_version
         self._on_response = on_response
         self._on_duration = on_duration
+
         self._guard = guard
         self._shares = Shares()
         self._writes = WriteWindow()
         self._large_writes = LargeWrites()
         self._open = None if guard is None else OpenStreams(guard)
         self._on_ended = on_ended
+
         self.find_rejection: Callable[[], CallError | None] = lambda: None
         """Callback that returns an error if the peer cannot serve any calls, for example during startup.
 
@@ -178,6 +180,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         """Callback that returns the ID of this peer's cluster, or an empty string if the peer has not
         joined one.
         """
+
         self._streaming: dict[asyncio.Task[object], tuple[str, CallHeaders]] = {}
         self._handlers: dict[str, grpc.RpcMethodHandler] = {}
         self._unary: dict[str, UnaryHandler] = {}
@@ -228,16 +231,26 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         Raises:
             CallError: The header `z4-cluster-id` is present and does not name this peer's cluster.
         """
-        value = dict(metadata).get(CLUSTER_ID)
-        if value is not None and value != (own := self.cluster_id()):
-            raise self.find_rejection() or CallError(
-                StatusCode.UNAVAILABLE,
-                f"the call is for cluster {value[:64]!r}, but this peer belongs to "
-                f"{f'cluster {own!r}' if own else 'no cluster'}. The request was not executed; "
-                "check the address.",
-                reason="WRONG_CLUSTER",
-                field=CLUSTER_ID,
-            )
+        intended_id = dict(metadata).get(CLUSTER_ID)
+        if intended_id is None:
+            return
+        own_id = self.cluster_id()
+        if intended_id == own_id:
+            return
+
+        # A peer that cannot serve any calls, for example during startup, reports that instead.
+        rejection = self.find_rejection()
+        if rejection is not None:
+            raise rejection
+
+        own_cluster = f"cluster {own_id!r}" if own_id else "no cluster"
+        raise CallError(
+            StatusCode.UNAVAILABLE,
+            f"the call is for cluster {intended_id[:64]!r}, but this peer belongs to {own_cluster}. "
+            "The request was not executed; check the address.",
+            reason="WRONG_CLUSTER",
+            field=CLUSTER_ID,
+        )
 
     def add(self, rpc: Rpc, handler: Callable[[Q, Context], Awaitable[Message | bytes]]) -> None:
         """Register the handler of an ordinary unary RPC.
@@ -257,16 +270,24 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             request = parse(kind, data)
             if not may_write or declaration.role == "admin":
                 return await run(request, data, context)
+
+            client = identify_client(context)
             # Each shard has its own log, and one without a leader must not delay writes to the others.
-            client, shard = identify_client(context), getattr(request, "shard", None)
-            items, write = weigh(len(data), request), partial(run, request, data, context)
-            if items >= LARGE_ITEMS:
-                write = partial(self._large_writes.run, client, (rpc, shard), items, write)
-            return await self._writes.run((client, shard), items, write)
+            shard = getattr(request, "shard", None)
+            weight = weigh(len(data), request)
+
+            # A large write waits for its client's window first, and then for the one that all clients share.
+            write = partial(run, request, data, context)
+            if weight >= LARGE_ITEMS:
+                write = partial(self._large_writes.run, client, (rpc, shard), weight, write)
+            return await self._writes.run((client, shard), weight, write)
 
         async def run(request: Q, data: bytes, context: Context) -> bytes:
-            if forwarding and (forwarded := await forwarding.forward(rpc, data, context)) is not None:
-                return forwarded
+            if forwarding:
+                forwarded = await forwarding.forward(rpc, data, context)
+                if forwarded is not None:  # None means that this peer is the leader.
+                    return forwarded
+
             response = await handler(request, context)
             return response if isinstance(response, bytes) else response.SerializeToString()
 
@@ -282,11 +303,14 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 if admitted is not None:
                     context = AuthorizedContext(context, admitted)
                 self._check_supported(path, data)
+
                 if admitted is None:
                     response = await handler(data, context)
                 else:
                     with self._hold_share(admitted.user):
                         response = await handler(data, context)
+
+                # The audit log sees the full response, before it is redacted.
                 self._on_ended(path, "OK")
                 self._on_response(path, data, response, context)
                 return response if admitted is None else admitted.redact(data, response)
@@ -309,6 +333,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 await context.abort_with_status(error.to_status())
             return b""
 
+        # Other transports call `handle_call`, which raises its errors. gRPC needs them as a status.
         self._unary[path] = handle_call
         self._handlers[path] = grpc.unary_unary_rpc_method_handler(call)
 
@@ -326,7 +351,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 respond(result)
                 if counted is not None:
                     self._shares.release(counted.name)
-                self._on_ended(path, "OK" if isinstance(result, bytes) else result.code.name)
+                status_name = "OK" if isinstance(result, bytes) else result.code.name
+                self._on_ended(path, status_name)
                 self._on_duration(path, time.perf_counter() - started_s)
 
             try:
@@ -341,6 +367,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 self._reject(as_call_error(problem, path), headers, ended)
 
         async def wait(data: bytes, context: Context) -> bytes:
+            """Adapt `begin` for the calls that do run in an asyncio task."""
             response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
             begin(data, context, partial(resolve, response))
             return await response
@@ -348,6 +375,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         declaration = DECLARATIONS[path]
         require(not declaration.audit, "a direct call is not audited")
         require(not declaration.redacted, "a direct call is not redacted")
+
         self.direct[path] = call
         self.unary(path, wait)
 
@@ -358,20 +386,25 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             task = asyncio.current_task()
             assert task is not None
             self._streaming[task] = path, context
+
             try:
                 admitted = self._authorize(path, context, None)
                 self._check_supported(path, b"")
+
                 if self._open is None or admitted is None:
                     await handler(context)
                 else:
                     context = AuthorizedContext(context, admitted)
                     with self._hold_share(admitted.user), self._open.watched(admitted):
                         await handler(context)
+
                 self._on_ended(path, "OK")
                 self._on_response(path, b"", b"", context)
             except asyncio.CancelledError:
                 self._on_ended(path, "CANCELLED")
-                if (fault := self._find_interruption(path, context)) is None:
+                # If `end_streams` canceled the task, the client receives the reason.
+                fault = self._find_interruption(path, context)
+                if fault is None:
                     raise
                 task.uncancel()
                 raise fault from None
@@ -397,21 +430,29 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     def end_streams(self) -> None:
         """Cancel the open streams that `fault` or `find_read_rejection` now prohibits."""
-        for task, call in self._streaming.items():
-            if not task.cancelling() and self._find_interruption(*call) is not None:
+        for task, (path, headers) in self._streaming.items():
+            if not task.cancelling() and self._find_interruption(path, headers) is not None:
                 task.cancel()
 
     def _find_interruption(self, path: str, headers: CallHeaders) -> CallError | None:
-        return self.fault(path, headers) or (self.find_read_rejection() if path in _LOCAL_READS else None)
+        """Return the error with which an open stream must be closed, or None if it may continue."""
+        fault = self.fault(path, headers)
+        if fault is not None:
+            return fault
+        if path in _LOCAL_READS:
+            return self.find_read_rejection()
+        return None
 
     def _reject(self, error: CallError, headers: CallHeaders, respond: ResponseCallback) -> None:
         """Pass `error` to the response callback `respond`, after a delay if the client seems to be guessing
         tokens.
         """
         metadata = headers.invocation_metadata() or ()
-        if self._guard is not None and (
-            delay_s := self._guard.get_rejection_delay_s(metadata, headers.peer())
-        ):
+        delay_s = 0.0
+        if self._guard is not None:
+            delay_s = self._guard.get_rejection_delay_s(metadata, headers.peer())
+
+        if delay_s:
             asyncio.get_running_loop().call_later(delay_s, respond, error)
         else:
             respond(error)
@@ -457,10 +498,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         Raises:
             CallError: If this peer serves no calls, or the caller lacks a permission.
         """
-        if (rejection := self.find_rejection() or self.fault(path, headers)) is not None:
+        rejection = self.find_rejection() or self.fault(path, headers)
+        if rejection is not None:
             raise rejection
         if self._guard is None:
             return None
+
         admitted = self._guard.admit(path, headers.invocation_metadata() or (), headers.peer())
         if admitted is not None and data is not None:
             admitted.check(data)
@@ -468,8 +511,10 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
 
     def _check_supported(self, path: str, data: bytes) -> None:
         """Raise `CallError` if the local replicas or the cluster version do not allow an authorized call."""
-        if path in _LOCAL_READS and (rejection := self.find_read_rejection()) is not None:
-            raise rejection
+        if path in _LOCAL_READS:
+            rejection = self.find_read_rejection()
+            if rejection is not None:
+                raise rejection
         check_version(path, data, self._cluster_version())
 
 
@@ -556,11 +601,14 @@ def check_version(path: str, request: Message | bytes, cluster_version: int) -> 
     """
     if cluster_version >= NEWEST:
         return
+
     message = parse(get_request_type(path), request) if isinstance(request, bytes) else request
-    if (name := find_unsupported(path, message, cluster_version)) == path:
+    # The result is the path of the RPC, the name of a field, or empty if everything is supported.
+    unsupported = find_unsupported(path, message, cluster_version)
+    if unsupported == path:
         raise upgrade_incomplete(f"cannot call {path}")
-    if name:
-        raise upgrade_incomplete(f"{name}: cannot be used", name)
+    if unsupported:
+        raise upgrade_incomplete(f"{unsupported}: cannot be used", unsupported)
 
 
 def identify_client(headers: CallHeaders) -> str:
@@ -602,12 +650,14 @@ def as_call_error(problem: Exception, path: str) -> CallError:
     if isinstance(problem, CallEnded):
         # The handler of a stream has read a message that is truncated, corrupt or too large.
         return CallError(problem.code, problem.details)
+
     if isinstance(problem, InvalidTask):
         return invalid(problem.field, problem.problem)
     if isinstance(problem, RequestIdReused):
         return request_id_reused()
     if isinstance(problem, QuotaExceeded):
         return quota_exceeded(problem)
+
     if isinstance(problem, StoreClosed):
         # This happens on a peer that had fallen far behind, and never on a leader during a write.
         return CallError(
@@ -616,11 +666,12 @@ def as_call_error(problem: Exception, path: str) -> CallError:
             reason="STATE_REPLACED",
             retry_ms=_OPENING_RETRY_MS,
         )
-    if isinstance(problem, Stalled) or (
-        isinstance(problem, RaftError) and not isinstance(problem, StorageError)
-    ):
-        # Other storage errors are INTERNAL. They can follow a write, so they must not mean "not executed".
+    if isinstance(problem, Stalled):
         return from_raft(problem)
-    number = next(_error_ids)
-    _log.exception("call_failed", method=path, error_id=number)
-    return CallError(StatusCode.INTERNAL, f"internal error {number}. See this peer's log for details")
+    # Other storage errors are INTERNAL. They can follow a write, so they must not mean "not executed".
+    if isinstance(problem, RaftError) and not isinstance(problem, StorageError):
+        return from_raft(problem)
+
+    error_id = next(_error_ids)
+    _log.exception("call_failed", method=path, error_id=error_id)
+    return CallError(StatusCode.INTERNAL, f"internal error {error_id}. See this peer's log for details")

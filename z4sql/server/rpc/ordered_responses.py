@@ -42,7 +42,10 @@ class Window:
 
     def __init__(self, size: int) -> None:
         self.size = size
-        self.items = self.streams = 0
+        self.items = 0
+        """The number of requests in flight, in all streams together."""
+        self.streams = 0
+        """The number of streams that have a request in flight."""
 
 
 class OrderedResponses:
@@ -76,21 +79,30 @@ class OrderedResponses:
         while not self._has_capacity(size):
             self._capacity_available.clear()
             await self._capacity_available.wait()
+
         window = self._window
         window.items += 1
-        window.streams += not self._in_flight
+        if not self._in_flight:
+            window.streams += 1
         self._in_flight += 1
+
         slot = Slot(size)
         self._slots.append(slot)
         self._bytes += size
         return slot
 
     def _has_capacity(self, size: int) -> bool:
-        count, window = len(self._slots), self._window
-        has_little = self._bytes + size <= _STREAM_BYTES
-        if count < STREAM_SHARE:
-            return has_little or not count or not self._holder.memory.is_crowded
-        return has_little and window.items < window.size and count * window.streams < window.size
+        pending_count = len(self._slots)
+        is_within_bytes = self._bytes + size <= _STREAM_BYTES
+
+        # The first few requests ignore the window. They may also exceed the byte limit, if the stream has
+        # nothing pending or memory is plentiful.
+        if pending_count < STREAM_SHARE:
+            return is_within_bytes or not pending_count or not self._holder.memory.is_crowded
+
+        # Further requests need capacity in the window, and in this stream's equal part of it.
+        window = self._window
+        return is_within_bytes and window.items < window.size and pending_count * window.streams < window.size
 
     def fill(self, slot: Slot, encoded: bytes) -> None:
         """Store the response `encoded` in its placeholder `slot`.
@@ -98,13 +110,19 @@ class OrderedResponses:
         The request then stops counting as in flight.
         """
         slot.response = encoded
+
+        # From now on, the slot accounts for the size of the response instead of the request.
         more_bytes = len(encoded) - slot.size
         slot.size += more_bytes
         self._bytes += more_bytes
         self._holder.hold(more_bytes)
+
         self._window.items -= 1
         self._in_flight -= 1
-        self._window.streams -= not self._in_flight
+        if not self._in_flight:
+            self._window.streams -= 1
+
+        # The writer waits only for the oldest response.
         if self._slots and self._slots[0] is slot:
             self._changed.set()
 
@@ -123,6 +141,7 @@ class OrderedResponses:
             while True:
                 encoded = self._slots[0].response if self._slots else None
                 if encoded is not None:
+                    # The oldest response is ready. Its memory counts until it has been written.
                     size = self._slots.popleft().size
                     self._bytes -= size
                     self._capacity_available.set()
@@ -130,10 +149,12 @@ class OrderedResponses:
                     self._holder.hold(-size)
                     self._holder.record_progress()
                 elif self._slots or not self._finished:
+                    # Wait for the oldest response, or for `finish`.
                     self._changed.clear()
                     await self._changed.wait()
                 else:
                     break
-            await reader
+
+            await reader  # This raises the reader's error, if it had one.
         finally:
             reader.cancel()

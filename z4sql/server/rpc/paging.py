@@ -44,12 +44,17 @@ async def build_page(
         The messages, and the token of the next page. The token is empty if this is the last page.
     """
     messages: list[M] = []
-    size_bytes, token = 0, ""
+    size_bytes = 0
+    token = ""
     async for item in TimeSliced(items):
-        if (message := to_message(item)) is None:
+        message = to_message(item)
+        if message is None:
             continue
+
+        # A full page is returned only once another item is found, so that the last page has no token.
         if len(messages) == limit or size_bytes >= PAGE_BYTES:
             return messages, token
+
         messages.append(message)
         size_bytes += message.ByteSize()
         token = to_token(item)

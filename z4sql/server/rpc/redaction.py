@@ -27,7 +27,8 @@ def redact_response(path: str, request: bytes, response: bytes) -> bytes:
         NotImplementedError: If there is no rule for the type of the response.
     """
     redacted: Message
-    match full := get_response_type(path).FromString(response):
+    full = get_response_type(path).FromString(response)
+    match full:
         case pb.ChangeTaskResponse():
             redacted = _redact_changed_task(full)
         case pb.ChangeScheduleResponse():
@@ -43,11 +44,12 @@ def redact_response(path: str, request: bytes, response: bytes) -> bytes:
 
 def _redact_changed_task(full: pb.ChangeTaskResponse) -> pb.ChangeTaskResponse:
     """Return a copy of the response in which the task has only its namespace, ID, state and etag."""
+    if not full.HasField("task"):
+        return pb.ChangeTaskResponse(forwarded_to=full.forwarded_to)
+
     task = full.task
     reduced = pb.Task(namespace=task.namespace, id=task.id, state=task.state, etag=task.etag)
-    return pb.ChangeTaskResponse(
-        task=reduced if full.HasField("task") else None, forwarded_to=full.forwarded_to
-    )
+    return pb.ChangeTaskResponse(task=reduced, forwarded_to=full.forwarded_to)
 
 
 def _redact_changed_schedule(full: pb.ChangeScheduleResponse) -> pb.ChangeScheduleResponse:
@@ -66,7 +68,8 @@ def _redact_set_schedule(sent: pb.Schedule, stored: pb.Schedule) -> pb.Schedule:
     """
     for name in _SCHEDULE_OUTPUTS:
         sent.ClearField(name)
-    sent.name, sent.paused = stored.name, stored.paused
+    sent.name = stored.name
+    sent.paused = stored.paused
     return sent
 
 
@@ -87,4 +90,5 @@ def clear_disk_figures(report: pb.MemberReport) -> None:
     In that case the statistics are kept, because they explain to the caller why writes are rejected.
     """
     if not report.disk_low:
-        report.disk_free_bytes = report.disk_reserve_bytes = 0
+        report.disk_free_bytes = 0
+        report.disk_reserve_bytes = 0

@@ -46,6 +46,8 @@ class RequestMemory:
         if self._held_bytes + size_bytes <= self._max_bytes:
             self._held_bytes += size_bytes
             return True
+
+        # The request is evictable only while it is added, so it competes once with the others for memory.
         reservation = Reservation(self)
         self.set_evictable(reservation, is_evictable=True)
         reservation.hold(size_bytes)
@@ -58,8 +60,9 @@ class RequestMemory:
         If an increase exceeds the budget, stalled requests are aborted to free memory.
         """
         self._held_bytes += more_bytes
-        while more_bytes > 0 and self._held_bytes > self._max_bytes and self._evict_one():
-            continue
+        while more_bytes > 0 and self._held_bytes > self._max_bytes:
+            if not self._evict_one():
+                break
 
     def _evict_one(self) -> bool:
         """Abort the request that has gone longest without progress, to free its memory.
@@ -73,16 +76,21 @@ class RequestMemory:
         reservations = [candidate for candidate in self._evictable if candidate.held_bytes]
         if not reservations:
             return False
-        little_bytes = sum(candidate.held_bytes for candidate in reservations) / len(reservations) / 2
-        large = [candidate for candidate in reservations if candidate.held_bytes >= little_bytes]
-        min(large, key=lambda candidate: candidate.progress_s).evict()
+
+        average_bytes = sum(candidate.held_bytes for candidate in reservations) / len(reservations)
+        large = [candidate for candidate in reservations if candidate.held_bytes >= average_bytes / 2]
+        slowest = min(large, key=lambda candidate: candidate.progress_s)
+        slowest.evict()
         return True
 
     def set_evictable(self, reservation: Reservation, *, is_evictable: bool) -> None:
         """Set whether the request that owns `reservation` may be aborted when the memory budget is
         exceeded.
         """
-        (self._evictable.add if is_evictable else self._evictable.discard)(reservation)
+        if is_evictable:
+            self._evictable.add(reservation)
+        else:
+            self._evictable.discard(reservation)
 
 
 class Reservation:
@@ -102,11 +110,14 @@ class Reservation:
 
         This has no effect after `evict` or `leave`.
         """
-        if not self._is_released:
-            if not self.held_bytes:
-                self.record_progress()
-            self.held_bytes += more_bytes
-            self.memory.count(more_bytes)
+        if self._is_released:
+            return
+
+        # Time during which the request held no memory does not count as a stall.
+        if not self.held_bytes:
+            self.record_progress()
+        self.held_bytes += more_bytes
+        self.memory.count(more_bytes)
 
     def record_progress(self) -> None:
         """Record that the request made progress. The requests that have stalled longest are aborted first."""
@@ -131,10 +142,12 @@ class Reservation:
             async with self._timeout:
                 yield
         except TimeoutError:
+            # `evict` interrupts the block by making the timeout expire.
             if not self.is_evicted:
                 raise
         finally:
             self.memory.set_evictable(self, is_evictable=False)
+
         if self.is_evicted:
             raise error
 

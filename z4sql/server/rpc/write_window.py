@@ -33,10 +33,11 @@ def weigh(size_bytes: int, request: Message | None = None) -> int:
     """Return the number of small writes that cost about as much as a request of `size_bytes`."""
     if isinstance(request, pb.EndLeaseRequest):
         return WINDOW_ITEMS  # Each of these needs a separate log entry.
-    keys = (
-        len(request.operations) + len(request.conditions) if isinstance(request, pb.WriteKeysRequest) else 0
-    )
-    return max(keys, 1) + size_bytes // _ITEM_BYTES
+
+    writes = 1
+    if isinstance(request, pb.WriteKeysRequest):
+        writes = max(len(request.operations) + len(request.conditions), 1)
+    return writes + size_bytes // _ITEM_BYTES
 
 
 @dataclass(slots=True)
@@ -61,12 +62,15 @@ class WriteWindow:
         Raises:
             CallError: RESOURCE_EXHAUSTED if the write could not start within `wait_s` seconds.
         """
-        if (writer := self._writers.get(client)) is None:
+        writer = self._writers.get(client)
+        if writer is None:
+            # A client's only write always starts, however large it is.
             self._writers[client] = _Writer(items)
         elif not writer.waiting and self._has_capacity(writer):
             writer.items += items
         else:
             await self._wait(client, items, wait_s)
+
         try:
             result = await write()
         except asyncio.CancelledError:
@@ -82,28 +86,36 @@ class WriteWindow:
         return writer.items < max(MIN_CLIENT_ITEMS, WINDOW_ITEMS // len(self._writers))
 
     async def _wait(self, client: Hashable, items: int, wait_s: float) -> None:
+        """Wait until `_release` admits the write, which also adds its weight to the client's."""
         loop = asyncio.get_running_loop()
-        waiting, turn = self._writers[client].waiting, loop.create_future()
+        waiting = self._writers[client].waiting
+        turn = loop.create_future()
         waiting[turn] = items
+
         # Most writes of a busy client wait, and `asyncio.timeout` would cost more than all the rest.
         timer = loop.call_later(wait_s, _reject, turn)
         try:
             await turn
         except (asyncio.CancelledError, CallError):
-            if waiting.pop(turn, None) is None:
+            # If the write has already left the queue, its weight was added and must be released.
+            was_admitted = waiting.pop(turn, None) is None
+            if was_admitted:
                 self._release(client, items)
             raise
         finally:
             timer.cancel()
 
     def _release(self, client: Hashable, items: int) -> None:
+        """Subtract the weight of a write, and admit the client's waiting writes in order of arrival."""
         writer = self._writers[client]
         writer.items -= items
+
         while writer.waiting and self._has_capacity(writer):
             turn, next_items = writer.waiting.popitem(last=False)
             writer.items += next_items
             if not turn.done():
                 turn.set_result(None)
+
         if not writer.items:
             del self._writers[client]
 
@@ -121,7 +133,8 @@ class LargeWrites:
     """
 
     def __init__(self) -> None:
-        self._by_tenant, self._total = WriteWindow(), WriteWindow()
+        self._by_tenant = WriteWindow()
+        self._total = WriteWindow()
 
     async def run(self, client: str, kind: Hashable, items: int, write: Callable[[], Awaitable[T]]) -> T:
         """Call `write`, whose weight is `items`, in turn with the other large writes of the same `kind`.

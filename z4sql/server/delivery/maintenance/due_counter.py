@@ -45,11 +45,24 @@ class _Backlog:
     counted_us: int = 0
     """The time at which the last count started, when the log had been applied up to `applied_index`."""
 
+    def is_current(
+        self, reader: DueReader, namespace: str, *, applied_index: int, now_us: int, scheduled: int
+    ) -> bool:
+        """Return True if a new count cannot find more or fewer of the ``scheduled`` tasks to be due."""
+        if applied_index != self.applied_index or now_us < self.counted_us:
+            return False
+
+        # Nothing was written, so the count changes only if another task becomes due.
+        if self.due_tasks >= scheduled:
+            return True
+        return not reader.may_become_due(namespace.encode(), self.counted_us, now_us)
+
 
 class DueCounter:
     """Counts the tasks that are due for delivery in the local replica.
 
-    All time arguments are in monotonic cluster time. The leader passes its ``reader``, which has floors.
+    All time arguments are in monotonic cluster time. The leader passes its ``reader``, which has low
+    watermarks.
     """
 
     def __init__(self, state: ReplicatedState, reader: DueReader | None = None) -> None:
@@ -70,33 +83,38 @@ class DueCounter:
                 beginning. Pass a position to skip the tasks that were already delivered.
         """
         store = self._state.store()
-        if store is None or not (scheduled := TaskReader(store).counts(namespace)[State.SCHEDULED]):
+        scheduled = 0 if store is None else TaskReader(store).counts(namespace)[State.SCHEDULED]
+        if store is None or not scheduled:
             self._backlogs.pop(namespace, None)
             return 0
+
         backlog = self._backlogs.get(namespace) or _Backlog()
-        if backlog.scan is None and time.monotonic() >= backlog.reuse_until_s:
-            reader, applied_index = self._reader or DueReader(store), self._state.applied_index()
-            if (
-                applied_index == backlog.applied_index
-                and now_us >= backlog.counted_us
-                and (
-                    backlog.due_tasks >= scheduled
-                    or not reader.may_become_due(namespace.encode(), backlog.counted_us, now_us)
-                )
-            ):
-                return min(backlog.due_tasks, scheduled)
-            backlog.applied_index, backlog.counted_us = applied_index, now_us
+        if backlog.scan is not None or time.monotonic() < backlog.reuse_until_s:
+            return min(backlog.due_tasks, scheduled)
+
+        reader = self._reader or DueReader(store)
+        index = self._state.applied_index()
+        if not backlog.is_current(reader, namespace, applied_index=index, now_us=now_us, scheduled=scheduled):
+            backlog.applied_index = index
+            backlog.counted_us = now_us
             steps = reader.count_due_in_steps(namespace.encode(), after, now_us)
-            total = next(steps)
-            if (larger_total := next(steps, None)) is None:
-                backlog.due_tasks = total
-            else:
-                backlog.due_tasks = max(backlog.due_tasks, larger_total)
-                backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
-            self._backlogs[namespace] = backlog
-            if backlog.scan is None and total < _MIN_CACHED_TASKS:
-                del self._backlogs[namespace]
+            self._start_scan(store, namespace, backlog, steps)
         return min(backlog.due_tasks, scheduled)
+
+    def _start_scan(self, store: Store, namespace: str, backlog: _Backlog, steps: Iterator[int]) -> None:
+        """Update ``backlog`` from the running totals in ``steps``, in the background if there are several."""
+        total = next(steps)
+        larger_total = next(steps, None)
+        if larger_total is None:
+            backlog.due_tasks = total
+        else:
+            backlog.due_tasks = max(backlog.due_tasks, larger_total)
+            backlog.scan = asyncio.create_task(self._finish_scan(store, backlog, steps, larger_total))
+
+        if backlog.scan is None and total < _MIN_CACHED_TASKS:
+            self._backlogs.pop(namespace, None)
+        else:
+            self._backlogs[namespace] = backlog
 
     async def count(self, namespace: str, now_us: int, deadline_s: float) -> int:
         """Return the number of due tasks in a namespace, waiting for a background scan if one is running.
@@ -107,6 +125,7 @@ class DueCounter:
         backlog = self._backlogs.get(namespace)
         if backlog is None or backlog.scan is None:
             return estimate
+
         await asyncio.wait([backlog.scan], timeout=max(deadline_s - time.monotonic(), 0))
         return self.estimate(namespace, now_us)
 
@@ -115,12 +134,17 @@ class DueCounter:
         try:
             while self._state.store() is store:
                 started_s = time.thread_time()
-                if (next_total := next(steps, None)) is None:
+                next_total = next(steps, None)
+                if next_total is None:
                     backlog.due_tasks = total
                     return
-                total, worked_s = next_total, worked_s + time.thread_time() - started_s
+                worked_s += time.thread_time() - started_s
+
+                total = next_total
                 backlog.due_tasks = max(backlog.due_tasks, total)
                 await asyncio.sleep(_PAUSE_S)
+
+            # The store was replaced or closed, so the incomplete count must not pass as current.
             backlog.applied_index = -1
         finally:
             backlog.scan = None

@@ -1,10 +1,14 @@
 """Expires leases and tasks, and deletes finished tasks when their retention period ends.
 
-Three background loops visit the namespaces. The *sweep* expires and deletes, the *survey* updates metrics,
-and the *check* looks for rare problems. The last two can take minutes with many namespaces, so the sweep does
-not wait for them. To limit CPU use, each loop sleeps for at least its working time multiplied by
-`_IDLE_RATIO`. While nothing is written and no task is running, many namespaces are visited less often.
-The sweep skips the namespaces in which nothing can expire soon.
+Three background loops visit the namespaces:
+
+- The cleanup pass, or *sweep*, expires and deletes. It skips the namespaces in which nothing can expire soon.
+- The metrics pass reports task counts and ages, and discards the state of deleted namespaces.
+- The *check* looks for rare problems.
+
+The last two can take minutes with many namespaces, so the sweep does not wait for them. To limit CPU use,
+each loop sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and no
+task is running, many namespaces are visited less often.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import cycle, islice
+from itertools import count, islice
 from typing import Final
 from zlib import crc32
 
@@ -60,22 +64,22 @@ _SUSPENSION_PER_NAMESPACE_S: Final = 0.05
 _MAX_IDLE_TASKS: Final = 32
 """The largest backlog that is read to find out whether a namespace is idle."""
 _DUES_PER_STEP: Final = 256
-_STEPS_PER_ROUND: Final = 20
-_DELETIONS_PER_ROUND: Final = 20_000
+_STEPS_PER_VISIT: Final = 20
+_DELETIONS_PER_VISIT: Final = 20_000
 _STEPS_PER_APPLICATION: Final = 250
 """The steps after which a sweep leaves the remaining namespaces of an application for the next sweep."""
 _LANES_PER_STEP: Final = 256
-_STEP_S: Final = 0.05
+_MIN_CLOCK_JUMP_S: Final = 0.05
 """The threshold for detecting a jump in cluster time relative to the event loop's clock, in seconds.
 
 A jump occurs if the machine was suspended or the cluster time was adjusted.
 """
 _CHECK_S: Final = 60.0
 _CHECKS_PER_FULL_CHECK: Final = 5
-"""How often the search for missed tasks discards the floors, because a wrong floor would hide a task."""
+"""How often the search for missed tasks discards the low watermarks, because a wrong one hides tasks."""
 _ARCHIVE_LATE_S: Final = 60
 """How long archiving may delay a task's deletion before a warning is logged, in seconds."""
-_SURVEY_S: Final = 2.0
+_METRICS_INTERVAL_S: Final = 2.0
 _MISSED_AFTER_US: Final = 2_000_000
 _RECENT_US: Final = 120_000_000
 _CHECK_SPAN_US: Final = 4_000_000
@@ -83,7 +87,7 @@ _CHECK_SPAN_US: Final = 4_000_000
 
 The search yields to the event loop between steps. Only the most recent `_RECENT_US` of the index is divided
 into steps, because recent deliveries leave tombstones that slow a scan down. The older part is scanned in a
-single step, which starts at the floor.
+single step, which starts at the low watermark.
 """
 
 _log = structlog.get_logger()
@@ -99,9 +103,14 @@ class _Examined:
 
 def _list_names(names: list[str], start: str = "", prefix: str = "") -> Iterator[str]:
     """Yield the sorted ``names`` with ``prefix`` from ``start`` on. They may change between two yields."""
-    while (at := bisect_left(names, start)) < len(names) and names[at].startswith(prefix):
-        start = names[at] + "\0"
-        yield names[at]
+    while True:
+        at = bisect_left(names, start)
+        if at == len(names) or not names[at].startswith(prefix):
+            return
+
+        name = names[at]
+        start = name + "\0"  # This is the smallest string after `name`.
+        yield name
 
 
 class Retention:
@@ -120,6 +129,7 @@ class Retention:
         self._context = context
         self._leases = leases
         self._queues = queues
+
         self._positions: dict[str, bytes | None] = {}
         """For each namespace, the cursor at which the scan of its due tasks resumes."""
         self._examined: dict[bytes, _Examined] = {}
@@ -129,6 +139,7 @@ class Retention:
 
         That index contains only tasks that have a priority, a group or a limit key.
         """
+
         self._key_limits: dict[str, tuple[float | None, ...]] = {}
         """The per-key concurrency and rate limits of each namespace, as last read from its settings.
 
@@ -139,19 +150,20 @@ class Retention:
         self._holding: set[str] = set()
         """The namespaces in which a task was not deleted, so that their records must be checked for holds."""
         self.overdue_us: dict[str, int] = {}
-        """The age of each namespace's oldest due task at its last survey. It is 0 during a pause."""
+        """The age of each namespace's oldest due task at the last metrics pass. It is 0 during a pause."""
+
         self._loop = asyncio.get_running_loop()
         self.sweep_list = SweepList(queues.names)
         self._unswept: dict[str, str] = {}
         """The next namespace to sweep, for each application that the last sweep did not finish."""
         self._quiet_index: int | None = None
-        """The applied index at the start of the last survey, or None if that survey found a leased task."""
+        """The applied index at the start of the last metrics pass, or None if it found a leased task."""
         self._worked_s = 0.0
         """The working time of the current sweep."""
         self._loops: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        for loop in (self._run_sweeps, self._run_surveys, self._run_checks):
+        for loop in (self._run_sweeps, self._run_metrics_passes, self._run_checks):
             self._loops.append(asyncio.create_task(self._guard(loop), name="task retention"))
 
     def stop(self) -> None:
@@ -169,16 +181,26 @@ class Retention:
     def on_insert(self, insertion: Insertion) -> None:
         """Move the saved scan positions back, so that later scans find the new index entries."""
         level = insertion.level
-        self.sweep_list.resume(namespace_of_level(level))
+        ns_prefix = namespace_of_level(level)
+        self.sweep_list.resume(ns_prefix)
+
+        # Only level 0 can match, because its prefix is that of the namespace.
         if examined := self._examined.get(level):
             examined.cursor = min(examined.cursor, insertion.cursor)
-        if level_number(level) == EXPIRING and namespace_of_level(level) in self._expiring:
-            self._expiring[namespace_of_level(level)].on_insert(insertion.cursor)
+
+        if level_number(level) == EXPIRING and ns_prefix in self._expiring:
+            self._expiring[ns_prefix].on_insert(insertion.cursor)
 
     def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
-        floor = self._context.due.get_floor(namespace_prefix(name.encode()))
-        return max(self._queues.get_cursor(name) or b"", floor or b"") or None
+        # Both are lower bounds, so the later one skips more tombstones.
+        low_watermark = self._context.due.get_floor(namespace_prefix(name.encode())) or b""
+        delivery_cursor = self._queues.get_cursor(name) or b""
+        return max(delivery_cursor, low_watermark) or None
+
+    def _read_time(self) -> ClusterMoment:
+        now_us = self._context.builder.stamp_us()
+        return ClusterMoment(now_us, self._context.clock_us(now_us))
 
     async def _guard(self, loop: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -193,73 +215,126 @@ class Retention:
         return is_quiet and self._loop.time() - visited_s < pause_s
 
     async def _run_sweeps(self) -> None:
-        ahead_s, swept_s = self._context.builder.monotonic_us() / 1e6 - self._loop.time(), -math.inf
+        offset_s = self._measure_clock_offset_s()
+        swept_s = -math.inf
         while True:
             self._worked_s = 0.0
             self._leases.survey()
-            previous_s, ahead_s = ahead_s, self._context.builder.monotonic_us() / 1e6 - self._loop.time()
-            if abs(ahead_s - previous_s) > _STEP_S:
+
+            # Timers use the event loop's clock, so they fire at the wrong time after cluster time jumps.
+            previous_offset_s = offset_s
+            offset_s = self._measure_clock_offset_s()
+            if abs(offset_s - previous_offset_s) > _MIN_CLOCK_JUMP_S:
                 self._queues.wake_all()
                 self.sweep_list.resume_all()
+
             if not self._can_rest(swept_s, self.sweep_list.names):
                 swept_s = self._loop.time()
                 await self._measure_quotas()
                 await self._sweep()
+
             await asyncio.sleep(max(_PAUSE_S, self._worked_s * _IDLE_RATIO))
 
+    def _measure_clock_offset_s(self) -> float:
+        """Return how far monotonic cluster time is ahead of the event loop's clock."""
+        return self._context.builder.monotonic_us() / 1e6 - self._loop.time()
+
     async def _sweep(self) -> None:
-        """Give each application one turn, so that one with many namespaces does not delay the others."""
-        unswept, self._unswept, start = self._unswept, {}, ""
+        """Give each application one turn, so that one with many namespaces does not delay the others.
+
+        The application of ``shop.mail`` is ``shop``. A name without a dot has a separate turn.
+        """
+        unswept = self._unswept
+        self._unswept = {}
+
         names = self.sweep_list.names
+        start = ""
         while first := next(_list_names(names, start), ""):
             application, dot, _ = first.partition(".")
-            # The next application starts at a slash or later, which is the character after the dot.
-            start, steps = application + ("/" if dot else "\0"), 0
-            for name in (
-                _list_names(names, unswept.get(application, first), application + dot) if dot else [first]
-            ):
+            if dot:
+                resume_at = unswept.get(application, first)
+                turn = _list_names(names, resume_at, prefix=application + dot)
+                # The next application starts at a slash or later, which is the character after the dot.
+                start = application + "/"
+            else:
+                turn = iter([first])
+                start = first + "\0"
+
+            steps = 0
+            for name in turn:
                 if steps >= _STEPS_PER_APPLICATION:
                     self._unswept[application] = name
                     break
                 steps += await self._sweep_namespace(name)
 
-    async def _run_surveys(self) -> None:
-        surveyed_s, worked_s = self._loop.time(), 0.0
+    async def _run_metrics_passes(self) -> None:
+        last_pass_s = self._loop.time()
+        worked_s = 0.0
         while True:
             await asyncio.sleep(max(_PAUSE_S, worked_s * _IDLE_RATIO))
             worked_s = 0.0
-            if self._loop.time() - surveyed_s < _SURVEY_S or self._can_rest(surveyed_s, self._queues.names):
+
+            is_too_early = self._loop.time() - last_pass_s < _METRICS_INTERVAL_S
+            if is_too_early or self._can_rest(last_pass_s, self._queues.names):
                 continue
-            surveyed_s, self._quiet_index = self._loop.time(), self._context.state.applied_index()
-            deleted = self._key_limits.keys() | self.overdue_us.keys()
-            for name in _list_names(self._queues.names):
-                deleted.discard(name)
-                started_s = self._loop.time()
-                self._survey(name, self._context.settings(name))
-                worked_s += self._loop.time() - started_s
-                if running_s := await self._attempts.find_longest_s(namespace_prefix(name.encode())):
-                    self._context.observer.record_longest_attempt(name, running_s)
-                await asyncio.sleep(0)
-            for name in deleted:
-                self._holding.discard(name)
-                for by_name in (self._positions, self.overdue_us, self._key_limits, self._lane_cursors):
-                    by_name.pop(name, None)
-                self._context.due.discard_floors(namespace_prefix(name.encode()))
-                self._context.finished.discard_namespace(name.encode())
-                for by_prefix in (self._examined, self._expiring):
-                    by_prefix.pop(namespace_prefix(name.encode()), None)
-            self._context.observer.on_survey_complete()
+
+            last_pass_s = self._loop.time()
+            worked_s = await self._report_all_namespaces()
+
+    async def _report_all_namespaces(self) -> float:
+        """Run one metrics pass, and return its working time in seconds."""
+        context = self._context
+        self._quiet_index = context.state.applied_index()
+        worked_s = 0.0
+
+        # A namespace that has state here but is no longer listed has been deleted.
+        deleted = self._key_limits.keys() | self.overdue_us.keys()
+        for name in _list_names(self._queues.names):
+            deleted.discard(name)
+
+            started_s = self._loop.time()
+            self._report_namespace(name, context.settings(name))
+            worked_s += self._loop.time() - started_s
+
+            running_s = await self._attempts.find_longest_s(namespace_prefix(name.encode()))
+            if running_s:
+                context.observer.record_longest_attempt(name, running_s)
+            await asyncio.sleep(0)
+
+        for name in deleted:
+            self._discard_namespace(name)
+        context.observer.on_survey_complete()
+        return worked_s
+
+    def _discard_namespace(self, name: str) -> None:
+        """Discard the cursors and cached values of a namespace that has been deleted."""
+        self._holding.discard(name)
+        self._positions.pop(name, None)
+        self.overdue_us.pop(name, None)
+        self._key_limits.pop(name, None)
+        self._lane_cursors.pop(name, None)
+
+        ns_prefix = namespace_prefix(name.encode())
+        self._context.due.discard_floors(ns_prefix)
+        self._context.finished.discard_namespace(name.encode())
+        self._examined.pop(ns_prefix, None)
+        self._expiring.pop(ns_prefix, None)
 
     async def _run_checks(self) -> None:
-        for checks_left in cycle(reversed(range(_CHECKS_PER_FULL_CHECK))):
+        for check_number in count(1):
             await asyncio.sleep(_CHECK_S)
+            is_full_check = check_number % _CHECKS_PER_FULL_CHECK == 0
+
             for name in _list_names(self._queues.names):
-                if not checks_left:
+                if is_full_check:
                     self._context.due.discard_floors(namespace_prefix(name.encode()))
                 self._check_archive(name, self._context.settings(name))
                 self._check_holds(name)
-                self._lane_cursors.setdefault(name, b"")
-                await asyncio.sleep(await self._check_missed(name) * _IDLE_RATIO)
+                self._lane_cursors.setdefault(name, b"")  # The sweep then checks the lanes.
+
+                worked_s = await self._check_missed(name)
+                await asyncio.sleep(worked_s * _IDLE_RATIO)
+
             await self._check_scopes()
 
     async def _measure_quotas(self) -> None:
@@ -268,12 +343,15 @@ class Retention:
         When a quota is created, the tasks that already exist must be counted toward it. The SetQuota RPC
         starts this count, but the RPC can return or fail before the count is complete.
         """
-        context, started_s = self._context, self._loop.time()
+        context = self._context
+        started_s = self._loop.time()
         names = [quota.name.decode() for quota in context.reader.quotas() if quota.is_measuring]
         self._worked_s += self._loop.time() - started_s
+
         for name in names:
-            for _ in range(_STEPS_PER_ROUND):
-                if await self._execute(context.builder.set_quota(name)) != QUOTA_MEASURING:
+            for _ in range(_STEPS_PER_VISIT):
+                result = await self._execute(context.builder.set_quota(name))
+                if result != QUOTA_MEASURING:
                     break
 
     async def _sweep_namespace(self, name: str) -> int:
@@ -282,37 +360,62 @@ class Retention:
         The amount of work per call is limited, so some may be left for the next call. Return the number of
         steps.
         """
-        started_s, ns_prefix, steps = self._loop.time(), namespace_prefix(name.encode()), 1
+        started_s = self._loop.time()
+        ns_prefix = namespace_prefix(name.encode())
         settings = self._context.settings(name)
-        is_first_visit, worked_s = name not in self._key_limits, self._worked_s
-        for _ in range(_STEPS_PER_ROUND):
-            more = self._step(name, settings)
+        is_first_visit = name not in self._key_limits
+        worked_before_s = self._worked_s
+        steps = 1
+
+        for _ in range(_STEPS_PER_VISIT):
+            has_more = self._expire_due(name, settings)
             self._worked_s += self._loop.time() - started_s
             await asyncio.sleep(0)
-            if not more:
+            if not has_more:
                 break
-            started_s, steps = self._loop.time(), steps + 1
-        for _ in range(_DELETIONS_PER_ROUND // BULK_STEP_ITEMS):
+            started_s = self._loop.time()
+            steps += 1
+
+        for _ in range(_DELETIONS_PER_VISIT // BULK_STEP_ITEMS):
             # A user may extend the retention between two steps.
-            if not await self._delete_finished(name, self._context.settings(name)):
+            has_more = await self._delete_finished(name, self._context.settings(name))
+            if not has_more:
                 break
             steps += 1
+
         self._expire_waiting(name, settings)
         await self._attempts.apply_timeout(ns_prefix, settings.attempt_timeout_ms)
-        limits = settings.max_concurrency_per_key, settings.rate_limit_per_key, settings.burst_per_key
-        if self._key_limits.get(name) != limits:
-            self._key_limits[name], self._lane_cursors[name] = limits, b""
-        for _ in range(_STEPS_PER_ROUND):
-            after = self._lane_cursors.pop(name, None)
-            if after is None or (after := await self._check_lanes(ns_prefix, settings, after)) is None:
-                break
-            self._lane_cursors[name], steps = after, steps + 1
+        steps += await self._continue_lane_check(name, settings)
+
         started_s = self._loop.time()
-        if self._suspend_if_idle(name, settings) and is_first_visit:
+        is_suspended = self._suspend_if_idle(name, settings)
+        if is_suspended and is_first_visit:
             # This work does not recur, and a pause for thousands of new namespaces would delay all others.
-            self._worked_s = worked_s
+            self._worked_s = worked_before_s
         else:
             self._worked_s += self._loop.time() - started_s
+        return steps
+
+    async def _continue_lane_check(self, name: str, settings: NamespaceSettings) -> int:
+        """Advance the pending check of a namespace's lanes, and return the number of steps that left work.
+
+        The check starts again from the first lane if the per-key limits have changed.
+        """
+        limits = (settings.max_concurrency_per_key, settings.rate_limit_per_key, settings.burst_per_key)
+        if self._key_limits.get(name) != limits:
+            self._key_limits[name] = limits
+            self._lane_cursors[name] = b""
+
+        steps = 0
+        for _ in range(_STEPS_PER_VISIT):
+            after = self._lane_cursors.pop(name, None)
+            if after is None:
+                break
+            after = await self._check_lanes(namespace_prefix(name.encode()), settings, after)
+            if after is None:
+                break
+            self._lane_cursors[name] = after
+            steps += 1
         return steps
 
     def _suspend_if_idle(self, name: str, settings: NamespaceSettings) -> bool:
@@ -321,54 +424,74 @@ class Retention:
         A namespace with tasks that are not due yet is never idle. Finding those tasks could take long,
         because every acknowledged lease leaves a tombstone among them.
         """
-        context, namespace = self._context, name.encode()
+        context = self._context
+        namespace = name.encode()
+
         # The durations differ, so that the namespaces do not all return to the same sweep.
-        duration_s = len(self._queues.names) * _SUSPENSION_PER_NAMESPACE_S * (1 + crc32(namespace) / 2**32)
-        if duration_s <= _PAUSE_S or name in self._positions or name in self._lane_cursors:
+        jitter = 1 + crc32(namespace) / 2**32
+        duration_s = len(self._queues.names) * _SUSPENSION_PER_NAMESPACE_S * jitter
+        has_unfinished_scan = name in self._positions or name in self._lane_cursors
+        if duration_s <= _PAUSE_S or has_unfinished_scan:
             return False
-        counts, now_us = context.reader.counts(name), context.builder.stamp_us()
-        if counts[State.LEASED] or counts[State.SCHEDULED] > _MAX_IDLE_TASKS:
+
+        counts = context.reader.counts(name)
+        now_us = context.builder.stamp_us()
+        waiting = counts[State.SCHEDULED]
+        if counts[State.LEASED] or waiting > _MAX_IDLE_TASKS:
             return False
-        if waiting := counts[State.SCHEDULED]:
+
+        # The suspension must end when the first waiting task expires.
+        if waiting:
             dues = context.due.due(namespace, after=self._scan_start(name), until_us=now_us, limit=waiting)
             if len(dues) < waiting:
                 return False
-            expiry_us = min(math.inf if due.expire_at_us is None else due.expire_at_us for due in dues)
-            duration_s = min(duration_s, (expiry_us - context.clock_us(now_us)) / 1e6)
+            expiries_us = [due.expire_at_us for due in dues if due.expire_at_us is not None]
+            first_expiry_us = min(expiries_us, default=math.inf)
+            duration_s = min(duration_s, (first_expiry_us - context.clock_us(now_us)) / 1e6)
+
+        if duration_s <= 0 or context.settings(name) != settings:
+            return False
+
+        # No retention period may end during the suspension. The shortest one is assumed for all tasks.
         retentions_s = [
             settings.effective_dead_retention_seconds if state is State.DEAD else settings.retention_seconds
             for state in FINISHED
             if counts[state]
         ]
-        if duration_s <= 0 or context.settings(name) != settings:
-            return False
         if retentions_s:
             finished_us = now_us + int((duration_s - min(retentions_s)) * 1e6)
             if context.finished.finished_before(namespace, finished_us, 1):
                 return False
+
         self.sweep_list.suspend(name, duration_s)
         return True
 
-    def _step(self, name: str, settings: NamespaceSettings) -> bool:
+    def _expire_due(self, name: str, settings: NamespaceSettings) -> bool:
         """Scan the next batch of a namespace's due tasks for expired leases and expired tasks.
 
         Propose the Raft commands that record those expirations. Return True if more due tasks remain to be
         scanned.
         """
-        context = self._context
-        now_us = context.builder.stamp_us()
-        now, ns_prefix = ClusterMoment(now_us, context.clock_us(now_us)), namespace_prefix(name.encode())
+        now = self._read_time()
         after = self._positions.pop(name, None) or self._start_scan(name, now)
         if after is None:
             return False
-        found, _, next_cursor = context.due.find_expirable(
-            name.encode(), after=after, until_us=now_us, max_examined=_DUES_PER_STEP
+
+        expirable, _, next_cursor = self._context.due.find_expirable(
+            name.encode(), after=after, until_us=now.monotonic_us, max_examined=_DUES_PER_STEP
         )
-        examined = self._examined[ns_prefix]
-        for due in found:
-            # An expired lease is examined again, because the command that ends it may fail.
-            examined.until_us = min(examined.until_us, 0 if due.lease_token else due.expire_at_us or 0)
-        self._leases.leasable(found, settings, now)
+        examined = self._examined[namespace_prefix(name.encode())]
+        for due in expirable:
+            if due.lease_token:
+                # An expired lease is examined again, because the command that ends it may fail.
+                examine_at_us = 0
+            else:
+                examine_at_us = due.expire_at_us or 0
+            examined.until_us = min(examined.until_us, examine_at_us)
+
+        # This call proposes the expirations. The tasks that it returns need no work.
+        self._leases.leasable(expirable, settings, now)
+
         if next_cursor is None:
             return False
         self._positions[name] = next_cursor
@@ -376,39 +499,49 @@ class Retention:
 
     def _start_scan(self, name: str, now: ClusterMoment) -> bytes | None:
         """Return the cursor after which a namespace's due tasks must be examined, or None if it has none."""
-        ns_prefix, end = namespace_prefix(name.encode()), cursor_before(name.encode(), now.monotonic_us + 1)
+        namespace = name.encode()
+        ns_prefix = namespace_prefix(namespace)
         previous = self._examined.pop(ns_prefix, None)
+
         if self._context.due.advance_floor(ns_prefix, now.monotonic_us) is None:
             return None
-        _, first, _ = self._context.due.find_expirable(
-            name.encode(), after=self._scan_start(name), until_us=now.monotonic_us, max_examined=1
+        _, before_first, _ = self._context.due.find_expirable(
+            namespace, after=self._scan_start(name), until_us=now.monotonic_us, max_examined=1
         )
-        if first is None:
+        if before_first is None:
             return None
+
+        # The tasks that earlier scans have examined can be skipped, until one of them may have expired.
         if previous is None or previous.until_us <= now.clock_us:
-            previous = _Examined(first)
+            previous = _Examined(before_first)
+
+        # The entry is stored before the scan, so that `on_insert` can move its cursor back in the meantime.
+        end = cursor_before(namespace, now.monotonic_us + 1)
         self._examined[ns_prefix] = _Examined(end, previous.until_us)
-        return max(first, previous.cursor)
+        return max(before_first, previous.cursor)
 
     def _expire_waiting(self, name: str, settings: NamespaceSettings) -> None:
         """Expire a batch of waiting tasks whose ``expire_at`` time has passed.
 
         This method handles only tasks that have a priority, a group or a limit key, because they have a
-        separate index of expiry times. `_step` expires all other tasks.
+        separate index of expiry times. `_expire_due` expires all other tasks.
         """
-        context, ns_prefix = self._context, namespace_prefix(name.encode())
-        now_us = context.builder.stamp_us()
-        now = ClusterMoment(now_us, context.clock_us(now_us))
+        ns_prefix = namespace_prefix(name.encode())
+        now = self._read_time()
+
         expiring = self._expiring.get(ns_prefix)
         if expiring is None:
-            context.due.advance_floor(level := level_prefix(ns_prefix, EXPIRING), now_us)
-            expiring = self._expiring[ns_prefix] = Level(context.due, level)
-        expired: list[bytes] = []
-        while len(expired) < MAX_RETIRED and expiring.first(now_us) is not None:
-            expired.append(ns_prefix + suffix_of(expiring.take()))
-        self._leases.leasable(
-            [Due(task_key, now.clock_us, 0, now.clock_us) for task_key in expired], settings, now
-        )
+            level = level_prefix(ns_prefix, EXPIRING)
+            self._context.due.advance_floor(level, now.monotonic_us)
+            expiring = Level(self._context.due, level)
+            self._expiring[ns_prefix] = expiring
+
+        # Each task is described as expiring now, so that `leasable` proposes its expiration.
+        expired: list[Due] = []
+        while len(expired) < MAX_RETIRED and expiring.first(now.monotonic_us) is not None:
+            task_key = ns_prefix + suffix_of(expiring.take())
+            expired.append(Due(task_key, now.clock_us, lease_token=0, expire_at_us=now.clock_us))
+        self._leases.leasable(expired, settings, now)
 
     async def _check_lanes(self, ns_prefix: bytes, settings: NamespaceSettings, after: bytes) -> bytes | None:
         """Apply changes to a namespace's concurrency and rate limits to the tasks that are already waiting.
@@ -417,9 +550,9 @@ class Retention:
         method updates a batch of those queues and deletes the unused ones. It returns the next value of
         ``after``, or None at the end.
         """
-        context, started_s = self._context, self._loop.time()
-        now_us = context.builder.stamp_us()
-        now = ClusterMoment(now_us, context.clock_us(now_us))
+        context = self._context
+        started_s = self._loop.time()
+        now = self._read_time()
         lanes = list(islice(lanes_in(context.store, ns_prefix, after), _LANES_PER_STEP))
         outdated = [
             ns_prefix + lane.name
@@ -427,19 +560,24 @@ class Retention:
             if not lane.is_up_to_date(settings, now) or is_left_closed(context.store, lane)
         ]
         self._worked_s += self._loop.time() - started_s
-        has_failed = outdated and await self._execute(context.commands.refresh_lanes(outdated)) is None
-        await asyncio.sleep(_RETRY_S if has_failed else 0)
-        if has_failed:
-            return after
+
+        if outdated:
+            result = await self._execute(context.commands.refresh_lanes(outdated))
+            if result is None:
+                await asyncio.sleep(_RETRY_S)
+                return after  # The same batch is tried again.
+
+        await asyncio.sleep(0)
         return lanes[-1].name if len(lanes) == _LANES_PER_STEP else None
 
     async def _check_scopes(self) -> None:
         """Delete the obsolete batches that are stored under a scope instead of a namespace."""
         owner = b""
         while owner := find_next_lane_owner(self._context.store, owner):
-            after = b"" if owner.endswith(WILDCARD_BYTES) else None
-            while after is not None:
-                after = await self._check_lanes(owner, NamespaceSettings(), after)
+            if owner.endswith(WILDCARD_BYTES):
+                after: bytes | None = b""
+                while after is not None:
+                    after = await self._check_lanes(owner, NamespaceSettings(), after)
             await asyncio.sleep(0)
 
     async def _execute(self, command: bytes) -> bytes | None:
@@ -458,13 +596,18 @@ class Retention:
 
     def _check_archive(self, name: str, settings: NamespaceSettings) -> None:
         """Log a warning if a namespace's old tasks cannot be deleted because archiving has fallen behind."""
-        context, ns_prefix = self._context, namespace_prefix(name.encode())
-        if (archive := read_archive_progress(context.store, ns_prefix)) is None:
+        context = self._context
+        archive = read_archive_progress(context.store, namespace_prefix(name.encode()))
+        if archive is None:
             return
-        late_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
-        if archive.after and late_s < settings.retention_seconds + _ARCHIVE_LATE_S:
+
+        max_lag_s = settings.retention_seconds + _ARCHIVE_LATE_S
+        lag_s = (context.builder.stamp_us() - position_us(archive.after)) // 1_000_000
+        if archive.after and lag_s < max_lag_s:
             return
-        until_us = context.builder.stamp_us() - (settings.retention_seconds + _ARCHIVE_LATE_S) * 1_000_000
+
+        # An old position is a problem only if a task is waiting to be deleted.
+        until_us = context.builder.stamp_us() - max_lag_s * 1_000_000
         if context.finished.finished_before(name.encode(), until_us, 1):
             _log.warning("retention_waits_for_archive", namespace=name, location=archive.location)
 
@@ -481,45 +624,65 @@ class Retention:
         The search can be slow, because it must skip the deletion markers that recently delivered tasks have
         left in the index. It therefore yields to the event loop regularly, and returns its working time.
         """
-        context, worked_s = self._context, 0.0
+        context = self._context
+        namespace = name.encode()
         self._queues.reload_levels(name)
-        self._expiring.pop(namespace_prefix(name.encode()), None)
+        self._expiring.pop(namespace_prefix(namespace), None)
+
         counts = context.reader.counts(name)
-        if not (counts[State.SCHEDULED] or counts[State.LEASED]):
-            return worked_s
+        if not counts[State.SCHEDULED] and not counts[State.LEASED]:
+            return 0.0
+
+        # Each span starts where the previous one ends. The first one covers everything before `from_us`.
         until_us = context.builder.stamp_us() - _MISSED_AFTER_US
         from_us = until_us - _RECENT_US
-        edges = [*range(from_us, until_us, _CHECK_SPAN_US), until_us]
-        for after_us, to_us in zip([None, *edges[:-1]], edges, strict=True):
+        span_ends_us = [*range(from_us, until_us, _CHECK_SPAN_US), until_us]
+
+        worked_s = 0.0
+        after: bytes | None = None
+        for end_us in span_ends_us:
             if self._queues.get_cursor(name) is None:
                 break
+
             started_s = self._loop.time()
-            after = None if after_us is None else cursor_before(name.encode(), after_us)
-            found = context.due.due(name.encode(), after=after, until_us=to_us, limit=_DUES_PER_STEP)
+            found = context.due.due(namespace, after=after, until_us=end_us, limit=_DUES_PER_STEP)
             missed = self._queues.recover_missed(name, found)
             if missed:
                 _log.error("due_tasks_missed", namespace=name, count=missed)
+            after = cursor_before(namespace, end_us)
             worked_s += self._loop.time() - started_s
+
             await asyncio.sleep(0)
         return worked_s
 
-    def _survey(self, name: str, settings: NamespaceSettings) -> None:
+    def _report_namespace(self, name: str, settings: NamespaceSettings) -> None:
         """Report a namespace's task counts and the age of its oldest due task to the metrics observer.
 
         The age is reported as 0 while the namespace is paused.
         """
         context = self._context
-        now_us, ns_prefix, age_us = context.builder.stamp_us(), namespace_prefix(name.encode()), 0
-        levels = range(1, LEVELS) if context.due.has_levels(ns_prefix, LEVELS) else ()
-        firsts_us = [context.due.advance_floor(level_prefix(ns_prefix, level), now_us) for level in levels]
+        now_us = context.builder.stamp_us()
+        ns_prefix = namespace_prefix(name.encode())
+
+        # The low watermarks of the levels above 0 advance even during a pause.
+        first_due_times_us: list[int] = []
+        if context.due.has_levels(ns_prefix, LEVELS):
+            for level in range(1, LEVELS):
+                due_us = context.due.advance_floor(level_prefix(ns_prefix, level), now_us)
+                if due_us is not None:
+                    first_due_times_us.append(due_us)
+
+        age_us = 0
         if not settings.is_paused(context.clock_us(now_us)):
             first = context.due.due(name.encode(), after=self._scan_start(name), until_us=now_us, limit=1)
-            firsts_us += [due.due_us for due in first]
-            age_us = now_us - min((us for us in firsts_us if us is not None), default=now_us)
+            first_due_times_us += [due.due_us for due in first]
+            age_us = now_us - min(first_due_times_us, default=now_us)
         self.overdue_us[name] = age_us
-        counts = {STATE_NAMES[state]: count for state, count in context.reader.counts(name).items()}
+
+        counts = {STATE_NAMES[state]: tasks for state, tasks in context.reader.counts(name).items()}
         if counts["leased"]:
-            self._quiet_index = None
+            self._quiet_index = None  # A lease can expire although nothing is written.
+
         due_tasks = self._due_counter.estimate(name, now_us, self._scan_start(name))
         context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)
 
@@ -529,46 +692,75 @@ class Retention:
         started_s = self._loop.time()
         task_keys, has_more = self._find_deletable(name, settings)
         self._worked_s += self._loop.time() - started_s
+
         if not task_keys:
             if has_more:
                 await asyncio.sleep(0)
             return has_more
-        if (count := len(context.reader.fill_step(task_keys, BULK_STEP_ITEMS))) < len(task_keys):
-            task_keys, has_more = task_keys[:count], True
+
+        # A heavy task counts as several, so the batch may not fit into one command.
+        fitting = len(context.reader.fill_step(task_keys, BULK_STEP_ITEMS))
+        if fitting < len(task_keys):
+            task_keys = task_keys[:fitting]
+            has_more = True
+
         result = await self._execute(context.commands.retire(task_keys, ()))
         if result is None:
             return False
-        if (deleted := retire_outcome(result).deleted) < len(task_keys) and self._has_held(name, task_keys):
+
+        deleted = retire_outcome(result).deleted
+        if deleted < len(task_keys) and self._has_held(name, task_keys):
             self._holding.add(name)
         context.observer.record_removed("retention", name, deleted)
         return has_more
 
     def _find_deletable(self, name: str, settings: NamespaceSettings) -> tuple[list[bytes], bool]:
         """Return the keys of a batch of tasks whose retention has ended, and True if more may remain."""
-        context, namespace = self._context, name.encode()
-        now_us = context.builder.stamp_us()
-        others_us = now_us - settings.retention_seconds * 1_000_000
-        dead_us = now_us - settings.effective_dead_retention_seconds * 1_000_000
-        if (archive := read_archive_progress(context.store, namespace_prefix(namespace))) is not None:
-            others_us, dead_us = (min(us, position_us(archive.after)) for us in (others_us, dead_us))
-        if not context.reader.counts(name)[State.DEAD]:
-            dead_us = others_us
+        finished = self._context.finished
+        namespace = name.encode()
+        dead_us, others_us = self._find_cutoffs_us(name, settings)
+
+        # Held tasks must be skipped, or every batch would contain them again.
         if name in self._holding:
-            scan = partial(
-                context.finished.scan_finished, namespace, limit=BULK_STEP_ITEMS // 2, skips_held=True
-            )
+            scan = partial(finished.scan_finished, namespace, limit=BULK_STEP_ITEMS // 2, skips_held=True)
             dead, has_more_dead = scan(dead_us, dead=True)
             others, has_more_others = scan(others_us, dead=False)
             return dead + others, has_more_dead or has_more_others
+
         # Past both retention periods, the state of a task does not matter.
-        task_keys = context.finished.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
+        task_keys = finished.finished_before(namespace, min(others_us, dead_us), BULK_STEP_ITEMS)
         if task_keys or dead_us == others_us:
             return task_keys, len(task_keys) == BULK_STEP_ITEMS
-        return context.finished.scan_finished(
-            namespace, max(others_us, dead_us), BULK_STEP_ITEMS, dead=dead_us > others_us
-        )
+
+        # Between the two cutoffs, only the tasks with the shorter retention are deleted.
+        if dead_us > others_us:
+            return finished.scan_finished(namespace, dead_us, BULK_STEP_ITEMS, dead=True)
+        return finished.scan_finished(namespace, others_us, BULK_STEP_ITEMS, dead=False)
+
+    def _find_cutoffs_us(self, name: str, settings: NamespaceSettings) -> tuple[int, int]:
+        """Return the finish times before which dead tasks, and all other tasks, may be deleted."""
+        context = self._context
+        now_us = context.builder.stamp_us()
+        others_us = now_us - settings.retention_seconds * 1_000_000
+        dead_us = now_us - settings.effective_dead_retention_seconds * 1_000_000
+
+        # A task must be archived before it is deleted.
+        archive = read_archive_progress(context.store, namespace_prefix(name.encode()))
+        if archive is not None:
+            archived_us = position_us(archive.after)
+            others_us = min(others_us, archived_us)
+            dead_us = min(dead_us, archived_us)
+
+        # Equal cutoffs avoid a scan that examines the state of each task.
+        if not context.reader.counts(name)[State.DEAD]:
+            dead_us = others_us
+        return dead_us, others_us
 
     def _has_held(self, name: str, task_keys: list[bytes]) -> bool:
+        """Return True if a hold protects one of the tasks from deletion."""
         holds = read_holds(self._context.store, namespace_prefix(name.encode()))
-        records = zip(task_keys, self._context.reader.records_at(task_keys), strict=True)
-        return any(data is not None and holds.protects(key, Record(data)) for key, data in records)
+        records = self._context.reader.records_at(task_keys)
+        for task_key, record in zip(task_keys, records, strict=True):
+            if record is not None and holds.protects(task_key, Record(record)):
+                return True
+        return False

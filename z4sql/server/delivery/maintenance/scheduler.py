@@ -85,13 +85,15 @@ class Scheduler:
         self._context = context
         self._commands = ScheduleCommands(context.builder)
         self._loop = asyncio.get_running_loop()
+
         self._queue: list[_DueSchedule] = []
         self._due_keys: set[bytes] = set()
         self._due_counts: Counter[str] = Counter()
         self._in_flight_bytes = 0
+
         self._cursor: tuple[int, bytes] | None = None
         """The due time and key of the last schedule read from the index. The next scan resumes there."""
-        self._floor_us = -BIAS
+        self._low_watermark_us = -BIAS
         """A lower bound for the run times in the index. Every earlier run has left a tombstone."""
         self._rewind_at_s = 0.0
         self._steps: ClockSteps | None = None
@@ -101,6 +103,7 @@ class Scheduler:
         This is needed after the cluster's clock is set back, because next run times that were computed with
         the old clock may be too far in the future.
         """
+
         self._wake = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
 
@@ -112,7 +115,7 @@ class Scheduler:
             self._running.cancel()
 
     def on_applied(self, effects: Effects) -> None:
-        self._floor_us = min([self._floor_us, *effects.run_times_us])
+        self._low_watermark_us = min([self._low_watermark_us, *effects.run_times_us])
 
     async def _run(self) -> None:
         while True:
@@ -122,6 +125,7 @@ class Scheduler:
             except Exception as error:
                 self._context.failed(error)
                 return
+
             if not wait_s:
                 await asyncio.sleep(0)
                 continue
@@ -133,9 +137,14 @@ class Scheduler:
         """Propose tasks for the schedules that are due. Return the seconds to wait before the next call."""
         context = self._context
         now_us = context.clock_us(context.builder.stamp_us())
-        if (steps := context.state.clock()) is not self._steps:
-            self._steps, self._cursor = steps, None
+
+        # After a change of the clock, the index is read again from its start.
+        steps = context.state.clock()
+        if steps is not self._steps:
+            self._steps = steps
+            self._cursor = None
             self._reads_whole_index = steps.set_back_us > SET_BACK_US
+
         wait_s = self._read_index(now_us)
         if context.draining or not context.disks.has_disk_space:
             return wait_s
@@ -148,28 +157,36 @@ class Scheduler:
         """
         deadline_s = time.perf_counter() + _SLICE_S
         if self._cursor is None:
-            runs = scan_occurrences(self._context.store, (self._floor_us, b""))
-            self._floor_us, _ = next(runs, (BIAS - 1, b""))
-            self._context.observer.record_schedule_lateness(max(now_us - self._floor_us, 0) / 1e6)
-            self._rewind_at_s = self._loop.time() + _POLL_S
+            self._start_scan(now_us)
+
         wait_s = _POLL_S
-        for at_us, key in scan_occurrences(self._context.store, self._cursor or (self._floor_us, b"")):
+        start = self._cursor or (self._low_watermark_us, b"")
+        for at_us, key in scan_occurrences(self._context.store, start):
             if at_us > now_us and not self._reads_whole_index:
                 wait_s = min((at_us - now_us) / 1e6, _POLL_S)
                 break
-            self._cursor = at_us, key
+
+            self._cursor = (at_us, key)
             if key not in self._due_keys:
-                namespace, _ = schedule_names(key)
-                # A late schedule starts at 1, so that schedules that are on time go first.
-                attempts = int(now_us - at_us >= ON_TIME_US)
-                self._enqueue(_DueSchedule(attempts, self._due_counts[namespace], at_us, key, namespace))
-                self._due_keys.add(key)
-                self._due_counts[namespace] += 1
+                self._add_due(key, at_us, now_us)
             if time.perf_counter() > deadline_s:
                 return 0
+
+        # A schedule may have been inserted before the cursor, so the scan regularly starts again.
         if self._reads_whole_index or self._loop.time() >= self._rewind_at_s:
-            self._cursor, self._reads_whole_index = None, False
+            self._cursor = None
+            self._reads_whole_index = False
         return wait_s
+
+    def _start_scan(self, now_us: int) -> None:
+        """Advance the low watermark to the earliest run in the index, and report how late that run is."""
+        runs = scan_occurrences(self._context.store, (self._low_watermark_us, b""))
+        latest_possible_us = BIAS - 1
+        self._low_watermark_us, _ = next(runs, (latest_possible_us, b""))
+
+        late_us = max(now_us - self._low_watermark_us, 0)
+        self._context.observer.record_schedule_lateness(late_us / 1e6)
+        self._rewind_at_s = self._loop.time() + _POLL_S
 
     def _propose_queued(self, now_us: int) -> float:
         """Propose the Raft commands that create the tasks of the queued schedules.
@@ -182,10 +199,12 @@ class Scheduler:
             try:
                 self._propose(due, now_us)
             except Exception as error:
-                if isinstance(error, NotAccepted) and not isinstance(error, PayloadTooLarge):
+                is_log_busy = isinstance(error, NotAccepted) and not isinstance(error, PayloadTooLarge)
+                if is_log_busy:
                     heapq.heappush(self._queue, due)
                     return _BUSY_PAUSE_S
                 self._retry_later(due, error)
+
             if time.perf_counter() > deadline_s:
                 return 0
         return _POLL_S
@@ -197,22 +216,28 @@ class Scheduler:
         if schedule is None or not self._needs_command(schedule, now_us):
             self._remove_due(due)
             return
-        command = self._commands.create_due_tasks(
-            schedule, context.reader.quotas_covering(schedule.namespace)
-        )
-        size_bytes, steps = len(command), context.state.clock()
+
+        quotas = context.reader.quotas_covering(schedule.namespace)
+        command = self._commands.create_due_tasks(schedule, quotas)
+        size_bytes = len(command)
+        steps = context.state.clock()
 
         def on_applied(result: bytes | RaftError) -> None:
             self._in_flight_bytes -= size_bytes
             if isinstance(result, PayloadTooLarge):
                 self._retry_later(due, result)
                 return
+
+            # Whether or not the command succeeded, the stored schedule shows what remains to be done.
             advanced = load_schedule(context.store, due.key)
             if advanced is not None:
-                for cause, count in (Counter(advanced.skipped) - Counter(schedule.skipped)).items():
+                newly_skipped = Counter(advanced.skipped) - Counter(schedule.skipped)
+                for cause, count in newly_skipped.items():
                     context.observer.record_skipped(due.namespace, cause, count)
+
             is_due = advanced is not None and advanced.is_due(self._commands.clock_us())
-            if is_due or context.state.clock() is not steps:
+            has_clock_changed = context.state.clock() is not steps
+            if is_due or has_clock_changed:
                 due.attempts += 1
                 self._enqueue(due)
             else:
@@ -221,7 +246,9 @@ class Scheduler:
 
         self._new_tasks.propose(command, context.guard(on_applied))
         self._in_flight_bytes += size_bytes
-        if (late_us := schedule.lateness_us(now_us)) >= ON_TIME_US and not due.logged:
+
+        late_us = schedule.lateness_us(now_us)
+        if late_us >= ON_TIME_US and not due.logged:
             due.logged = "late"
             _log.warning(
                 "schedule_late", namespace=due.namespace, schedule=schedule.name, late_s=late_us / 1e6
@@ -235,12 +262,25 @@ class Scheduler:
         return was_clock_wrong and find_due_occurrences(schedule, now_us).next_us != schedule.next_us
 
     def _retry_later(self, due: _DueSchedule, error: Exception) -> None:
-        if due.logged != (kind := type(error).__name__):
+        kind = type(error).__name__
+        if due.logged != kind:
             due.logged = kind
             _, name = schedule_names(due.key)
             _log.error("schedule_failed", namespace=due.namespace, schedule=name, reason=f"{kind}: {error}")
+
         due.attempts += 1
         self._loop.call_later(_RETRY_S, self._enqueue, due)
+
+    def _add_due(self, key: bytes, due_us: int, now_us: int) -> None:
+        """Queue a schedule, and track it until `_remove_due`, even while its command is in flight."""
+        namespace, _ = schedule_names(key)
+        # A late schedule starts at 1, so that schedules that are on time go first.
+        attempts = 1 if now_us - due_us >= ON_TIME_US else 0
+        rank = self._due_counts[namespace]
+
+        self._enqueue(_DueSchedule(attempts, rank, due_us, key, namespace))
+        self._due_keys.add(key)
+        self._due_counts[namespace] += 1
 
     def _remove_due(self, due: _DueSchedule) -> None:
         self._due_keys.remove(due.key)

@@ -20,11 +20,13 @@ class SweepList:
     def suspend(self, name: str, duration_s: float) -> None:
         """Omit a namespace until it changes, but at most for `duration_s` seconds."""
         if self._remove(name):
-            ns_prefix, loop = namespace_prefix(name.encode()), asyncio.get_running_loop()
+            ns_prefix = namespace_prefix(name.encode())
+            loop = asyncio.get_running_loop()
             self._suspended[ns_prefix] = loop.call_later(duration_s, self.resume, ns_prefix)
 
     def resume(self, ns_prefix: bytes) -> None:
-        if (timer := self._suspended.pop(ns_prefix, None)) is not None:
+        timer = self._suspended.pop(ns_prefix, None)
+        if timer is not None:
             timer.cancel()
             insort(self.names, namespace_name(ns_prefix).decode())
 
@@ -38,14 +40,20 @@ class SweepList:
     def on_applied(self, effects: Effects) -> None:
         for ns_prefix in effects.recounted:
             self.resume(ns_prefix)
+
         for ns_prefix, exists in effects.namespaces.items():
+            # Whether the namespace was listed, suspended or unknown, it is now listed once if it exists.
+            name = namespace_name(ns_prefix).decode()
             self.resume(ns_prefix)
-            self._remove(name := namespace_name(ns_prefix).decode())
+            self._remove(name)
             if exists:
                 insort(self.names, name)
 
     def _remove(self, name: str) -> bool:
+        """Remove a namespace from `names`, and return False if it was not listed."""
         at = bisect_left(self.names, name)
-        if is_listed := self.names[at : at + 1] == [name]:
-            del self.names[at]
-        return is_listed
+        if at == len(self.names) or self.names[at] != name:
+            return False
+
+        del self.names[at]
+        return True

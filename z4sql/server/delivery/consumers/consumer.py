@@ -134,15 +134,15 @@ class Subscription:
         self._prefixes = extract_prefixes(names)
 
     def __contains__(self, namespace: object) -> bool:
-        return namespace in self.scope or (
-            isinstance(namespace, str) and namespace.startswith(self._prefixes)
-        )
+        if namespace in self.scope:
+            return True
+        return isinstance(namespace, str) and namespace.startswith(self._prefixes)
 
     def receives(self, namespace: str) -> bool:
         """Return True if the consumer is offered the tasks of a namespace. A pattern omits those of hooks."""
-        return namespace in self.scope or (
-            namespace.startswith(self._prefixes) and not namespace.endswith(HOOK_SUFFIX)
-        )
+        if namespace in self.scope:
+            return True
+        return namespace.startswith(self._prefixes) and not namespace.endswith(HOOK_SUFFIX)
 
     def list_names(self) -> Sequence[str]:
         """Return the subscribed names and patterns, and the namespaces that they match."""
@@ -220,6 +220,7 @@ class Consumer:
         self.name = name
         self.lease_ms = lease_ms
         self.claim = claim
+
         self.credit = 0
         self.wants = 0
         """The number of tasks that may be leased to this consumer now."""
@@ -227,17 +228,20 @@ class Consumer:
         """The largest number of tasks that the consumer has been ready to accept at one time."""
         self.leasing = 0
         """The number of lease commands for this consumer that are in flight."""
+
         self.draining = False
         self.closed = False
         self.is_resumed = False
         """True once the consumer has received the leases of its session."""
         self.departure: Job = iter(())
         """The job that `leave` has started. A newer stream of the session finishes it before resuming."""
+
         self.held: dict[int, TaskLease] = {}
         self.last_round = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
         self.served: dict[str, int] = {}
         """The number of tasks received from each namespace, used to serve all namespaces equally."""
+
         self._context = context
         self._leases = leases
         self._owner = owner
@@ -246,6 +250,7 @@ class Consumer:
         self._ready: deque[TaskLease] = deque()
         self._renewer = Renewer(context, leases, self.held, self.namespaces, self._first_name)
         self._isolation = Isolation(owner.find_process(claim.process_id), self)
+
         self._revoked: dict[int, None] = {}
         """The tokens of revoked leases that are waiting to be reported to the client."""
         self.has_new_revocation = False
@@ -277,7 +282,8 @@ class Consumer:
         The request is reduced if necessary, so that the consumer's leases and its outstanding requests total
         at most `MAX_CREDIT` tasks.
         """
-        self._set_credit(min(self.credit + count, MAX_CREDIT - min(len(self.held), MAX_CREDIT)))
+        max_credit = max(MAX_CREDIT - len(self.held), 0)
+        self._set_credit(min(self.credit + count, max_credit))
         self.peak_credit = max(self.peak_credit, self.credit)
         if self.wants:
             self._owner.on_credit(self)
@@ -297,9 +303,11 @@ class Consumer:
         self.add_credit(0)
 
     def _set_credit(self, credit: int) -> None:
+        """Set the credit, and keep `wants` and the owner's total consistent with it."""
         wants = 0 if self.draining or self.closed else credit
         self._owner.total_credit += wants - self.wants
-        self.credit, self.wants = credit, wants
+        self.credit = credit
+        self.wants = wants
 
     @property
     def cluster_version(self) -> int:
@@ -319,7 +327,8 @@ class Consumer:
         Each namespace is mapped to the run time of its slowest task, in seconds. `_LONG_US` defines when a
         task counts as slow.
         """
-        now_us, ages_s = self._context.builder.stamp_us(), dict[str, float]()
+        now_us = self._context.builder.stamp_us()
+        ages_s: dict[str, float] = {}
         for lease in self.held.values():
             age_us = now_us - lease.started_us
             if lease.is_running and age_us > min(_LONG_LEASES * lease.length_us, _LONG_US):
@@ -333,13 +342,18 @@ class Consumer:
         return reason if self._loop.time() - at_s < _INCOMPATIBLE_S else None
 
     def _record_incompatibility(self, token: int, error: str) -> None:
-        if (lease := self.held.get(token)) is not None:
-            namespace = decode_namespace(lease.task_key)
-            self._context.observer.record_incompatible(namespace)
-            reason = error.removeprefix(INCOMPATIBLE_PREFIX)[:255]
-            self._incompatible[namespace] = (self._loop.time(), reason)
-            if len(self._incompatible) > _MAX_INCOMPATIBLE:
-                del self._incompatible[next(iter(self._incompatible))]
+        lease = self.held.get(token)
+        if lease is None:
+            return
+
+        namespace = decode_namespace(lease.task_key)
+        self._context.observer.record_incompatible(namespace)
+
+        reason = error.removeprefix(INCOMPATIBLE_PREFIX)[:255]
+        self._incompatible[namespace] = (self._loop.time(), reason)
+        if len(self._incompatible) > _MAX_INCOMPATIBLE:
+            first_recorded = next(iter(self._incompatible))
+            del self._incompatible[first_recorded]
 
     def notify_revoked(self, tokens: Iterable[int]) -> None:
         """Queue a notification to the client for each lease in ``tokens`` that has been revoked.
@@ -348,22 +362,28 @@ class Consumer:
         """
         revoked = self._context.state.revoked().leases
         for token in sorted(token for token in tokens if token in revoked):
-            if decode_namespace(revoked[token].task_key) in self.namespaces:
-                self._revoked[token] = None
-                self._isolation.on_revoked(token)
-                # A repeated revocation must not end a unary poll early, or the caller would poll in a
-                # busy loop until its handler has stopped.
-                is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
-                self.has_new_revocation |= not is_repeated
-                self._listener.on_ready()
+            if decode_namespace(revoked[token].task_key) not in self.namespaces:
+                continue
+
+            self._revoked[token] = None
+            self._isolation.on_revoked(token)
+
+            # A repeated revocation must not end a unary poll early, or the caller would poll in a busy loop
+            # until its handler has stopped.
+            is_repeated = self.claim.is_unary and token in self._leases.reported_revocations
+            if not is_repeated:
+                self.has_new_revocation = True
+            self._listener.on_ready()
 
     def take_revocations(self, max_count: int = MAX_CREDIT) -> dict[int, RevokedLease]:
         """Remove up to ``max_count`` queued revocation notices, and return their leases by token."""
-        revoked, taken = self._context.state.revoked().leases, {}
+        revoked = self._context.state.revoked().leases
+        taken: dict[int, RevokedLease] = {}
         for token in list(islice(self._revoked, max_count)):
             del self._revoked[token]
             if token in revoked:
                 taken[token] = revoked[token]
+
         self._leases.reported_revocations.update(taken)
         self.has_new_revocation = bool(self._revoked)
         return taken
@@ -390,28 +410,41 @@ class Consumer:
         """
         if self._context.ended:
             return []
+
         ready = self._ready
         taken: list[Delivery] = []
-        size = 0
-        returned = examined = 0
-        while ready and len(taken) < max_count and size < max_bytes and examined - len(taken) < _MAX_SKIPPED:
-            batch = [ready.popleft() for _ in range(min(len(ready), max_count - len(taken)))]
-            examined += len(batch)
+        size_bytes = 0
+        examined = 0
+        ended = 0
+        while ready and len(taken) < max_count and size_bytes < max_bytes:
+            if examined - len(taken) >= _MAX_SKIPPED:
+                break
+
+            batch_size = min(len(ready), max_count - len(taken))
+            batch = [ready.popleft() for _ in range(batch_size)]
+            examined += batch_size
+
+            # A lease that ends is removed from `held`, but stays in the queue.
             active = [lease for lease in batch if self.held.get(lease.token) is lease]
-            read = self._read(active, max_bytes - size)
-            returned += len(batch) - len(active)
-            for lease, delivery in zip(active, read, strict=False):
+            ended += batch_size - len(active)
+
+            deliveries = self._read(active, max_bytes - size_bytes)
+            for lease, delivery in zip(active, deliveries, strict=False):
                 if delivery is None:
                     self.remove_lease(lease)
-                    returned += 1
-                elif lease.sent:
+                    ended += 1
+                elif lease.sent:  # Otherwise it is withheld, and `requeue` returns it later.
                     taken.append(delivery)
-                    size += lease.weight_bytes + len(delivery.payload)
-            ready.extendleft(reversed(active[len(read) :]))
+                    size_bytes += lease.weight_bytes + len(delivery.payload)
+
+            # The leases beyond the size limit return to the front of the queue, in their original order.
+            unread = active[len(deliveries) :]
+            ready.extendleft(reversed(unread))
+
         self._isolation.process.add([delivery.token for delivery in taken])
-        if returned:
+        if ended:
             self._renewer.is_stalled = False
-            self.add_credit(returned)
+            self.add_credit(ended)
         return taken
 
     def _read(self, leases: Sequence[TaskLease], max_bytes: int) -> list[Delivery | None]:
@@ -424,26 +457,30 @@ class Consumer:
         now_us = context.builder.stamp_us()
         found: list[Delivery | None] = []
         lateness_s: list[float] = []
-        size = redeliveries = 0
+        size_bytes = 0
+        redeliveries = 0
+
         records = read_records(context.store, [lease.task_key for lease in leases])
         for lease, record in zip(leases, records, strict=True):
-            if size >= max_bytes:
+            if size_bytes >= max_bytes:
                 break
+
             delivery = None
             if record is not None and now_us < lease.until_us:
                 delivery = self._delivery(lease, record, now_us)
             found.append(delivery)
+
             if delivery is None:
                 # The lease expired before it was sent, so release it. If it ended because the task was
                 # changed, the release has no effect.
                 if lease in self._leases and not lease.settling:
                     self._leases.release(lease)
-                continue
-            if not lease.sent:
-                continue
-            size += lease.weight_bytes + len(delivery.payload)
-            lateness_s.append((now_us - lease.due_us) / 1e6)
-            redeliveries += lease.attempts > 1
+            elif lease.sent:
+                size_bytes += lease.weight_bytes + len(delivery.payload)
+                lateness_s.append((now_us - lease.due_us) / 1e6)
+                if lease.attempts > 1:
+                    redeliveries += 1
+
         self._leases.watch(leases[: len(found)])
         context.observer.record_delivered(lateness_s, redeliveries)
         return found
@@ -458,23 +495,37 @@ class Consumer:
         Returns:
             The delivery, or None if the task's stored ``record`` shows that the lease has ended.
         """
-        header, task_key = read_header(record), lease.task_key
+        header = read_header(record)
+        task_key = lease.task_key
         if header.state != State.LEASED or header.lease_token != lease.token:
             return None
-        if header.flags & FLAG_EXTRAS and header.last_error_length:
+
+        has_optional_fields = header.flags & FLAG_EXTRAS
+        if has_optional_fields and header.last_error_length:
             lease.losses = Interruptions.from_record(record).losses
             if lease.is_suspect:
                 if not self._isolation.admit_suspect(lease):
                     return Delivery("", task_key, record, b"", lease.token)  # This is only a placeholder.
                 # The task may have been withheld, but its lease and its attempt count from the delivery.
-                lease.started_us, lease.has_unsaved_start = now_us, not self.claim.report_start
+                lease.started_us = now_us
+                lease.has_unsaved_start = not self.claim.report_start
                 self._renewer.extend(lease)
-        lease.sent, lease.attempts, lease.task_id = True, header.attempts, decode_task_id(task_key, record)
-        lease.sent_s, lease.started_us, lease.process = self._loop.time(), now_us, self._isolation.process
-        is_light = header.metadata_length < SMALL_METADATA_BYTES and not header.flags & FLAG_EXTRAS
-        lease.weight_bytes = len(record) if is_light else weigh_record(record, with_failures=False)
+
+        lease.task_id = decode_task_id(task_key, record)
+        lease.attempts = header.attempts
+        lease.sent = True
+        lease.sent_s = self._loop.time()
+        lease.started_us = now_us
+        lease.process = self._isolation.process
+
+        if header.metadata_length < SMALL_METADATA_BYTES and not has_optional_fields:
+            lease.weight_bytes = len(record)
+        else:
+            lease.weight_bytes = weigh_record(record, with_failures=False)
+
         if self.claim.report_start:
             self._renewer.expect_start(lease, now_us)
+
         payload = inline_payload(record, header)
         if payload is None:
             payload = self._context.reader.read_payload(task_key, record)
@@ -495,12 +546,17 @@ class Consumer:
         granted to other consumers or by earlier leaders, as long as they are in its namespaces.
         """
         self._renewer.record_contact()
-        if request.kind is SettleKind.EXTEND and (lease := self.held.get(request.token)) is not None:
-            lease.last_contact_s = self._renewer.last_contact_s
-        elif request.kind is SettleKind.SNOOZE and (
-            classify(ReasonKind, request.error, request.report.error_kind) is ReasonKind.INCOMPATIBLE
-        ):
-            self._record_incompatibility(request.token, request.error)
+
+        if request.kind is SettleKind.EXTEND:
+            # The time limit for automatic renewal counts from the consumer's last extension.
+            lease = self.held.get(request.token)
+            if lease is not None:
+                lease.last_contact_s = self._renewer.last_contact_s
+        elif request.kind is SettleKind.SNOOZE:
+            reason = classify(ReasonKind, request.error, request.report.error_kind)
+            if reason is ReasonKind.INCOMPATIBLE:
+                self._record_incompatibility(request.token, request.error)
+
         self._leases.settle(self.namespaces, request, done)
 
     def acknowledge(self, tokens: Sequence[int], done: Callable[[int, SettleOutcome], None]) -> None:
@@ -520,7 +576,8 @@ class Consumer:
         self._renewer.record_contact()
         now_us = self._context.builder.stamp_us()
         for token in tokens:
-            if (lease := self.held.get(token)) is not None:
+            lease = self.held.get(token)
+            if lease is not None:
                 self._leases.record_start(lease, now_us)
                 self._renewer.record_start(lease, now_us)
 
@@ -532,6 +589,7 @@ class Consumer:
         self._renewer.remove(lease)
         if self._revoked:
             self._revoked.pop(lease.token, None)  # The streams of the Go API never take their revocations.
+
         if self._has_unary_leases and not self.held:
             self._has_unary_leases = False
             self._owner.on_last_lease_ended(self)
@@ -547,12 +605,16 @@ class Consumer:
 
     def adopt(self, lease: TaskLease) -> None:
         """Make this consumer the holder of ``lease``, which its client obtained before it reconnected."""
-        lease.consumer, lease.sent_s = self, self._loop.time()
+        lease.consumer = self
+        lease.sent_s = self._loop.time()
         self._isolation.adopt(lease)
+
         timeout_ms = choose_timeout_ms(lease.timeout_ms, self.claim.timeout_ms)
         if timeout_ms != lease.timeout_ms or lease.is_timeout_deferred:
-            lease.timeout_ms, lease.is_timeout_deferred = timeout_ms, False
+            lease.timeout_ms = timeout_ms
+            lease.is_timeout_deferred = False
             self._leases.watch([lease])
+
         self.held[lease.token] = lease
         if lease.started and not self.claim.is_unary:
             self._renewer.watch(lease)
@@ -574,16 +636,25 @@ class Consumer:
             self.run_job(self.departure)
 
     def _depart(self, *, broken: bool) -> Job:
+        """Retain or release each lease according to the rules of `leave`, and unregister the consumer."""
         yield from self._isolation.drop_withheld()
-        is_unary, leases, retained = self.claim.is_unary, list(self.held.values()), []
+
+        is_unary = self.claim.is_unary
+        leases = list(self.held.values())
         yield from self._isolation.record_disconnect(leases, is_unary=is_unary)
+
+        can_return = is_unary or (broken and bool(self.claim.session))
+        retained: list[TaskLease] = []
         for lease in leases:
             yield VISIT if is_unary and lease.sent else CHANGE
             if lease.consumer is not self:
                 continue  # The lease has ended in the meantime.
+
+            # This consumer remains the holder of the leases that its unary call has returned.
             if not (is_unary and lease.sent):
                 self.remove_lease(lease)
-            if lease.sent and (is_unary or (broken and self.claim.session)):
+
+            if lease.sent and can_return:
                 lease.is_timeout_deferred = self.claim.long_reconnect
                 retained.append(lease)
             elif not lease.settling:
@@ -592,6 +663,7 @@ class Consumer:
                     lease.sent = False
                 # If the lease is still marked as sent, the release is treated as a worker crash.
                 self._leases.release(lease)
+
         yield from self._owner.on_left(self, retained)
         self._has_unary_leases = bool(self.held)
 

@@ -38,6 +38,7 @@ class Isolation:
             self._withheld[lease.token] = lease
             self.process.withhold(lease.token, self)
             return False
+
         self.process.isolate(lease)
         return True
 
@@ -53,7 +54,10 @@ class Isolation:
 
     def adopt(self, lease: TaskLease) -> None:
         """Record that the process still holds a lease after a reconnect, so that it has not crashed."""
-        lease.had_companion, lease.was_prefetched, lease.process = False, False, self.process
+        lease.had_companion = False
+        lease.was_prefetched = False
+        lease.process = self.process
+
         self.process.add([lease.token])
         if lease.is_suspect:
             self.process.isolate(lease)
@@ -68,7 +72,8 @@ class Isolation:
     def drop_withheld(self) -> Job:
         """Give up the turns of the withheld suspects, because the consumer has left."""
         while self._withheld:
-            self.process.cancel(self._withheld.popitem()[0])
+            token, _ = self._withheld.popitem()
+            self.process.cancel(token)
             yield VISIT
 
     def record_disconnect(self, leases: Sequence[TaskLease], *, is_unary: bool) -> Job:
@@ -76,16 +81,24 @@ class Isolation:
 
         The end of a unary call is no sign of a crash, so it only removes the leases that are being settled.
         """
-        is_busy = False
         # If no task is known to be running, the report of the one that caused a crash may have been lost.
-        for lease in () if is_unary else leases:
-            is_busy |= bool(lease.started) and not lease.settling
-            yield VISIT
+        is_busy = False
+        if not is_unary:
+            for lease in leases:
+                if lease.started and not lease.settling:
+                    is_busy = True
+                yield VISIT
+
+        # A task cannot have caused the crash if it is being settled, or waited while another one ran.
         for lease in leases:
             lease.was_prefetched = is_busy and lease.started is False
             if lease.settling or lease.was_prefetched:
                 self.process.remove(lease.token)
             yield VISIT
-        for lease in () if is_unary else leases:
-            lease.had_companion, lease.process = self.process.has_companion(lease), None
-            yield VISIT
+
+        # The tasks that remain in the process are the possible causes.
+        if not is_unary:
+            for lease in leases:
+                lease.had_companion = self.process.has_companion(lease)
+                lease.process = None
+                yield VISIT

@@ -42,6 +42,7 @@ class WorkerProcess:
         self._suspect_tokens: set[int] = set()
         self._lost_tokens: list[int] = []
         """The members of ``tokens`` that count only until the process turns out to be alive."""
+
         self._isolated: OrderedDict[int, float] = OrderedDict()
         """The event loop time at which the isolation of each running suspect ends, by lease token."""
         self._withheld: OrderedDict[int, SuspectHolder] = OrderedDict()
@@ -74,25 +75,33 @@ class WorkerProcess:
             self._suspect_tokens.discard(token)
         elif token in self.tokens:
             self._lost_tokens.append(token)
-        if self._isolated and self._isolated.pop(token, None) is not None and self._withheld:
-            self._schedule_turn(0)
+
+        # The end of a running suspect may allow a withheld one to be sent.
+        if self._isolated and token in self._isolated:
+            del self._isolated[token]
+            if self._withheld:
+                self._schedule_turn(0)
 
     def has_companion(self, lease: TaskLease) -> bool:
         """Return True if another task could have crashed the process. A suspect needs another suspect."""
         tokens = self._suspect_tokens if lease.is_suspect else self.tokens
-        return len(tokens) > (lease.token in tokens)
+        own_count = 1 if lease.token in tokens else 0
+        return len(tokens) > own_count
 
     def find_isolation_s(self) -> float:
         """Return how many more seconds a running suspect keeps other suspects away, or 0 if none does."""
         while self._isolated:
-            if (left_s := next(iter(self._isolated.values())) - self._loop.time()) > 0:
+            ends_at_s = next(iter(self._isolated.values()))
+            left_s = ends_at_s - self._loop.time()
+            if left_s > 0:
                 return left_s
             self._isolated.popitem(last=False)
         return 0.0
 
     def withhold(self, token: int, holder: SuspectHolder) -> None:
         """Keep a suspect waiting until it is its turn, and then return it to ``holder``."""
-        self._withheld[token], self._max_dropped = holder, _MIN_DROPPED
+        self._withheld[token] = holder
+        self._max_dropped = _MIN_DROPPED
         if self._timer is None:
             self._schedule_turn(self.find_isolation_s())
 
@@ -109,13 +118,18 @@ class WorkerProcess:
         self._timer = self._loop.call_later(delay_s, self._release_next)
 
     def _release_next(self) -> None:
+        """Give the next withheld suspect its turn unless a suspect is running, and set the timer again."""
         self._timer = None
         wait_s = self.find_isolation_s()
+
         if not wait_s:
+            # Ended leases are requeued too, so that their consumers drop them, but they do not use the turn.
             for _ in range(min(self._max_dropped, len(self._withheld))):
                 token, holder = self._withheld.popitem(last=False)
-                if holder.requeue(token):
+                is_active = holder.requeue(token)
+                if is_active:
                     break
             self._max_dropped = min(2 * self._max_dropped, len(self._withheld) + _MIN_DROPPED, _MAX_DROPPED)
+
         if self._withheld:
             self._schedule_turn(wait_s or _TURN_S)

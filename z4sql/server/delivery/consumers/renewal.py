@@ -63,10 +63,12 @@ class Renewer:
         self._namespaces = namespaces
         self._job_namespace = job_namespace
         self._loop = asyncio.get_running_loop()
+
         self.last_contact_s = self._loop.time()
         """The event loop time of the last message from the consumer."""
         self.is_stalled = False
         """True if the consumer appears unresponsive, for example because it let a lease expire."""
+
         self._checks: list[tuple[int, int]] = []
         """A min-heap of the time at which to check a started lease, and its token."""
         self._unwatched: list[TaskLease] = []
@@ -79,17 +81,21 @@ class Renewer:
 
     def record_contact(self) -> None:
         """Record that the consumer has sent a message."""
-        self.is_stalled, self.last_contact_s = False, self._loop.time()
+        self.is_stalled = False
+        self.last_contact_s = self._loop.time()
 
     def expect_start(self, lease: TaskLease, now_us: int) -> None:
         """Record that a task was sent to a consumer that reports when it starts a task."""
-        lease.started, self._unstarted[lease.token] = False, lease
+        lease.started = False
+        self._unstarted[lease.token] = lease
         self._schedule(now_us + int(_UNREAD_S * 1e6))
 
     def record_start(self, lease: TaskLease, now_us: int) -> None:
         """Record that the consumer has started a task, and renew its lease from now on."""
         self._unstarted.pop(lease.token, None)
-        lease.started, lease.last_contact_s = True, self.last_contact_s
+        lease.started = True
+        lease.last_contact_s = self.last_contact_s
+
         if _find_halfway_us(lease) <= now_us and not lease.settling:
             # The consumer was stalled and may stall again.
             self.extend(lease)
@@ -98,9 +104,12 @@ class Renewer:
     def watch(self, lease: TaskLease) -> None:
         """Check a started lease for automatic renewal when half of its duration has passed."""
         if len(self._checks) > 2 * len(self._held) + _MAX_STALE_CHECKS:
-            # Most entries belong to leases that have ended or were reported more than once.
-            self._checks, self._unwatched = [], list(self._held.values())
+            # Most entries belong to leases that have ended or were reported more than once. The next check
+            # rebuilds the heap.
+            self._checks = []
+            self._unwatched = list(self._held.values())
             self._schedule(0)
+
         halfway_us = _find_halfway_us(lease)
         heappush(self._checks, (halfway_us, lease.token))
         self._schedule(halfway_us)
@@ -118,8 +127,10 @@ class Renewer:
         self._is_stopped = True
         if self._timer is not None:
             self._timer.cancel()
-        for collection in (self._checks, self._unwatched, self._unstarted):
-            collection.clear()
+
+        self._checks.clear()
+        self._unwatched.clear()
+        self._unstarted.clear()
 
     def _schedule(self, at_us: int) -> None:
         """Run `_check` at ``at_us``, in monotonic cluster time, unless it is already due to run earlier."""
@@ -129,6 +140,7 @@ class Renewer:
             if self._timer_at_us <= at_us:
                 return
             self._timer.cancel()
+
         wait_s = max((at_us - self._context.builder.stamp_us()) / 1e6, _MIN_DELAY_S)
         self._timer_at_us = at_us
         self._timer = self._loop.call_later(
@@ -139,41 +151,75 @@ class Renewer:
         """Renew the leases that need it, detect a stall, and schedule the next check."""
         self._timer_at_us = 0  # No timer is set while this job runs.
         yield from self._renew_due_leases()
-        while self._unstarted and next(iter(self._unstarted.values())).started is not False:
+
+        # Only the oldest lease that still waits for its start matters for detecting a stall.
+        while self._unstarted:
+            oldest = next(iter(self._unstarted.values()))
+            if oldest.started is False:
+                break
             self._unstarted.popitem(last=False)
             yield VISIT
+
         self._timer = None
-        if self._checks or self._unwatched:
-            self._schedule(0 if self._unwatched else self._checks[0][0])
+        if self._unwatched:
+            self._schedule(0)
+        elif self._checks:
+            next_check_us, _ = self._checks[0]
+            self._schedule(next_check_us)
+
         if self._unstarted and not self.is_stalled:
-            oldest = next(iter(self._unstarted.values()))
-            unread_s = self._loop.time() - max(oldest.sent_s, self.last_contact_s)
-            self.is_stalled = unread_s >= _UNREAD_S
-            self._schedule(self._context.builder.stamp_us() + int((_UNREAD_S - unread_s) * 1e6))
+            self._detect_stall()
+
+    def _detect_stall(self) -> None:
+        """Mark the consumer as stalled if it was silent for `_UNREAD_S` while a task waited to start."""
+        oldest = next(iter(self._unstarted.values()))
+        unread_s = self._loop.time() - max(oldest.sent_s, self.last_contact_s)
+        self.is_stalled = unread_s >= _UNREAD_S
+
+        left_us = int((_UNREAD_S - unread_s) * 1e6)
+        self._schedule(self._context.builder.stamp_us() + left_us)
 
     def _renew_due_leases(self) -> Job:
         due_us = self._context.builder.stamp_us()
+
         while self._unwatched:
-            if (unwatched := self._unwatched.pop()).started:
+            unwatched = self._unwatched.pop()
+            if unwatched.started:
                 heappush(self._checks, (_find_halfway_us(unwatched), unwatched.token))
             yield VISIT
-        while self._checks and self._checks[0][0] <= due_us and not self._is_stopped:
-            lease = self._held.get(heappop(self._checks)[1])
+
+        while self._checks and not self._is_stopped:
+            check_us, token = self._checks[0]
+            if check_us > due_us:
+                break
+            heappop(self._checks)
+
+            lease = self._held.get(token)
             if lease is not None and not lease.settling:
-                heappush(self._checks, (max(self._renew(lease), due_us + 1), lease.token))
+                # The next check is later than `due_us`, so that this loop ends.
+                next_check_us = max(self._renew(lease), due_us + 1)
+                heappush(self._checks, (next_check_us, token))
             yield CHANGE
 
     def _renew(self, lease: TaskLease) -> int:
         """Renew a lease if half of it has passed and the consumer is silent. Return when to check again."""
-        now_us, now_s = self._context.builder.stamp_us(), self._loop.time()
-        if (halfway_us := _find_halfway_us(lease)) > now_us:
+        now_us = self._context.builder.stamp_us()
+        now_s = self._loop.time()
+
+        halfway_us = _find_halfway_us(lease)
+        if halfway_us > now_us:
             return halfway_us
-        pause_us = lease.length_us // _CHECKS_PER_LEASE
-        idle_s, left_s = now_s - self.last_contact_s, lease.last_contact_s + MAX_AUTO_RENEWAL_S - now_s
-        if idle_s * 1e6 < pause_us or left_s < 0:
-            return now_us + pause_us
+
+        check_interval_us = lease.length_us // _CHECKS_PER_LEASE
+        silent_s = now_s - self.last_contact_s
+        is_responsive = silent_s * 1e6 < check_interval_us
+        renewable_s = lease.last_contact_s + MAX_AUTO_RENEWAL_S - now_s
+        if is_responsive or renewable_s < 0:
+            return now_us + check_interval_us
+
         # The renewals grow with the silence, so that short leases do not cause thousands of them.
-        self.extend(lease, max(lease.length_us // 1000, int(min(idle_s, left_s) * 1000)))
+        grown_ms = int(min(silent_s, renewable_s) * 1000)
+        self.extend(lease, max(lease.length_us // 1000, grown_ms))
         return now_us + lease.length_us // 2
 
 

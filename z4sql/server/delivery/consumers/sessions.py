@@ -42,9 +42,9 @@ It exceeds `LONG_RECONNECT_TIMEOUT_S` by the time for which a deposed leader, an
 its stream, can still confirm contact. It applies to every stream, because a grant cannot show which timeout
 its consumer relies on: the consumer may have obtained the longer one after the grant.
 """
-_SWEEP_S: Final = 30.0
+_CLEANUP_INTERVAL_S: Final = 30.0
 """The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""
-_SESSIONS_PER_SWEEP: Final = 2_500
+_SESSIONS_PER_CLEANUP: Final = 2_500
 _MAX_MISMATCHES: Final = 64
 """How many sessions with a consumer's ID and one of its namespaces are examined in vain when it connects.
 
@@ -82,6 +82,7 @@ class Sessions:
         self._context = context
         self._leases = leases
         self._loop = asyncio.get_running_loop()
+
         self._sessions: dict[bytes, dict[frozenset[str], _Session]] = {}
         """The sessions, keyed first by session ID and then by the set of subscribed namespaces and
         patterns.
@@ -90,35 +91,39 @@ class Sessions:
         """The scopes of the sessions with each ID, in order. The names in each scope are in order too."""
         self._inherited: deque[tuple[bytes, frozenset[str], _Session]] = deque()
         """The ID and scope of each unary session of an earlier leader, and the session."""
-        self._sweeping: asyncio.Task[None] | None = None
+        self._cleanup: asyncio.Task[None] | None = None
 
     def inherit(self, lease: TaskLease, terms: pb.LeaseTerms) -> None:
         """Add a lease of an earlier leader to its session, if it has one."""
         if not terms.session:
             return
+
         scope = frozenset([decode_namespace(lease.task_key)])
-        if (session := self._sessions.get(terms.session, {}).get(scope)) is None:
-            self._add(terms.session, scope, session := _Session(0, is_unary=terms.is_unary))
+        session = self._get(terms.session, scope)
+        if session is None:
+            session = _Session(stream=0, is_unary=terms.is_unary)
+            self._add(terms.session, scope, session)
             if session.is_unary:
                 self._inherited.append((terms.session, scope, session))
             else:
                 session.timer = self._loop.call_later(
                     FAILOVER_RECONNECT_TIMEOUT_S, self._expire, terms.session, scope, session
                 )
+
         session.stream = max(session.stream, terms.session_stream)
         session.leases.append(lease)
 
     def on_takeover_complete(self) -> None:
-        self._sweeping = asyncio.create_task(self._sweep(), name="session sweep")
+        self._cleanup = asyncio.create_task(self._clean_up_inherited(), name="session sweep")
 
     def stop(self) -> None:
-        if self._sweeping is not None:
-            self._sweeping.cancel()
+        if self._cleanup is not None:
+            self._cleanup.cancel()
         self.found.set()
 
     def is_outdated(self, consumer: Consumer) -> bool:
         """Return True if the session of a new consumer has had a stream with the same or a higher number."""
-        session = self._sessions.get(consumer.claim.session, {}).get(consumer.namespaces.scope)
+        session = self._get(consumer.claim.session, consumer.namespaces.scope)
         return session is not None and session.stream >= consumer.claim.stream
 
     def begin(self, consumer: Consumer) -> Job:
@@ -130,20 +135,24 @@ class Sessions:
 
         A session can be resumed only if ``consumer`` subscribes to all of the session's namespaces.
         """
-        claim, scope = consumer.claim, consumer.namespaces.scope
         require(self.found.is_set(), "cannot start a session before session recovery has finished")
-        sessions = self._sessions.get(claim.session, {})
         if self.is_outdated(consumer):
             consumer.on_taken_over()
             return
+
         # One ID can have several sessions, each with a different scope. All that match are merged.
-        covered, leases = {}, list[TaskLease]()
+        claim = consumer.claim
+        sessions = self._sessions.get(claim.session, {})
+        covered: dict[frozenset[str], _Session] = {}
         for previous_scope in self._find_covered(consumer):
             covered[previous_scope] = sessions[previous_scope]
             yield CHANGE
+
+        leases: list[TaskLease] = []
         for previous_scope, previous in covered.items():
-            if (replaced := previous.consumer) is not None:
-                # Its stream broke, and this peer has not noticed yet.
+            replaced = previous.consumer
+            if replaced is not None:
+                # Its stream broke, and this peer has not noticed yet. Its departure fills `previous.leases`.
                 replaced.on_taken_over()
                 yield from replaced.departure
             if previous.timer is not None:
@@ -151,15 +160,23 @@ class Sessions:
             leases += previous.leases
             self._delete(claim.session, previous_scope)
             yield CHANGE
-        self._add(claim.session, scope, _Session(claim.stream, consumer, is_unary=claim.is_unary))
+
+        session = _Session(claim.stream, consumer, is_unary=claim.is_unary)
+        self._add(claim.session, consumer.namespaces.scope, session)
+        yield from self._transfer(leases, consumer, claim.held)
+
+    def _transfer(self, leases: Sequence[TaskLease], consumer: Consumer, held: frozenset[int]) -> Job:
+        """Give ``consumer`` the leases whose tokens are in ``held``, and release the other active ones."""
         for lease in leases:
             yield CHANGE
             if not self._is_active(lease):
                 continue
+
             if lease.consumer is not None:
                 # The lease still belongs to the session's previous unary call.
                 lease.consumer.remove_lease(lease)
-            if lease.token in claim.held:
+
+            if lease.token in held:
                 consumer.adopt(lease)
             else:
                 # The client never received the task, so the attempt does not count.
@@ -168,82 +185,119 @@ class Sessions:
 
     def _find_covered(self, consumer: Consumer) -> Iterator[frozenset[str]]:
         """Yield the scopes of the sessions that ``consumer`` takes over. A scope may be repeated."""
-        claim, namespaces = consumer.claim, consumer.namespaces
-        sessions, scopes = self._sessions.get(claim.session, {}), self._scopes.get(claim.session, [])
-        if namespaces.scope in sessions:
-            yield namespaces.scope
+        claim = consumer.claim
+        subscription = consumer.namespaces
+        sessions = self._sessions.get(claim.session, {})
+        scopes = self._scopes.get(claim.session, [])
+        if subscription.scope in sessions:
+            yield subscription.scope
+
+        # The first name of a covered scope matches one of the subscribed names or patterns. The scopes are
+        # sorted, so those whose first name matches are adjacent.
         mismatches = 0
-        for name in namespaces.matches:
-            for at in range(bisect_left(scopes, (name.removesuffix(WILDCARD),)), len(scopes)):
-                first, scope = scopes[at][0], frozenset(scopes[at])
-                if not matches_pattern(first, name):
+        for pattern in subscription.matches:
+            start = bisect_left(scopes, (pattern.removesuffix(WILDCARD),))
+            for at in range(start, len(scopes)):
+                names = scopes[at]
+                if not matches_pattern(names[0], pattern):
                     break
+
                 # A newer stream with a narrower scope causes no error, since it may be of another tenant.
-                if sessions[scope].stream < claim.stream and all(other in namespaces for other in scope):
+                scope = frozenset(names)
+                is_older = sessions[scope].stream < claim.stream
+                if is_older and all(name in subscription for name in scope):
                     yield scope
-                elif (mismatches := mismatches + 1) == _MAX_MISMATCHES:
+                    continue
+
+                mismatches += 1
+                if mismatches == _MAX_MISMATCHES:
                     return
 
-    def _add(self, name: bytes, scope: frozenset[str], session: _Session) -> None:
-        self._sessions.setdefault(name, {})[scope] = session
-        insort(self._scopes.setdefault(name, []), tuple(sorted(scope)))
+    def _get(self, session_id: bytes, scope: frozenset[str]) -> _Session | None:
+        return self._sessions.get(session_id, {}).get(scope)
 
-    def _delete(self, name: bytes, scope: frozenset[str]) -> None:
-        scopes = self._scopes[name]
-        del self._sessions[name][scope], scopes[bisect_left(scopes, tuple(sorted(scope)))]
+    def _add(self, session_id: bytes, scope: frozenset[str], session: _Session) -> None:
+        sessions = self._sessions.setdefault(session_id, {})
+        sessions[scope] = session
+
+        scopes = self._scopes.setdefault(session_id, [])
+        insort(scopes, tuple(sorted(scope)))
+
+    def _delete(self, session_id: bytes, scope: frozenset[str]) -> None:
+        scopes = self._scopes[session_id]
+        at = bisect_left(scopes, tuple(sorted(scope)))
+        del self._sessions[session_id][scope]
+        del scopes[at]
+
         if not scopes:
-            del self._sessions[name], self._scopes[name]
+            del self._sessions[session_id]
+            del self._scopes[session_id]
 
     def left(self, consumer: Consumer, leases: Sequence[TaskLease]) -> None:
         """Save the ``leases`` of a disconnected consumer in its session, so that its client can resume them.
 
         Also start the timer that limits how long the client has to reconnect.
         """
-        name, scope = consumer.claim.session, consumer.namespaces.scope
-        session = self._sessions.get(name, {}).get(scope)
-        if session is not None and session.consumer is consumer:
+        session_id = consumer.claim.session
+        scope = consumer.namespaces.scope
+        session = self._get(session_id, scope)
+        if session is None:
+            return
+
+        if session.consumer is consumer:
             session.consumer = None
             session.leases += leases
-            timeout_s = max(RECONNECT_TIMEOUT_S, get_long_reconnect_s(consumer) if leases else 0.0)
-            session.timer = self._loop.call_later(timeout_s, self._expire, name, scope, session)
-        elif session is not None and session.consumer is None and session.timer is None:
+
+            timeout_s = RECONNECT_TIMEOUT_S
+            if leases:
+                timeout_s = max(timeout_s, get_long_reconnect_s(consumer))
+            session.timer = self._loop.call_later(timeout_s, self._expire, session_id, scope, session)
+        elif session.consumer is None and session.timer is None:
             # The last lease of a unary caller has ended.
-            self._expire(name, scope, session)
+            self._expire(session_id, scope, session)
 
-    def _expire(self, name: bytes, scope: frozenset[str], session: _Session) -> None:
+    def _expire(self, session_id: bytes, scope: frozenset[str], session: _Session) -> None:
         session.timer = None
-        self._context.jobs.run(self._end(name, scope, session), min(scope), name)
+        self._context.jobs.run(self._end(session_id, scope, session), min(scope), session_id)
 
-    def _end(self, name: bytes, scope: frozenset[str], session: _Session) -> Job:
+    def _end(self, session_id: bytes, scope: frozenset[str], session: _Session) -> Job:
         """End a session whose consumer did not reconnect in time, and release its leases.
 
         A session that uses unary `Lease` calls is kept for as long as it has active leases.
         """
-        if self._sessions.get(name, {}).get(scope) is not session:
-            return
+        if self._get(session_id, scope) is not session:
+            return  # The session has been resumed or has ended in the meantime.
+
         while session.leases:
-            if self._is_active(session.leases[0]):
+            lease = session.leases[0]
+            if self._is_active(lease):
                 if session.is_unary:
                     return
-                self._leases.release(session.leases[0])
+                self._leases.release(lease)
             session.leases.popleft()
             yield CHANGE
-        self._delete(name, scope)
+
+        self._delete(session_id, scope)
 
     def _is_active(self, lease: TaskLease) -> bool:
         return lease in self._leases and not lease.settling
 
-    async def _sweep(self) -> None:
+    async def _clean_up_inherited(self) -> None:
         """Delete the inherited sessions of unary callers that do not call again, once their leases end."""
-        waiting, swept_index = self._inherited, 0
+        waiting = self._inherited
+        checked_index = 0
         guard = JobGuard("session sweep")
         while waiting:
-            await asyncio.sleep(_SWEEP_S)
+            await asyncio.sleep(_CLEANUP_INTERVAL_S)
             with guard:
-                if swept_index == (swept_index := self._context.state.applied_index()):
+                applied_index = self._context.state.applied_index()
+                if applied_index == checked_index:
                     continue
-                for _ in range(min(len(waiting), _SESSIONS_PER_SWEEP)):
-                    name, scope, session = entry = waiting.popleft()
-                    if self._sessions.get(name, {}).get(scope) is session:
-                        self._expire(*entry)
-                        waiting.append(entry)
+                checked_index = applied_index
+
+                # A session returns to the queue until a later pass finds that it has been deleted.
+                for _ in range(min(len(waiting), _SESSIONS_PER_CLEANUP)):
+                    session_id, scope, session = waiting.popleft()
+                    if self._get(session_id, scope) is session:
+                        self._expire(session_id, scope, session)
+                        waiting.append((session_id, scope, session))

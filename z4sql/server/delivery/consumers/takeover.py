@@ -35,9 +35,11 @@ class Takeover:
         self._context = context
         self._leases = leases
         self._sessions = sessions
+
         # These values must describe the same log position.
         self._grants = dict(context.state.grants().by_token)
         self._revoked = list(context.state.revoked().leases)
+
         self._unloaded = dict(self._grants)
         self._by_session: defaultdict[bytes, list[LeaseGrant]] = defaultdict(list)
         self._task = asyncio.create_task(self._run(), name="lease takeover")
@@ -50,11 +52,14 @@ class Takeover:
         for grant in self._by_session.pop(session, ()):
             for token in grant.list_open_tokens():
                 if self._unloaded.pop(token, None):
-                    yield 5 * CHANGE * self._load(token, grant)
+                    items = self._load(token, grant)
+                    yield 5 * CHANGE * items
                 yield VISIT
 
     async def _index_sessions(self) -> None:
-        for position, grant in enumerate(dict.fromkeys(self._grants.values()), 1):
+        # A grant is listed under each of its tokens.
+        distinct_grants = dict.fromkeys(self._grants.values())
+        for position, grant in enumerate(distinct_grants, 1):
             self._by_session[grant.terms.session].append(grant)
             if position % _GRANTS_PER_STEP == 0:
                 await asyncio.sleep(0)
@@ -67,23 +72,33 @@ class Takeover:
             self._sessions.on_takeover_complete()
         except Exception as error:
             self._context.failed(error)
-        self._grants, self._revoked, self._unloaded = {}, [], {}
+
+        self._grants = {}
+        self._revoked = []
+        self._unloaded = {}
         self._by_session.clear()
 
     async def _load_leases(self) -> None:
         items = 0
         for token, grant in self._grants.items():
-            items += self._load(token, grant) if self._unloaded.pop(token, None) else 1
+            if self._unloaded.pop(token, None):
+                items += self._load(token, grant)
+            else:
+                items += 1  # `load_session` has loaded this lease.
+
             if items >= LEASES_PER_STEP:
                 items = 0
                 await asyncio.sleep(0)
+
         for start in range(0, len(self._revoked), LEASES_PER_STEP):
             self._leases.on_revoked(self._revoked[start : start + LEASES_PER_STEP])
             await asyncio.sleep(0)
 
     def _load(self, token: int, grant: LeaseGrant) -> int:
         """Load a lease, and return the number of items that it counts as."""
-        if (lease := self._leases.inherit(token)) is None:
+        lease = self._leases.inherit(token)
+        if lease is None:
             return 1
+
         self._sessions.inherit(lease, grant.terms)
         return 1 + lease.weight_bytes // ITEM_BYTES

@@ -38,6 +38,7 @@ _ROWS_PER_COMMAND: Final = 200
 _COMMIT_TIMEOUT_S: Final = 5.0
 
 _Row = tuple[str, str, Mapping[str, object]]
+"""A row of the history: its namespace, its kind and its details."""
 
 
 class _Delay(NamedTuple):
@@ -61,7 +62,8 @@ class HistoryKeeper:
     async def run(self) -> None:
         """Record delays whenever this peer is the leader, until canceled."""
         context = self._context
-        led_at_us, is_restart = 0, True
+        led_at_us = 0  # The last time at which the cluster is known to have had a leader.
+        is_restart = True  # True until this process has been the leader or has followed one.
         guard = JobGuard("change history", CallError)
         while True:
             with guard:
@@ -70,17 +72,28 @@ class HistoryKeeper:
                         # It is only known that the cluster still worked at its last write. After a crash,
                         # the state does not have that write until the log has been applied again.
                         led_at_us = context.leadership.inherited_write_us
-                    if led_at_us and context.builder.monotonic_us() - led_at_us >= _MIN_OUTAGE_US:
-                        since = format_time_us(context.state.clock().to_wall_clock(led_at_us))
-                        await self._record([("", "outage", {"since": since, "is_restart": is_restart})])
+                    await self._record_outage(led_at_us, is_restart=is_restart)
+
                     try:
                         await self._lead()
                     finally:
-                        led_at_us, is_restart = context.builder.monotonic_us(), False
+                        led_at_us = context.builder.monotonic_us()
+                        is_restart = False
                 elif self._is_following():
                     gap_us = context.host.contact_gap_us() or 0
-                    led_at_us, is_restart = context.builder.monotonic_us() - gap_us, False
+                    led_at_us = context.builder.monotonic_us() - gap_us
+                    is_restart = False
+
             await asyncio.sleep(_POLL_S)
+
+    async def _record_outage(self, led_at_us: int, *, is_restart: bool) -> None:
+        """Record that the cluster has had no leader since ``led_at_us``, unless that is recent or 0."""
+        context = self._context
+        if not led_at_us or context.builder.monotonic_us() - led_at_us < _MIN_OUTAGE_US:
+            return
+
+        since = format_time_us(context.state.clock().to_wall_clock(led_at_us))
+        await self._record([("", "outage", {"since": since, "is_restart": is_restart})])
 
     def _is_following(self) -> bool:
         """Return True if another peer is the leader, and this peer has adopted its cluster time."""
@@ -94,15 +107,24 @@ class HistoryKeeper:
 
     async def _lead(self) -> None:
         """Keep the history up to date until this peer is no longer the leader."""
-        reader, check_at_s, expire_at_us = require_open(self._context.state.reader()), 0.0, 0
-        recorded, self._delays = await asyncio.to_thread(_read_open_periods, reader), {}
+        reader = require_open(self._context.state.reader())
+        recorded = await asyncio.to_thread(_read_open_periods, reader)
+        self._delays = {}
+
+        check_at_s = 0.0
+        expire_at_us = 0
         while self._context.forwarding.is_ready_leader:
-            if (started_s := time.monotonic()) >= check_at_s:
+            started_s = time.monotonic()
+            if started_s >= check_at_s:
                 rows = await self._check(reader, recorded)
-                check_at_s = started_s + max(_CHECK_S, (time.monotonic() - started_s) * _IDLE_RATIO)
+                worked_s = time.monotonic() - started_s
+                check_at_s = started_s + max(_CHECK_S, worked_s * _IDLE_RATIO)
                 for at in range(0, len(rows), _ROWS_PER_COMMAND):
                     await self._record(rows[at : at + _ROWS_PER_COMMAND])
-            if (now_us := self._context.builder.monotonic_us()) >= expire_at_us:
+
+            # Each iteration deletes one batch of expired rows, until none is left.
+            now_us = self._context.builder.monotonic_us()
+            if now_us >= expire_at_us:
                 expired = islice(reader.history().find_expired(now_us), _ROWS_PER_COMMAND)
                 keys = await asyncio.to_thread(list[bytes], expired)
                 if self._context.builder.monotonic_us() < now_us:
@@ -111,46 +133,74 @@ class HistoryKeeper:
                     await self._record((), keys)
                 else:
                     expire_at_us = now_us + _EXPIRY_US
+
             await asyncio.sleep(_POLL_S)
 
     async def _check(self, reader: TaskReader, recorded: dict[str, str]) -> list[_Row]:
         """Return the rows for the periods that have started or ended, and update ``recorded`` with them."""
-        now_us, ages_us = self._context.clock.now_us(), self._dispatcher.overdue_us
+        now_us = self._context.clock.now_us()
+        ages_us = self._dispatcher.overdue_us
         overdue = {name for name, age_us in ages_us.items() if age_us >= _LATE_US}
+
         rows: list[_Row] = []
         async for name in TimeSliced(sorted(recorded.keys() - overdue)):
-            if (settings := reader.settings(name)) is None:
+            settings = reader.settings(name)
+            if settings is None:  # The namespace was deleted.
                 del recorded[name]
-            elif name in ages_us:  # A new leader may not have surveyed the namespace yet.
+            elif name in ages_us:  # A new leader may not have measured the namespace yet.
                 del recorded[name]
                 rows.append((name, "caught_up", {"is_paused": settings.is_paused(now_us)}))
-        consumers, credit = Counter[str](), Counter[str]()
-        async for consumer in TimeSliced(self._dispatcher.consumers if overdue else []):
-            for name in overdue.intersection(consumer.namespaces.list_names()):
-                consumers[name] += 1
-                credit[name] += 0 if consumer.draining else consumer.credit
-        previous, self._delays = self._delays, {}
+
+        rows += await self._check_overdue(reader, overdue, recorded, now_us)
+        return rows
+
+    async def _check_overdue(
+        self, reader: TaskReader, overdue: set[str], recorded: dict[str, str], now_us: int
+    ) -> list[_Row]:
+        """Sample why each namespace is overdue, and return the rows for the causes that have changed.
+
+        A cause is the most frequent sample in a window of `_MIN_OVERDUE_US`, because the samples of a busy
+        namespace alternate, for example between a backlog and full consumers.
+        """
+        consumers, credit = await self._count_consumers(overdue)
+
+        # The samples of the namespaces that are no longer overdue are discarded.
+        previous = self._delays
+        self._delays = {}
+
+        rows: list[_Row] = []
         async for name in TimeSliced(sorted(overdue)):
-            settings, running = (
-                reader.settings(name) or NamespaceSettings(),
-                reader.counts(name)[State.LEASED],
-            )
-            cause = describe_cause(
+            settings = reader.settings(name) or NamespaceSettings()
+            running = reader.counts(name)[State.LEASED]
+            sample = describe_cause(
                 consumers[name], credit[name], running, settings.max_concurrency, settings.rate_limit
             )
-            delay = self._delays[name] = previous.get(name) or _Delay(now_us, Counter())
-            delay.causes[cause] += 1
+
+            delay = previous.get(name) or _Delay(now_us, Counter())
+            delay.causes[sample] += 1
+            self._delays[name] = delay
             if now_us - delay.since_us < _MIN_OVERDUE_US:
                 continue
-            # The cause of a busy namespace alternates, for example between a backlog and full consumers.
-            ((cause, _),) = delay.causes.most_common(1)
+
+            cause, _ = delay.causes.most_common(1)[0]
             if recorded.get(name) != cause:
                 if _is_recent(reader, name, cause, now_us):
                     continue
                 rows.append((name, "overdue", {"cause": cause, "since": format_time_us(delay.since_us)}))
                 recorded[name] = cause
-            self._delays[name] = _Delay(now_us, Counter())
+            self._delays[name] = _Delay(now_us, Counter())  # The next window starts.
         return rows
+
+    async def _count_consumers(self, names: set[str]) -> tuple[Counter[str], Counter[str]]:
+        """Return the number of consumers of each namespace, and the credit of those that are not draining."""
+        consumers = Counter[str]()
+        credit = Counter[str]()
+        async for consumer in TimeSliced(self._dispatcher.consumers if names else []):
+            for name in names.intersection(consumer.namespaces.list_names()):
+                consumers[name] += 1
+                if not consumer.draining:
+                    credit[name] += consumer.credit
+        return consumers, credit
 
     async def _record(self, rows: Sequence[_Row], expired: Sequence[bytes] = ()) -> None:
         command = partial(self._context.builder.record_changes, rows, expired)
@@ -167,10 +217,15 @@ def _is_recent(reader: TaskReader, name: str, cause: str, now_us: int) -> bool:
 
 def _read_open_periods(reader: TaskReader) -> dict[str, str]:
     """Return the cause of each recorded period of overdue tasks that has not ended, by namespace."""
-    history, found = reader.history(), {}
+    history = reader.history()
+    causes: dict[str, str] = {}
     for name in history.list_namespaces():
-        if start := history.read_latest(name, "overdue"):
-            ends = (history.read_latest(name, kind) for kind in ("caught_up", "namespace_deleted"))
-            if all(end is None or end.index < start.index for end in ends):
-                found[name] = json.loads(start.detail)["cause"]
-    return found
+        start = history.read_latest(name, "overdue")
+        if not start:
+            continue
+
+        ends = (history.read_latest(name, kind) for kind in ("caught_up", "namespace_deleted"))
+        is_open = all(end is None or end.index < start.index for end in ends)
+        if is_open:
+            causes[name] = json.loads(start.detail)["cause"]
+    return causes

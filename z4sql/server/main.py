@@ -52,8 +52,10 @@ def run(
     if sys.platform == "darwin":
         # Only F_FULLFSYNC flushes the drive's cache there, and the RocksDB of rocksdict does not use it.
         _log.warning("writes_not_durable", reason="on macOS, a power failure can lose acknowledged writes")
+
     tune_memory(middle_generation_threshold=3)
     raise_open_file_limit()
+
     try:
         return uvloop.run(_serve(settings, read_settings, clocks or HostClocks(), formation_wait_s))
     except (UnusableSettingError, StorageError, AccessFileError, OSError) as problem:
@@ -69,9 +71,11 @@ async def _serve(
 ) -> int:
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(partial(_on_fault, JobGuard("event loop", CallError, OSError)))
+
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
         loop.add_signal_handler(number, stopping.set)
+
     peer = Peer(settings, clocks, formation_wait_s=formation_wait_s)
     on_terminal = sys.stderr.isatty()
 
@@ -80,6 +84,7 @@ async def _serve(
             # The terminal was closed, so the signal is a real hangup and not a request to reload.
             stopping.set()
             return
+
         try:
             set_log_level(debug=read_settings().debug_logging_enabled)
         except ConfigError as problem:
@@ -93,6 +98,7 @@ async def _serve(
         await stopping.wait()
     finally:
         await peer.stop()
+
     if not peer.host.fatal.done():
         return 0
     problem = peer.host.fatal.exception()
@@ -102,5 +108,7 @@ async def _serve(
 
 def _on_fault(guard: JobGuard, loop: asyncio.AbstractEventLoop, fault: dict[str, Any]) -> None:
     """Log an unhandled exception, unless it comes from a TLS handshake that was already abandoned."""
-    if not ("never retrieved" in fault.get("message", "") and isinstance(fault.get("exception"), SSLError)):
+    is_unretrieved = "never retrieved" in fault.get("message", "")
+    is_tls_error = isinstance(fault.get("exception"), SSLError)
+    if not (is_unretrieved and is_tls_error):
         guard.on_loop_error(loop, fault)

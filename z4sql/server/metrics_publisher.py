@@ -40,40 +40,54 @@ class MetricsPublisher:
         for second in count():
             started_at_s = time.time()
             has_state = self._state.store() is not None
+            was_state_opened = has_state and not had_state
+
             with guard:
-                if second % _DISK_INTERVAL_S == 0 or has_state > had_state:
+                if second % _DISK_INTERVAL_S == 0 or was_state_opened:
                     await asyncio.to_thread(self._measure_disk)
                 if second % RELEASE_INTERVAL_S == 0:
                     await release_unused_memory(may_pause=False)
+
                 await self._measure_host()
                 self._read_backup_time()
-                if second % _LABELS_INTERVAL_S == 0 and (reader := self._state.reader()) is not None:
-                    self._metrics.release_deleted_namespaces(reader)
+
+                if second % _LABELS_INTERVAL_S == 0:
+                    reader = self._state.reader()
+                    if reader is not None:
+                        self._metrics.release_deleted_namespaces(reader)
                 self._metrics.record_sample_time("peer", started_at_s)
+
             had_state = has_state
             await asyncio.sleep(_POLL_S)
 
     async def _measure_host(self) -> None:
-        status, dispatcher = self._cluster.host.status(), self._cluster.dispatcher
+        cluster = self._cluster
+        status = cluster.host.status()
         if status is not None:
             self._metrics.record_log_indexes(status)
-        self._metrics.record_memory("peer", measure_memory({"raft_log": self._cluster.host.cached_log_bytes}))
+
+        memory = measure_memory({"raft_log": cluster.host.cached_log_bytes})
+        self._metrics.record_memory("peer", memory)
         self._metrics.record_snapshot_time(self._state.snapshot_at_s())
-        self._metrics.record_certificate_expiry(self._cluster.certificates.expiry_us)
+        self._metrics.record_certificate_expiry(cluster.certificates.expiry_us)
+
+        dispatcher = cluster.dispatcher
         self._metrics.record_consumers(
             dispatcher.consumer_count, dispatcher.lease_count, dispatcher.total_credit
         )
-        await self._cluster.host_monitor.read()
+        await cluster.host_monitor.read()
 
     def _read_backup_time(self) -> None:
         with suppress(RaftError, StorageError):  # This peer has no readable replica of the keys.
             keys = self._cluster.host.machine(KEYS)
             item = keys.get(RECORD_KEY.encode()) if isinstance(keys, KvMachine) else None
-            self._metrics.record_backup_time(0 if item is None else parse_record(item.value, time.time()))
+            backup_time = 0 if item is None else parse_record(item.value, time.time())
+            self._metrics.record_backup_time(backup_time)
 
     def _measure_disk(self) -> None:
         for name, space in self._cluster.disks.rooms().items():
             self._metrics.record_disk_space(name, space.free_bytes, space.reserve_bytes)
+
         store = self._state.store()
         errors = None if store is None else store.property_int("rocksdb.background-errors")
         self._metrics.record_state_size(directory_bytes(self._state_dir), errors or 0)

@@ -26,18 +26,30 @@ class PeerTrust:
         Followers rarely connect to each other's peer port, but each needs the current certificates of the
         others to call their service ports; see `z4sql.server.rpc.forwarding.Dialer`.
         """
-        tls, certificates = self._settings.tls, self._host.authenticator.certificates
+        tls = self._settings.tls
+        if tls is None:
+            return
+
         previous: object = None
-        while tls is not None:
+        while True:
             status = self._host.status()
-            members = {one.name: one.address for one in status.membership.members} if status else {}
-            with suppress(OSError):  # A certificate file is being replaced.
-                if members and (current := (members, tls.fingerprint())) != previous:
-                    previous = current
-                    for removed in certificates.keys() - members.keys():
-                        del certificates[removed]
-                    await asyncio.gather(*map(self._greet, members.values()))
+            if status and status.membership.members:
+                addresses = {member.name: member.address for member in status.membership.members}
+                with suppress(OSError):  # A certificate file is being replaced.
+                    current = (addresses, tls.fingerprint())
+                    if current != previous:
+                        previous = current
+                        await self._exchange_certificates(addresses)
+
             await asyncio.sleep(_POLL_S)
+
+    async def _exchange_certificates(self, addresses: dict[str, str]) -> None:
+        """Greet the members at ``addresses``, and delete the certificates of all other peers."""
+        certificates = self._host.authenticator.certificates
+        for removed in certificates.keys() - addresses.keys():
+            del certificates[removed]
+
+        await asyncio.gather(*map(self._greet, addresses.values()))
 
     async def _greet(self, address: str) -> None:
         # A member that is down greets this peer when it starts.

@@ -31,10 +31,13 @@ class Security:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._users = book = UserStore(settings.access_file) if settings.access_file else None
-        self._peer_tokens = book.peer_tokens if book else ()
+
+        users = UserStore(settings.access_file) if settings.access_file else None
+        self._users = users
+        self._peer_tokens = users.peer_tokens if users else ()
+        self.guard = Guard(users) if users else None
+
         tls = settings.tls
-        self.guard = Guard(book) if book else None
         self.peer_server_tls = server_context(tls, clients="required", alpn=ALPN[:1]) if tls else None
         self.peer_client_tls = client_contexts(tls, alpn=ALPN[:1]) if tls else None
         self.dialer = Dialer(tls, lambda: self.peer_tokens()[0])
@@ -57,9 +60,13 @@ class Security:
                 certificates. Users could then bypass their permissions.
             OSError: A CA file cannot be read.
         """
-        settings, tls = self._settings, self._service_files()
-        if self._peer_tokens or (tls is None and self._users is None):
+        settings = self._settings
+        tls = self._service_files()
+        if self._peer_tokens:
             return
+        if tls is None and self._users is None:
+            return  # Every client has full access anyway.
+
         remedy = "Add the same peer_token to the access file of every peer"
         if tls is None:
             risk = "every caller of the peer port is accepted as a peer"
@@ -70,6 +77,7 @@ class Security:
             remedy += f", or issue client certificates from a separate CA ({PREFIX}TLS_CLIENT_CA_FILE)"
             if self._users is not None and settings.tls_client_auth != "none":
                 raise AccessFileError(f"{settings.access_file}: peer_token is missing, so {risk}. {remedy}")
+
         if self._users is not None and len(settings.join) > 1:
             _log.warning(
                 "peer_token_missing",
@@ -85,21 +93,29 @@ class Security:
         The result includes the CA for client certificates, which no other port trusts.
         """
         tls = self._settings.tls
-        return tls and replace(tls, client_ca=self._settings.tls_client_ca_file)
+        if tls is None:
+            return None
+        return replace(tls, client_ca=self._settings.tls_client_ca_file)
 
     def reload(self) -> None:
         """Reload the access file and check the certificates. New connections use the new certificates."""
         if self._users is not None:
             self._users.reload()
-        if (tls := self._service_files()) is not None:
+
+        tls = self._service_files()
+        if tls is not None:
             tls.check()
 
     def list_tls_sources(self) -> list[ContextSource]:
         """Return the sources of all TLS contexts. The list is empty if TLS is disabled."""
         if self.peer_client_tls is None:
             return []
-        servers = filter(None, (self.peer_server_tls, self.service_tls))
-        return [self.peer_client_tls, *(server.source for server in servers)]
+
+        sources = [self.peer_client_tls]
+        for server in (self.peer_server_tls, self.service_tls):
+            if server is not None:
+                sources.append(server.source)
+        return sources
 
     @cached_property
     def service_tls(self) -> ServerContext | None:
@@ -109,4 +125,6 @@ class Security:
             OSError: If a certificate cannot be read.
         """
         tls = self._service_files()
-        return None if tls is None else server_context(tls, clients=self._settings.tls_client_auth, alpn=ALPN)
+        if tls is None:
+            return None
+        return server_context(tls, clients=self._settings.tls_client_auth, alpn=ALPN)

@@ -32,17 +32,22 @@ def functionally_dependent_columns(block: QueryBlock) -> frozenset[BoundColumn]:
     """
     if block.has_totals:
         return frozenset()
-    known: set[BoundColumn | None] = {None, *map(get_column, list_group_keys(block))}
-    equal = [*_equality_dependencies(get_where(block)), *_join_dependencies(block.from_)]
+
+    # None stands for a constant, which has a single value in every group.
+    determined: set[BoundColumn | None] = {None, *map(get_column, list_group_keys(block))}
+    dependencies = [*_equality_dependencies(get_where(block)), *_join_dependencies(block.from_)]
+
+    # Compute the closure: apply equalities and unique keys until they determine no further column.
     while True:
-        more: set[BoundColumn | None] = {right for left, right in equal if left in known}
+        implied: set[BoundColumn | None] = {target for source, target in dependencies if source in determined}
         for table in block.tables:
-            keys = _keys(table)
-            if keys and known.issuperset(keys):
-                more.update(table.visible, table.computed)
-        if more <= known:
-            return frozenset(column for column in known if column is not None)
-        known |= more
+            key = _find_unique_key(table)
+            if key and determined.issuperset(key):
+                implied.update(table.visible, table.computed)
+
+        if implied <= determined:
+            return frozenset(column for column in determined if column is not None)
+        determined |= implied
 
 
 def _equality_dependencies(
@@ -57,37 +62,70 @@ def _equality_dependencies(
     Yields:
         Pairs of a determining column (None for a constant) and the dependent column.
     """
-    for node in conditions:
-        if isinstance(node, exp.EQ):
-            one, other = strip_parentheses(node.this), strip_parentheses(node.expression)
-            for left, right in ((one, other), (other, one)):
-                source, target = get_column(left), get_column(right)
-                is_known = source is not None or (not optional and left.find(exp.Column, exp.Query) is None)
-                if target is not None and is_known and (not optional or target.table in optional):
-                    yield source, target
+    for condition in conditions:
+        if not isinstance(condition, exp.EQ):
+            continue
+
+        left = strip_parentheses(condition.this)
+        right = strip_parentheses(condition.expression)
+        for source_node, target_node in ((left, right), (right, left)):
+            target = get_column(target_node)
+            if target is None:
+                continue
+            if optional and target.table not in optional:
+                continue
+
+            source = get_column(source_node)
+            if source is not None:
+                yield source, target
+            elif not optional and source_node.find(exp.Column, exp.Query) is None:
+                # In an outer join, a constant determines nothing, because unmatched rows have NULL instead.
+                yield None, target
 
 
 def _join_dependencies(item: FromItem | None) -> Iterator[tuple[BoundColumn | None, BoundColumn]]:
-    if isinstance(item, Join):
-        yield from _join_dependencies(item.left)
-        yield from _join_dependencies(item.right)
-        yield from _equality_dependencies([] if item.on is None else conjuncts(item.on), item.optional)
+    """Yield the functional dependencies that the conditions of all joins in ``item`` imply."""
+    if not isinstance(item, Join):
+        return
+
+    yield from _join_dependencies(item.left)
+    yield from _join_dependencies(item.right)
+    if item.on is not None:
+        yield from _equality_dependencies(conjuncts(item.on), item.optional)
 
 
-def _keys(table: TableReference) -> list[BoundColumn]:
+def _find_unique_key(table: TableReference) -> list[BoundColumn]:
     """Return columns that together determine all other columns of ``table``, or [] if none are known."""
     if table.definition is not None:
-        return [BoundColumn(table, one.name) for one in table.definition.columns if one.key == "PRI"]
-    if len(table.result_blocks) != 1 or (table.with_table is not None and table.with_table.recursive):
+        return [BoundColumn(table, column.name) for column in table.definition.columns if column.key == "PRI"]
+
+    is_recursive = table.with_table is not None and table.with_table.recursive
+    if len(table.result_blocks) != 1 or is_recursive:
         return []
+
+    # A derived table inherits the key of its SELECT only if the select list contains every part of it.
     (block,) = table.result_blocks
-    of_tables = list(map(_keys, block.tables))
-    keys: list[exp.Expression] = []
-    if all(of_tables):
-        keys += [build_column_node(column) for own in of_tables for column in own]
+    columns = []
+    for part in _find_result_key(block):
+        for position, item in enumerate(block.items):
+            if is_same_expression(item, part):
+                columns.append(BoundColumn(table, table.columns[position]))
+                break
+        else:
+            return []
+    return columns
+
+
+def _find_result_key(block: QueryBlock) -> list[exp.Expression]:
+    """Return expressions that together identify a result row of ``block``, or [] if none are known."""
     if aggregates(block.select):
-        keys = [] if block.has_totals else list_group_keys(block)
-    positions = [
-        next((at for at, item in enumerate(block.items) if is_same_expression(item, key)), -1) for key in keys
-    ]
-    return [] if -1 in positions else [BoundColumn(table, table.columns[at]) for at in positions]
+        return [] if block.has_totals else list_group_keys(block)
+
+    # The keys of all joined tables together identify a row.
+    parts: list[exp.Expression] = []
+    for table in block.tables:
+        key = _find_unique_key(table)
+        if not key:
+            return []
+        parts += map(build_column_node, key)
+    return parts

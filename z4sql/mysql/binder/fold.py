@@ -149,11 +149,16 @@ def to_number(constant: Constant | None) -> Decimal | None:
     """
     if isinstance(constant, Number):
         return constant.value
+    if not isinstance(constant, Text):
+        return None
+
     try:
-        value = Decimal(constant.value.strip()) if isinstance(constant, Text) else None
+        value = Decimal(constant.value.strip())
     except InvalidOperation:
         return None
-    return value if value is not None and value.is_finite() else None
+
+    # Unlike MySQL, Decimal accepts "NaN" and "Infinity".
+    return value if value.is_finite() else None
 
 
 def get_utc_bounds(naive_us: int, zone: tzinfo) -> tuple[int, int]:
@@ -165,18 +170,25 @@ def get_utc_bounds(naive_us: int, zone: tzinfo) -> tuple[int, int]:
     if isinstance(zone, timezone):
         utc_us = naive_us - zone.utcoffset(None) // MICROSECOND
         return utc_us, utc_us
+
     # Near the limits of datetime, look up the offset a day inside the range and apply it to the original
     # time.
-    near_us = min(max(naive_us, FIRST_US + DAY_US), LAST_US - DAY_US)
-    moment = EPOCH + timedelta(microseconds=near_us)
-    found = [to_utc_us(near_us, zone) + naive_us - near_us]
+    clamped_us = min(max(naive_us, FIRST_US + DAY_US), LAST_US - DAY_US)
+    excess_us = naive_us - clamped_us
+    candidates_us = [to_utc_us(clamped_us, zone) + excess_us]
+
+    # Fold 0 selects the offset before a transition, and fold 1 the offset after it.
+    moment = EPOCH + timedelta(microseconds=clamped_us)
     for fold in (0, 1):
-        offset = moment.replace(tzinfo=zone, fold=fold).utcoffset()
-        found.append(naive_us - (offset or timedelta()) // MICROSECOND)
+        offset = moment.replace(tzinfo=zone, fold=fold).utcoffset() or timedelta()
+        candidates_us.append(naive_us - offset // MICROSECOND)
+
+    # The engine has time zone transitions only up to 2037, and uses the last offset after that.
     if naive_us >= _RULES_END_US and fixed_offset_us(zone) is None:
-        # The engine has time zone transitions only up to 2037, and uses the last offset after that.
-        found.append(naive_us - transitions(zone)[-1][1])
-    return min(found), max(found)
+        _, last_offset_us = transitions(zone)[-1]
+        candidates_us.append(naive_us - last_offset_us)
+
+    return min(candidates_us), max(candidates_us)
 
 
 def add_months(naive_us: int, months: int) -> int | None:
@@ -185,11 +197,15 @@ def add_months(naive_us: int, months: int) -> int | None:
     Return None if the year falls outside 1 to 9999, in which case MySQL returns NULL.
     """
     moment = EPOCH + timedelta(microseconds=naive_us)
-    year, month0 = divmod(moment.year * 12 + moment.month - 1 + months, 12)
+    months_since_year_zero = moment.year * 12 + moment.month - 1 + months
+    year, month_index = divmod(months_since_year_zero, 12)
     if not 1 <= year <= 9999:
         return None
-    day = min(moment.day, monthrange(year, month0 + 1)[1])
-    return (moment.replace(year=year, month=month0 + 1, day=day) - EPOCH) // MICROSECOND
+
+    month = month_index + 1
+    _, days_in_month = monthrange(year, month)
+    moved = moment.replace(year=year, month=month, day=min(moment.day, days_in_month))
+    return (moved - EPOCH) // MICROSECOND
 
 
 @dataclass(slots=True, frozen=True)
@@ -211,33 +227,45 @@ class Span:
         naive_us: int | None = moment.naive_us
         if self.months:
             naive_us = add_months(moment.naive_us, self.months)
-        if naive_us is None or not FIRST_US <= naive_us + self.us <= LAST_US:
+        if naive_us is None:
             return Null()
-        return DateTime(naive_us + self.us, moment.is_date and self.keeps_date)
+
+        naive_us += self.us
+        if not FIRST_US <= naive_us <= LAST_US:
+            return Null()
+        return DateTime(naive_us, is_date=moment.is_date and self.keeps_date)
 
 
 def span(quantity: Constant, unit: str) -> Span | None:
     """Return the value of ``INTERVAL quantity unit``, or None if the engine must evaluate it."""
+    # A compound unit, as in `INTERVAL '1:30' HOUR_MINUTE`.
     if "_" in unit and isinstance(quantity, Text):
         amount = parse_compound_interval(unit, quantity.value)
         if amount is None:
             return None
-        return Span(amount, 0, True) if unit == "YEAR_MONTH" else Span(0, amount, False)
+        if unit == "YEAR_MONTH":
+            return Span(months=amount, us=0, keeps_date=True)
+        return Span(months=0, us=amount, keeps_date=False)
+
     value = to_number(quantity)
     if value is None or abs(value) > 10**15:
         return None
+
+    # Only SECOND keeps a fraction. For other units, MySQL rounds a number but truncates a string.
     if unit != "SECOND":
-        # Only SECOND keeps a fraction. For other units, MySQL rounds a number but truncates a string.
         if isinstance(quantity, Text):
-            digits = re.match(r"\s*[-+]?[0-9]+", quantity.value)
-            value = Decimal(digits[0] if digits else 0)
+            integer_part = re.match(r"\s*[-+]?[0-9]+", quantity.value)
+            value = Decimal(integer_part[0] if integer_part else 0)
+
         is_double = isinstance(quantity, Number) and quantity.is_double
-        value = value.quantize(Decimal(1), "ROUND_HALF_EVEN" if is_double else "ROUND_HALF_UP")
+        rounding = "ROUND_HALF_EVEN" if is_double else "ROUND_HALF_UP"
+        value = value.quantize(Decimal(1), rounding)
+
     if unit in UNIT_MONTHS:
-        return Span(int(value) * UNIT_MONTHS[unit], 0, True)
-    if unit not in UNIT_US:
-        return None
-    return Span(0, int(value * UNIT_US[unit]), unit in ("DAY", "WEEK"))
+        return Span(months=int(value) * UNIT_MONTHS[unit], us=0, keeps_date=True)
+    if unit in UNIT_US:
+        return Span(months=0, us=int(value * UNIT_US[unit]), keeps_date=unit in ("DAY", "WEEK"))
+    return None
 
 
 class ConstantFolder:
@@ -287,8 +315,9 @@ class ConstantFolder:
 
         As the MySQL manual specifies, fractional seconds are truncated rather than rounded.
         """
-        unit: int = 10 ** (6 - digits)
-        return DateTime(from_utc_us(self._context.now_us // unit * unit, zone or self.zone))
+        resolution_us: int = 10 ** (6 - digits)
+        truncated_us = self._context.now_us // resolution_us * resolution_us
+        return DateTime(from_utc_us(truncated_us, zone or self.zone))
 
     def user_variable(self, node: exp.Expression) -> Constant | None:
         """Return the value of the user variable ``@name`` that ``node`` refers to."""
@@ -301,8 +330,11 @@ class ConstantFolder:
             return constant
         if isinstance(constant, Bytes):
             return None
+
+        # A string argument is parsed like a computed value, even if it is written as a literal.
         if isinstance(constant, Text):
             constant = replace(constant, literal=False)
+
         try:
             return self.naive(constant)
         except InvalidTemporal:
@@ -318,27 +350,38 @@ def _number_to_datetime(value: Decimal) -> DateTime | None:
         InvalidTemporal: If the number is not a valid timestamp.
     """
     moment = datetime_of_number(f"{value:f}")
-    if moment is None and value:
-        raise InvalidTemporal(f"Incorrect TIMESTAMP value: '{value:f}'")
-    return None if moment is None else _from_datetime(moment)
+    if moment is not None:
+        return _from_datetime(moment)
+    if not value:
+        return None
+    raise InvalidTemporal(f"Incorrect TIMESTAMP value: '{value:f}'")
 
 
 def _parse_computed(text: str) -> DateTime | None:
     """Parse a computed string as a time, as the engine does, or return None if it is not fully valid."""
-    found = try_temporal(text)
-    return None if found is None else _from_datetime(found.moment, is_date=found.is_date)
+    temporal = try_temporal(text)
+    if temporal is None:
+        return None
+    return _from_datetime(temporal.moment, is_date=temporal.is_date)
 
 
 def _literal(_: ConstantFolder, node: exp.Expression) -> Constant | None:
     if node.args["is_string"]:
         return Text(node.name)
+
     value = to_number(Text(node.name))
-    return None if value is None else Number(value, is_double="e" in node.name.lower())
+    if value is None:
+        return None
+
+    # A literal with an exponent, such as 1e3, is a DOUBLE.
+    return Number(value, is_double="e" in node.name.lower())
 
 
 def _neg(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
-    folded = folder.fold_without_engine(node.this)
-    return Number(-folded.value, is_double=folded.is_double) if isinstance(folded, Number) else None
+    operand = folder.fold_without_engine(node.this)
+    if not isinstance(operand, Number):
+        return None
+    return Number(-operand.value, is_double=operand.is_double)
 
 
 def _now(
@@ -346,10 +389,12 @@ def _now(
 ) -> Constant | None:
     """Evaluate NOW() or a similar function, with an optional fractional seconds precision."""
     digits = "0" if precision is None else precision.name
-    return folder.now(int(digits), zone) if digits in _DIGITS else None
+    if digits not in _VALID_PRECISIONS:
+        return None
+    return folder.now(int(digits), zone)
 
 
-_DIGITS: Final = frozenset("0123456")
+_VALID_PRECISIONS: Final = frozenset("0123456")
 
 
 def midnight(moment: DateTime) -> DateTime:
@@ -358,16 +403,21 @@ def midnight(moment: DateTime) -> DateTime:
 
 
 def _add(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
+    """Evaluate ``+`` or ``-`` on two numbers, or on a time and an INTERVAL."""
     sign = -1 if isinstance(node, exp.Sub) else 1
     left, right = node.this, node.expression
+
+    # `INTERVAL 1 DAY + time` is the same as `time + INTERVAL 1 DAY`.
     if isinstance(left, exp.Interval) and sign > 0:
         left, right = right, left
     if isinstance(right, exp.Interval):
         return _date_add(folder, left, right, sign=sign)
-    first, second = folder.fold_without_engine(left), folder.fold_without_engine(right)
-    if isinstance(first, Number) and isinstance(second, Number):
-        return Number(first.value + sign * second.value, is_double=first.is_double or second.is_double)
-    return None
+
+    first = folder.fold_without_engine(left)
+    second = folder.fold_without_engine(right)
+    if not isinstance(first, Number) or not isinstance(second, Number):
+        return None
+    return Number(first.value + sign * second.value, is_double=first.is_double or second.is_double)
 
 
 def _date_add(
@@ -375,37 +425,57 @@ def _date_add(
 ) -> Constant | None:
     """Evaluate DATE_ADD() or a similar function. ``amount`` is an INTERVAL or a number of ``unit``."""
     if isinstance(amount, exp.Interval):
-        amount, unit = amount.this, amount.text("unit")
-    quantity, moment = folder.fold_without_engine(amount), folder.to_datetime(base)
-    by = None if quantity is None else span(quantity, unit)
-    if by is None or not isinstance(moment, DateTime):
-        return None if by is None else moment
-    return (by if sign > 0 else -by).after(moment)
+        unit = amount.text("unit")
+        amount = amount.this
+
+    quantity = folder.fold_without_engine(amount)
+    moment = folder.to_datetime(base)
+    interval = None if quantity is None else span(quantity, unit)
+    if interval is None:
+        return None
+
+    # The result is NULL if the time is NULL, and is left to the engine if the time is unknown.
+    if not isinstance(moment, DateTime):
+        return moment
+
+    if sign < 0:
+        interval = -interval
+    return interval.after(moment)
 
 
 def _cast(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     """Evaluate ``TIMESTAMP'...'``, ``DATE'...'`` and ``_binary'...'``, which are parsed as casts."""
-    kind = node.args["to"].this
-    if not isinstance(node.this, exp.Literal) or not node.this.is_string:
+    literal = node.this
+    target = node.args["to"]
+    if not isinstance(literal, exp.Literal) or not literal.is_string:
         return None
-    if kind == exp.DType.BINARY and not node.args["to"].expressions:
-        return Text(node.this.name)
-    if kind == exp.DType.TIMESTAMPTZ:
-        return folder.naive(Text(node.this.name))
-    if kind != exp.DType.DATE:
-        return None
-    moment = folder.to_datetime(node.this)
-    if not isinstance(moment, DateTime):
-        raise InvalidTemporal(f"Incorrect DATE value: '{node.this.name}'")
-    return midnight(moment)
+
+    # With a length, as in `CAST('a' AS BINARY(4))`, the value would have to be padded or truncated.
+    if target.this == exp.DType.BINARY and not target.expressions:
+        return Text(literal.name)
+
+    if target.this == exp.DType.TIMESTAMPTZ:
+        return folder.naive(Text(literal.name))
+
+    if target.this == exp.DType.DATE:
+        moment = folder.to_datetime(literal)
+        if not isinstance(moment, DateTime):
+            raise InvalidTemporal(f"Incorrect DATE value: '{literal.name}'")
+        return midnight(moment)
+
+    return None
 
 
 def _compare(folder: ConstantFolder, node: exp.Expression) -> Constant | None:
     """Evaluate ``=`` or ``<>`` on numbers. Clients use ``1 = 1`` and ``1 <> 1`` to match all rows or none."""
-    first, second = folder.fold_without_engine(node.this), folder.fold_without_engine(node.expression)
+    first = folder.fold_without_engine(node.this)
+    second = folder.fold_without_engine(node.expression)
     if not isinstance(first, Number) or not isinstance(second, Number):
         return None
-    return Number(Decimal((first.value == second.value) == isinstance(node, exp.EQ)))
+
+    is_equal = first.value == second.value
+    is_true = is_equal if isinstance(node, exp.EQ) else not is_equal
+    return Number(Decimal(is_true))
 
 
 def _from_unixtime(
@@ -417,14 +487,17 @@ def _from_unixtime(
         return None
     if not 0 <= seconds.value < _UNIX_TIME_END:
         return None
-    utc_us = int((seconds.value * 1_000_000).quantize(Decimal(1), "ROUND_HALF_UP"))
-    return DateTime(from_utc_us(utc_us, folder.zone))
+
+    utc_us = (seconds.value * 1_000_000).quantize(Decimal(1), "ROUND_HALF_UP")
+    return DateTime(from_utc_us(int(utc_us), folder.zone))
 
 
 _UNIX_TIME_END: Final = 32_536_771_200
+"""The first Unix time that FROM_UNIXTIME() does not accept, in seconds: 3001-01-19 00:00:00 UTC."""
 
 
-_ISO, _ISO_CLOCK = "%Y-%m-%d", "%H:%i:%s"
+_ISO: Final = "%Y-%m-%d"
+_ISO_CLOCK: Final = "%H:%i:%s"
 _DATETIME_FORMATS: Final = {
     "EUR": f"{_ISO} %H.%i.%s",
     "USA": f"{_ISO} %H.%i.%s",
@@ -448,8 +521,12 @@ GET_FORMAT_STRINGS: Final = {
 
 
 def _get_format(folder: ConstantFolder, kind: exp.Expression, standard: exp.Expression) -> Constant | None:
-    known = folder.fold_without_engine(standard)
-    format_ = GET_FORMAT_STRINGS[kind.name].get(known.value.upper()) if isinstance(known, Text) else None
+    """Evaluate a call such as ``GET_FORMAT(DATE, 'ISO')``."""
+    standard_name = folder.fold_without_engine(standard)
+    if not isinstance(standard_name, Text):
+        return None
+
+    format_ = GET_FORMAT_STRINGS[kind.name].get(standard_name.value.upper())
     return None if format_ is None else Text(format_)
 
 

@@ -32,17 +32,23 @@ def conditions(table: TableReference) -> list[exp.Expression]:
 
     All of the conditions hold simultaneously for the same combination of joined rows.
     """
-    block = table.block
     if _has_limit_zero(table.node):
         return [exp.false()]
+
+    block = table.block
     found = [*get_where(block), *_join_conditions(block.from_, table)]
+
+    # The conditions on a derived table also hold for the input rows of its SELECT.
     if block.derived is not None and block.is_transparent:
         return found + conditions(block.derived)
+
+    # A subquery matters only for those rows of an enclosing query that satisfy that query's conditions. A
+    # condition that contains the subquery is excluded, because it depends on the subquery's result.
     outer = block.outer
     while outer is not None:
         if not _is_after_grouping(block, outer.select):
-            held = (*get_where(outer), *_joined(outer.from_))
-            found += [node for node in held if not is_within(block.select, node)]
+            outer_conditions = (*get_where(outer), *_inner_join_conditions(outer.from_))
+            found += [condition for condition in outer_conditions if not is_within(block.select, condition)]
         outer = outer.outer
     return found
 
@@ -57,14 +63,15 @@ def table_column(node: exp.Expression, towards: TableReference) -> BoundColumn |
     Returns:
         The column, or None if ``node`` is not a plain column or its origin cannot be determined.
     """
-    found = get_column(node)
-    if found is None or found.table.definition is not None:
-        return found
-    arm = _block_reading(found.table, towards)
-    at = found.table.columns.index(found.name)
-    if arm is None or not arm.is_transparent or at >= len(arm.items):
+    column = get_column(node)
+    if column is None or column.table.definition is not None:
+        return column
+
+    arm = _block_reading(column.table, towards)
+    position = column.table.columns.index(column.name)
+    if arm is None or not arm.is_transparent or position >= len(arm.items):
         return None
-    return table_column(arm.items[at], towards)
+    return table_column(arm.items[position], towards)
 
 
 def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Expression] | None:
@@ -74,16 +81,21 @@ def origins(node: exp.Expression, at: int = 0) -> list[BoundColumn | exp.Express
         The column itself if it belongs to a catalog table, and otherwise the select list expressions that
         produce it. The result is None if the sources cannot be determined.
     """
-    found = get_column(node)
-    if found is not None and found.table.definition is not None:
-        return [found]
-    if found is not None:
-        blocks, at = found.table.result_blocks, found.table.columns.index(found.name)
+    column = get_column(node)
+    if column is not None:
+        if column.table.definition is not None:
+            return [column]
+        blocks = column.table.result_blocks
+        at = column.table.columns.index(column.name)
+    elif isinstance(node, exp.Query):
+        blocks = [get_block(select) for select in selects(node)]
     else:
-        blocks = [get_block(select) for select in selects(node)] if isinstance(node, exp.Query) else []
-    if any(at >= len(block.items) for block in blocks):
         return None
-    return [block.items[at] for block in blocks] or None
+
+    # JSON_TABLE has no SELECT, and the binder does not check that the SELECTs of a UNION are equally wide.
+    if not blocks or any(at >= len(block.items) for block in blocks):
+        return None
+    return [block.items[at] for block in blocks]
 
 
 def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
@@ -91,30 +103,44 @@ def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
 
     The query includes the definitions of the CTEs that it references.
     """
-    found = get_column(node)
-    if found is None and not isinstance(node, exp.Query):
-        return None
-    block = get_block(selects(node)[0]) if found is None else found.table.block
-    query: exp.Expression = node.copy()
-    if found is not None:
-        if found.table not in block.tables:
+    query: exp.Expression
+    column = get_column(node)
+    if column is not None:
+        block = column.table.block
+        if column.table not in block.tables:
             return None
-        query = exp.Select(expressions=[query], distinct=exp.Distinct())
-        query.set("from_", exp.From(this=found.table.node.copy()))
-    while isinstance(query, exp.Subquery):
-        query = query.this
-    needed: list[CommonTable] = []
-    left = [query]
-    while left:
-        for table in left.pop().find_all(exp.Table):
-            known = block.with_table(table)
-            if known is not None and known not in needed:
-                needed.append(known)
-                left.append(known.node)
+
+        # SELECT DISTINCT column FROM table
+        query = exp.Select(expressions=[node.copy()], distinct=exp.Distinct())
+        query.set("from_", exp.From(this=column.table.node.copy()))
+    elif isinstance(node, exp.Query):
+        block = get_block(selects(node)[0])
+        query = node.copy()
+        while isinstance(query, exp.Subquery):
+            query = query.this
+    else:
+        return None
+
+    # Keep the CTEs in the order of their definitions, because one can reference an earlier one.
+    needed = _find_referenced_ctes(query, block)
     if needed and query.args.get("with_") is None:
-        tables = [known.node.copy() for known in block.with_tables.values() if known in needed]
-        query.set("with_", exp.With(expressions=tables, recursive=True))
+        definitions = [cte.node.copy() for cte in block.with_tables.values() if cte in needed]
+        query.set("with_", exp.With(expressions=definitions, recursive=True))
     return query
+
+
+def _find_referenced_ctes(query: exp.Expression, block: QueryBlock) -> list[CommonTable]:
+    """Return the CTEs in the scope of ``block`` that ``query`` references, directly or through other CTEs."""
+    referenced: list[CommonTable] = []
+    pending = [query]
+    while pending:
+        node = pending.pop()
+        for table in node.find_all(exp.Table):
+            cte = block.with_table(table)
+            if cte is not None and cte not in referenced:
+                referenced.append(cte)
+                pending.append(cte.node)
+    return referenced
 
 
 def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
@@ -123,24 +149,33 @@ def _is_after_grouping(block: QueryBlock, outer: exp.Select) -> bool:
     An aggregate query produces a grand total row even if no row matches its WHERE clause. The planner
     therefore cannot use that clause to restrict the subquery's scans.
     """
-    group = outer.args.get("group")
-    if not aggregates(outer) or (group is not None and not group.args.get("rollup")):
+    if not aggregates(outer):
         return False
-    before = (outer.args.get("from_"), outer.args.get("where"), *(outer.args.get("joins") or ()))
-    return not any(part is not None and is_within(block.select, part) for part in before)
+
+    # With GROUP BY, only ROLLUP adds a grand total.
+    group = outer.args.get("group")
+    if group is not None and not group.args.get("rollup"):
+        return False
+
+    joins = outer.args.get("joins") or ()
+    before_grouping = (outer.args.get("from_"), outer.args.get("where"), *joins)
+    return not any(clause is not None and is_within(block.select, clause) for clause in before_grouping)
 
 
 def _has_limit_zero(node: exp.Expression | None) -> bool:
     """Return whether ``node`` is inside a query with LIMIT 0, which clients use to fetch column metadata."""
     while node is not None:
-        limit = node.args.get("limit") if isinstance(node, exp.Query) else None
-        if isinstance(limit, exp.Limit) and limit.expression == exp.Literal.number(0):
-            return True
+        if isinstance(node, exp.Query):
+            limit = node.args.get("limit")
+            if isinstance(limit, exp.Limit) and limit.expression == exp.Literal.number(0):
+                return True
+
         node = node.parent if isinstance(node.parent, exp.Expression) else None
     return False
 
 
 def get_where(block: QueryBlock) -> list[exp.Expression]:
+    """Return the conjuncts of the WHERE clause of ``block``."""
     where = block.select.args.get("where")
     return conjuncts(where.this) if where is not None else []
 
@@ -149,14 +184,19 @@ def _join_conditions(item: FromItem | None, table: TableReference) -> Iterator[e
     """Yield the join conditions that a row of ``table`` must satisfy to appear in the join's output."""
     if not isinstance(item, Join):
         return
-    for operand, optional_by in ((item.left, "right"), (item.right, "left")):
-        if table in operand.tables:
-            yield from _join_conditions(operand, table)
-            if item.on is not None and item.side in ("", optional_by):
-                yield from conjuncts(item.on)
+
+    # ON restricts both operands of an inner join, but only the nullable operand of an outer join. The left
+    # operand is nullable in a RIGHT JOIN, and the right one in a LEFT JOIN.
+    for operand, nullable_in in ((item.left, "right"), (item.right, "left")):
+        if table not in operand.tables:
+            continue
+
+        yield from _join_conditions(operand, table)
+        if item.on is not None and item.side in ("", nullable_in):
+            yield from conjuncts(item.on)
 
 
-def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
+def _inner_join_conditions(item: FromItem | None) -> Iterator[exp.Expression]:
     """Yield the join conditions that are TRUE for every output row of ``item``.
 
     Conditions of outer joins, and of joins on their nullable side, are excluded because unmatched rows are
@@ -164,10 +204,11 @@ def _joined(item: FromItem | None) -> Iterator[exp.Expression]:
     """
     if not isinstance(item, Join):
         return
+
     if item.side != "right":
-        yield from _joined(item.left)
+        yield from _inner_join_conditions(item.left)
     if item.side != "left":
-        yield from _joined(item.right)
+        yield from _inner_join_conditions(item.right)
     if item.on is not None and not item.side:
         yield from conjuncts(item.on)
 
@@ -178,11 +219,13 @@ def _block_reading(table: TableReference, towards: TableReference) -> QueryBlock
     If no SELECT reads ``towards`` and the derived table has exactly one SELECT, return that one. Otherwise
     return None.
     """
+    # Walk outward from the SELECT that names `towards`, through derived tables and enclosing queries.
     block: QueryBlock | None = towards.block
     while block is not None:
         if block in table.arms:
             return block
         block = block.derived.block if block.derived is not None else block.outer
+
     return table.arms[0] if len(table.arms) == 1 else None
 
 
@@ -190,4 +233,6 @@ def selects(query: exp.Expression) -> list[exp.Expression]:
     """Return the SELECT nodes of a query, flattening set operations and parentheses."""
     if isinstance(query, exp.SetOperation):
         return selects(query.this) + selects(query.expression)
-    return selects(query.this) if isinstance(query, exp.Subquery) else [query]
+    if isinstance(query, exp.Subquery):
+        return selects(query.this)
+    return [query]

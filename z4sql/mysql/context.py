@@ -78,7 +78,8 @@ class Grant(Protocol):
 
 
 class _FullGrant:
-    patterns, everything = ("*",), True
+    patterns = ("*",)
+    everything = True
 
     def allows(self, _: str) -> bool:
         return True

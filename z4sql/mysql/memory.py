@@ -36,11 +36,15 @@ def process_memory() -> tuple[int, int]:
         descriptor = os.open("/proc/self/statm", os.O_RDONLY)
     except OSError:
         return 0, 0
+
     try:
-        pages = os.read(descriptor, 256).split()
+        fields = os.read(descriptor, 256).split()
     finally:
         os.close(descriptor)
-    return int(pages[1]) * mmap.PAGESIZE, int(pages[5]) * mmap.PAGESIZE
+
+    # The fields are page counts, which proc(5) describes.
+    _size, resident_pages, _shared, _text, _library, data_pages, *_ = fields
+    return int(resident_pages) * mmap.PAGESIZE, int(data_pages) * mmap.PAGESIZE
 
 
 @dataclass(slots=True)
@@ -67,11 +71,13 @@ def cancellation_scope(stopped: Callable[[], SqlError | None]) -> Iterator[None]
     ``stopped`` returns the error with which the query was canceled, or None. `require_running` raises that
     error.
     """
-    before, _running.stopped = _running.stopped, stopped
+    outer_stopped = _running.stopped
+    _running.stopped = stopped
     try:
         yield
     finally:
-        _running.stopped, _running.budget = before, None
+        _running.stopped = outer_stopped
+        _running.budget = None
 
 
 def start_budget(limit_mb: int, start_bytes: int) -> None:
@@ -89,7 +95,10 @@ def out_of_memory(limit_mb: int) -> UdfError:
 
 def require_running() -> None:
     """Raise the error that stopped this thread's query, if there is one."""
-    reason = None if _running.stopped is None else _running.stopped()
+    if _running.stopped is None:
+        return
+
+    reason = _running.stopped()
     if reason is not None:
         raise reason
 
@@ -105,12 +114,18 @@ def reserve(size_bytes: int) -> None:
     budget = _running.budget
     if budget is None:
         return
+
     budget.unmeasured_bytes += size_bytes
     if budget.unmeasured_bytes < _MEASURE_EVERY_BYTES:
         return
     budget.unmeasured_bytes = 0
+
     require_running()
-    if max(process_memory()[0] - budget.start_bytes, 0) + size_bytes > budget.limit_mb << 20:
+
+    resident_bytes, _ = process_memory()
+    growth_bytes = max(resident_bytes - budget.start_bytes, 0)
+    limit_bytes = budget.limit_mb << 20
+    if growth_bytes + size_bytes > limit_bytes:
         raise out_of_memory(budget.limit_mb)
 
 

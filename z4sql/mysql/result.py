@@ -24,8 +24,11 @@ def size_bytes(batch: pa.RecordBatch) -> int:
 
     The slower per-column calculation is used only if the batch's buffers are large.
     """
-    most = int(batch.get_total_buffer_size())
-    return most if most <= _SMALL_BYTES else sum(map(_measure_column_bytes, batch.columns))
+    # The buffers of a slice also hold other rows, so their size is only an upper bound.
+    buffer_bytes = int(batch.get_total_buffer_size())
+    if buffer_bytes <= _SMALL_BYTES:
+        return buffer_bytes
+    return sum(map(_measure_column_bytes, batch.columns))
 
 
 def _measure_column_bytes(column: pa.Array) -> int:
@@ -35,7 +38,8 @@ def _measure_column_bytes(column: pa.Array) -> int:
 
     # For views, `nbytes` includes each buffer that the column refers to, in full and once per reference. A
     # slice refers to all buffers of its origin. Add up the lengths instead, with which the views start.
-    views = np.frombuffer(column.buffers()[1], _VIEW, len(column), _VIEW.itemsize * column.offset)
+    _validity, view_buffer, *_ = column.buffers()
+    views = np.frombuffer(view_buffer, _VIEW, count=len(column), offset=_VIEW.itemsize * column.offset)
     lengths = views["length"]
     if column.null_count:
         lengths = lengths[column.is_valid().to_numpy(zero_copy_only=False)]
@@ -44,10 +48,13 @@ def _measure_column_bytes(column: pa.Array) -> int:
 
 def build_batch(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> pa.RecordBatch:
     """Build an Arrow batch from rows of Python values, which must match the types of ``columns``."""
-    arrays = [
-        pa.array([row[at] for row in rows], arrow_type(column.type)) for at, column in enumerate(columns)
-    ]
-    return pa.RecordBatch.from_arrays(arrays, names=[f"c{at}" for at in range(len(columns))])
+    arrays = []
+    for position, column in enumerate(columns):
+        values = [row[position] for row in rows]
+        arrays.append(pa.array(values, arrow_type(column.type)))
+
+    names = [f"c{position}" for position in range(len(columns))]
+    return pa.RecordBatch.from_arrays(arrays, names=names)
 
 
 class BatchStream(Protocol):
@@ -138,25 +145,31 @@ ENCODINGS = {"latin1": "cp1252", "ascii": "ascii"}
 
 According to the MySQL manual, latin1 is cp1252. All other character sets are UTF-8 or leave bytes unchanged.
 """
-_TEXTS = frozenset({Kind.STRING, Kind.JSON})
+_TEXT_KINDS = frozenset({Kind.STRING, Kind.JSON})
 
 
 def encode_for_client(result: Result, character_set: object) -> None:
     """Modify ``result`` so that its string and JSON columns are encoded in the client's character set."""
     encoding = ENCODINGS.get(str(character_set))
-    if encoding is not None and isinstance(result, ResultSet):
-        texts = {at for at, column in enumerate(result.columns) if column.type.kind in _TEXTS}
+    if encoding is None or not isinstance(result, ResultSet):
+        return
 
-        def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
-            cells = [_encode(one, encoding) if at in texts else one for at, one in enumerate(batch.columns)]
-            return pa.RecordBatch.from_arrays(cells, names=batch.schema.names)
+    text_positions = {at for at, column in enumerate(result.columns) if column.type.kind in _TEXT_KINDS}
 
-        result.batches = ObservedBatches(result.batches, passed)
+    def encode_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
+        columns = []
+        for position, column in enumerate(batch.columns):
+            if position in text_positions:
+                columns.append(_encode(column, encoding))
+            else:
+                columns.append(column)
+        return pa.RecordBatch.from_arrays(columns, names=batch.schema.names)
+
+    result.batches = ObservedBatches(result.batches, encode_batch)
 
 
 def _encode(column: pa.Array, encoding: str) -> pa.Array:
     """Encode a string column, replacing unrepresentable characters with "?" as MySQL does."""
     values = column.cast(pa.string()).to_pylist()
-    return pa.array(
-        [None if value is None else value.encode(encoding, "replace") for value in values], pa.binary()
-    )
+    encoded = [None if value is None else value.encode(encoding, "replace") for value in values]
+    return pa.array(encoded, pa.binary())

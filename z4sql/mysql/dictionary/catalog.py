@@ -14,7 +14,7 @@ from z4sql.mysql.dictionary.definitions import read_tables
 from z4sql.mysql.values.types import TableDefinition
 
 VIEW_DEFINER: Final = "`z4`@`localhost`"
-_VIEWS: Final = ("information_schema", "sys")
+_VIEW_DATABASES: Final = ("information_schema", "sys")
 _WITHOUT_VIEWS: Final = """
 APPLICABLE_ROLES COLLATIONS COLUMN_PRIVILEGES ENABLED_ROLES ENGINES OPTIMIZER_TRACE PLUGINS PROCESSLIST
 PROFILING ROLE_COLUMN_GRANTS ROLE_ROUTINE_GRANTS ROLE_TABLE_GRANTS SCHEMA_PRIVILEGES TABLE_PRIVILEGES
@@ -35,8 +35,9 @@ definition. This was observed in MySQL 9.7.
 
 def _system_tables() -> Iterator[TableDefinition]:
     for table in read_tables(Path(__file__).with_name("system_tables.txt")):
-        is_standard = table.database == "information_schema" and table.name not in _NAMED_AS_TYPED
-        yield replace(table, view=table.database in _VIEWS, names_columns=is_standard)
+        is_view = table.database in _VIEW_DATABASES
+        names_columns = table.database == "information_schema" and table.name not in _NAMED_AS_TYPED
+        yield replace(table, view=is_view, names_columns=names_columns)
 
 
 SYSTEM_TABLES: dict[str, tuple[TableDefinition, ...]] = {
@@ -71,11 +72,13 @@ class ServerCatalog(ABC):
     def __init__(self, tables: Sequence[TableDefinition], aliases: Mapping[str, TableDefinition]) -> None:
         """Build the catalog. The lowercase names in ``aliases`` can be queried, but are not listed."""
         self._tables = {**SYSTEM_TABLES, self.database: tuple(tables)}
-        self._by_name = {
-            (database, table.name.lower()): table
-            for database, listed in self._tables.items()
-            for table in listed
-        } | {(self.database, alias): table for alias, table in aliases.items()}
+
+        self._by_name: dict[tuple[str, str], TableDefinition] = {}
+        for database, listed in self._tables.items():
+            for table in listed:
+                self._by_name[database, table.name.lower()] = table
+        for alias, table in aliases.items():
+            self._by_name[self.database, alias] = table
 
     @abstractmethod
     def find_help_topics(self, search: str) -> list[HelpTopic]:

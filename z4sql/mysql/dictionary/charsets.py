@@ -38,7 +38,7 @@ COLLATIONS: tuple[tuple[str, str, int, str, str, int, str], ...] = (
 )
 """Supported collations, as (name, character set, ID, is default, is compiled, sort length, padding)."""
 
-_SPELLINGS = {"utf8": "utf8mb3"}
+_SYNONYMS = {"utf8": "utf8mb3"}
 
 
 def character_set(name: str) -> str:
@@ -47,10 +47,11 @@ def character_set(name: str) -> str:
     Raises:
         SqlError: If the character set is unknown (1115).
     """
-    wanted = _SPELLINGS.get(name.lower(), name.lower())
-    if all(wanted != known for known, *_ in CHARACTER_SETS):
+    lowercase = name.lower()
+    canonical = _SYNONYMS.get(lowercase, lowercase)
+    if not any(canonical == supported for supported, *_ in CHARACTER_SETS):
         raise mysql_error(ErrorCode.UNKNOWN_CHARACTER_SET, name)
-    return wanted
+    return canonical
 
 
 def default_collation(name: str) -> str:
@@ -60,7 +61,11 @@ def default_collation(name: str) -> str:
 
 def collation(name: str) -> tuple[str, str] | None:
     """Return the canonical name and the character set of a collation, or None if it is unknown."""
-    wanted = name.lower()
-    if wanted.startswith("utf8_"):
-        wanted = "utf8mb3_" + wanted.removeprefix("utf8_")
-    return next(((known, of) for known, of, *_ in COLLATIONS if known == wanted), None)
+    canonical = name.lower()
+    if canonical.startswith("utf8_"):
+        canonical = "utf8mb3_" + canonical.removeprefix("utf8_")
+
+    for collation_name, character_set_name, *_ in COLLATIONS:
+        if collation_name == canonical:
+            return collation_name, character_set_name
+    return None

@@ -15,8 +15,8 @@ from typing import Final
 
 from z4sql.mysql.values.types import Collation, ColumnDefinition, Kind, SqlType, TableDefinition
 
-_COLUMN: Final = re.compile(r"(\S+) (.+?)(?: COLLATE (\w+))?( NOT NULL)?(?: COMMENT (.+))?")
-_TYPE_PATTERN = re.compile(r"(?P<name>\w+)(?:\((?P<inner>.*)\))?(?P<unsigned> unsigned)?")
+_COLUMN_PATTERN: Final = re.compile(r"(\S+) (.+?)(?: COLLATE (\w+))?( NOT NULL)?(?: COMMENT (.+))?")
+_TYPE_PATTERN = re.compile(r"(?P<name>\w+)(?:\((?P<arguments>.*)\))?(?P<unsigned> unsigned)?")
 _KINDS = {
     **dict.fromkeys(("tinyint", "smallint", "mediumint", "int", "bigint"), Kind.INT),
     **dict.fromkeys(("float", "double"), Kind.DOUBLE),
@@ -48,48 +48,60 @@ _MAX_DIGITS = 38
 
 
 @cache
-def _type(column_type: str) -> SqlType:
+def _parse_type(column_type: str) -> SqlType:
     """Parse a MySQL column type such as ``varchar(64)``.
 
     Raises:
         KeyError: If the type is not one of the types that the system tables use.
     """
-    found = _TYPE_PATTERN.fullmatch(column_type)
-    if found is None:
+    parts = _TYPE_PATTERN.fullmatch(column_type)
+    if parts is None:
         raise KeyError(column_type)
-    name, inner = found["name"], found["inner"] or ""
+
+    name = parts["name"]
+    arguments = parts["arguments"] or ""
     kind = _KINDS[name]
     match kind:
         case Kind.INT:
-            if found["unsigned"] is not None:
-                return SqlType(Kind.UINT, _LENGTHS[name] if name == "bigint" else _LENGTHS[name] - 1)
-            return SqlType(Kind.BOOL if inner == "1" else kind, _LENGTHS[name])
+            length = _LENGTHS[name]
+            if parts["unsigned"] is not None:
+                # An unsigned type needs no sign, but BIGINT UNSIGNED needs one more digit instead.
+                return SqlType(Kind.UINT, length if name == "bigint" else length - 1)
+            if arguments == "1":
+                return SqlType(Kind.BOOL, length)
+            return SqlType(kind, length)
         case Kind.STRING | Kind.BINARY:
-            return SqlType(kind, _characters(name, inner))
+            return SqlType(kind, _compute_max_length(name, arguments))
         case Kind.DECIMAL:
-            digits, scale = map(int, inner.split(","))
+            digits, scale = map(int, arguments.split(","))
             return SqlType(kind, min(digits, _MAX_DIGITS), scale)
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME:
-            return SqlType(kind, scale=int(inner or 0))
+            return SqlType(kind, scale=int(arguments or 0))
         case _:
             return SqlType(kind)
 
 
-def _characters(name: str, inner: str) -> int:
-    if name in ("enum", "set"):
-        items = [item.strip("'") for item in inner.split(",")]
-        return len(",".join(items)) if name == "set" else max(map(len, items))
-    return int(inner) if inner else _LENGTHS[name]
+def _compute_max_length(type_name: str, arguments: str) -> int:
+    """Return the length of the longest value of a string type, such as 4 for ``set('a','bc')``."""
+    if type_name in ("enum", "set"):
+        values = [value.strip("'") for value in arguments.split(",")]
+        if type_name == "set":
+            return len(",".join(values))
+        return max(map(len, values))
+
+    return int(arguments) if arguments else _LENGTHS[type_name]
 
 
-def _column(line: str) -> ColumnDefinition:
-    found = _COLUMN.fullmatch(line)
-    assert found is not None, line
-    name, written, collation, required, comment = found.groups()
-    type_ = _type(written)
+def _parse_column(line: str) -> ColumnDefinition:
+    """Parse ``name type [COLLATE collation] [NOT NULL] [COMMENT text]``."""
+    parts = _COLUMN_PATTERN.fullmatch(line)
+    assert parts is not None, line
+    name, column_type, collation, not_null, comment = parts.groups()
+
+    type_ = _parse_type(column_type)
     if collation is not None:
         type_ = replace(type_, collation=Collation(collation))
-    return ColumnDefinition(name, type_, written, nullable=not required, comment=comment or "")
+    return ColumnDefinition(name, type_, column_type, nullable=not not_null, comment=comment or "")
 
 
 def read_tables(file: Path, **declared: Mapping[str, str]) -> Iterator[TableDefinition]:
@@ -102,9 +114,14 @@ def read_tables(file: Path, **declared: Mapping[str, str]) -> Iterator[TableDefi
     """
     for paragraph in file.read_text().strip().split("\n\n"):
         title, *lines = paragraph.split("\n")
-        named, _, comment = title.partition(" COMMENT ")
-        database, name = named.split(".")
-        further = declared.get(name, {})
-        lines += [column for column in further if column not in lines]
-        columns = (_column(f"{line} {further[line]}" if line in further else line) for line in lines)
+        qualified_name, _, comment = title.partition(" COMMENT ")
+        database, name = qualified_name.split(".")
+
+        declared_columns = declared.get(name, {})
+        lines += [column_name for column_name in declared_columns if column_name not in lines]
+
+        columns = []
+        for line in lines:
+            definition = f"{line} {declared_columns[line]}" if line in declared_columns else line
+            columns.append(_parse_column(definition))
         yield TableDefinition(database, name, tuple(columns), comment=comment)

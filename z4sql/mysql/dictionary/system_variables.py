@@ -109,17 +109,23 @@ class Variable:
 _SECTIONS: Final = tomllib.loads(_FILE.read_text())
 
 
-def _variables() -> dict[str, Variable]:
-    known = {}
+def _load_variables() -> dict[str, Variable]:
+    variables = {}
     for scope in VariableScope:
         for name, value in _SECTIONS[scope.value].items():
-            boolean = isinstance(value, bool)
-            default = None if name in _WITHOUT_VALUE else int(value) if boolean else value
-            known[name] = Variable(name, default, scope, boolean)
-    return known
+            is_boolean = isinstance(value, bool)
+
+            default: Value = value
+            if name in _WITHOUT_VALUE:
+                default = None
+            elif is_boolean:
+                default = int(value)
+
+            variables[name] = Variable(name, default, scope, is_boolean)
+    return variables
 
 
-VARIABLES: dict[str, Variable] = _variables()
+VARIABLES: dict[str, Variable] = _load_variables()
 RANGES: dict[str, tuple[int, int]] = {
     name: (least, greatest) for name, (least, greatest) in _SECTIONS["ranges"].items()
 }
@@ -142,8 +148,9 @@ def system_variable(name: str) -> Variable:
     Raises:
         SqlError: If the variable is unknown (1193).
     """
-    wanted = name.lower()
-    variable = VARIABLES.get(SYNONYMS.get(wanted, wanted))
+    lowercase = name.lower()
+    current_name = SYNONYMS.get(lowercase, lowercase)
+    variable = VARIABLES.get(current_name)
     if variable is None:
         raise mysql_error(ErrorCode.UNKNOWN_SYSTEM_VARIABLE, name)
     return variable

@@ -36,8 +36,11 @@ _LONG_ROWS: Final = 128
 If the rows turn out to be small, they are merged into batches of up to about `BATCH_ROWS` rows.
 """
 _MERGED_BYTES: Final = 1 << 20
+"""The size at which a merged batch is complete, even if it has fewer than `BATCH_ROWS` rows."""
 _SHORT_BYTES: Final = 128
+"""The total length of string arguments up to which a call of a Python function reserves no memory."""
 _MAX_RETAINED_BYTES: Final = 64 << 20
+"""The growth of the process during a query beyond which free memory is returned to the kernel."""
 _ALLOCATION_FAILED: Final = re.compile(r"MemoryError|bad_alloc|(?:m|re)alloc of size")
 
 _STABLE_SCHEMA: Final = "stable"
@@ -55,6 +58,7 @@ _STREAMED_KINDS: Final[dict[str, type[Exception]]] = {
     "Conversion Error": duckdb.ConversionException,
     "Invalid Input Error": duckdb.InvalidInputException,
 }
+"""DuckDB's exception classes, keyed by the prefix of their messages."""
 
 _log = structlog.get_logger()
 
@@ -77,11 +81,15 @@ class Engine:
             },
         )
         self._install_functions()
+
         self._connection.execute("SET preserve_insertion_order=true")
         # Connector/J sorts by a column that is always NULL.
         self._connection.execute("SET GLOBAL order_by_non_integer_literal=true")
+
+        # Close the sandbox last, because the configuration cannot be changed once it is locked.
         self._connection.execute("SET enable_external_access=false")
         self._connection.execute("SET lock_configuration=true")
+
         self._lock = threading.Lock()
 
     def run(self, sql: str, sources: Mapping[str, object], *, has_long_rows: bool = False) -> RunningQuery:
@@ -105,15 +113,19 @@ class Engine:
         Returns:
             One dictionary-encoded string column for each name, with NULL for documents that lack the member.
         """
-        pointers = ["'/" + leg.replace("'", "''") + "'" for leg in legs]
-        listed = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
         # Extract all members in one call, because each call parses the document again.
-        extracted = f"json_extract_string(document, [{', '.join(pointers)}])"
-        sql = f"select {listed} from (select {extracted} as found from documents)"  # noqa: S608 - quoted above
+        escaped_legs = [leg.replace("'", "''") for leg in legs]
+        pointers = ", ".join(f"'/{leg}'" for leg in escaped_legs)
+        extraction = f"json_extract_string(document, [{pointers}])"
+
+        # The call returns a list, whose elements DuckDB numbers from 1.
+        select_list = ", ".join(f"found[{at + 1}] as m{at}" for at in range(len(legs)))
+        sql = f"select {select_list} from (select {extraction} as found from documents)"  # noqa: S608 - quoted above
+
         with self._cursor() as cursor:
             cursor.register("documents", pa.table({"document": metadata}))
-            found = cursor.sql(sql).to_arrow_table()
-        return [column.combine_chunks().dictionary_encode() for column in found.columns]
+            table = cursor.sql(sql).to_arrow_table()
+        return [column.combine_chunks().dictionary_encode() for column in table.columns]
 
     def close(self) -> None:
         self._connection.close()
@@ -122,16 +134,22 @@ class Engine:
         """Install the Python functions and the macros that lowered queries call."""
         self._connection.execute(f"create schema {_STABLE_SCHEMA}")
         for code in python_code():
-            self._create(code, code.name, volatile=code.warns)
+            self._create_function(code, code.name, volatile=code.warns)
             if code.warns:
-                stable = f"{_STABLE_SCHEMA}_{code.name}"
-                parameters = ", ".join(f"a{at}" for at in range(len(code.arguments)))
-                self._create(code, stable, volatile=False)
-                macro = f"{_STABLE_SCHEMA}.{code.name}({parameters}) as {stable}({parameters})"
-                self._connection.execute(f"create macro {macro}")
+                self._create_stable_variant(code)
+
         self._connection.execute(MACROS)
 
-    def _create(self, code: PythonCode, name: str, *, volatile: bool) -> None:
+    def _create_stable_variant(self, code: PythonCode) -> None:
+        """Create a non-volatile copy of a function, and a macro in `_STABLE_SCHEMA` that calls the copy."""
+        stable_name = f"{_STABLE_SCHEMA}_{code.name}"
+        self._create_function(code, stable_name, volatile=False)
+
+        parameters = ", ".join(f"a{at}" for at in range(len(code.arguments)))
+        signature = f"{_STABLE_SCHEMA}.{code.name}({parameters})"
+        self._connection.execute(f"create macro {signature} as {stable_name}({parameters})")
+
+    def _create_function(self, code: PythonCode, name: str, *, volatile: bool) -> None:
         self._connection.create_function(
             name,
             _guard(code),
@@ -154,12 +172,14 @@ def _guard(code: PythonCode) -> Callable[..., object]:
     @wraps(code.call)
     def guarded(*arguments: Any) -> object:
         require_running()
+
         size_bytes = 0
         for argument in arguments:
             if type(argument) in (str, bytes):
                 size_bytes += len(argument)
         if size_bytes > _SHORT_BYTES:
             reserve(size_bytes * code.memory_factor)
+
         return code.call(*arguments)
 
     return guarded
@@ -181,26 +201,38 @@ def _release_free_memory() -> None:
 
 def _merge_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Merge consecutive batches until they have `BATCH_ROWS` rows or `_MERGED_BYTES` bytes."""
-    parts, rows, size_bytes = [], 0, 0
+    parts: list[pa.RecordBatch] = []
+    row_count = 0
+    size_bytes = 0
     for batch in batches:
         parts.append(batch)
-        rows, size_bytes = rows + batch.num_rows, size_bytes + batch.get_total_buffer_size()
-        if rows >= BATCH_ROWS or size_bytes >= _MERGED_BYTES:
-            yield batch if len(parts) == 1 else pa.concat_batches(parts)
-            parts, rows, size_bytes = [], 0, 0
+        row_count += batch.num_rows
+        size_bytes += batch.get_total_buffer_size()
+
+        if row_count >= BATCH_ROWS or size_bytes >= _MERGED_BYTES:
+            yield _concatenate(parts)
+            parts = []
+            row_count = 0
+            size_bytes = 0
+
     if parts:
-        yield parts[0] if len(parts) == 1 else pa.concat_batches(parts)
+        yield _concatenate(parts)
 
 
-def _kind(error: Exception) -> type[Exception]:
+def _concatenate(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
+    """Return the rows of ``batches`` as one batch. A single batch is not copied."""
+    return batches[0] if len(batches) == 1 else pa.concat_batches(batches)
+
+
+def _classify_error(error: Exception) -> type[Exception]:
     """Return the exception class of a DuckDB error.
 
     After the first batch, errors arrive through Arrow as `OSError`, so the class is inferred from the
     message.
     """
     if isinstance(error, OSError):
-        for words, kind in _STREAMED_KINDS.items():
-            if str(error).startswith(words):
+        for prefix, kind in _STREAMED_KINDS.items():
+            if str(error).startswith(prefix):
                 return kind
     return type(error)
 
@@ -232,10 +264,12 @@ class RunningQuery:
         """
         self._start_bytes, _ = process_memory()
         start_budget(self._memory_limit_mb, self._start_bytes)
+
         try:
             for name, source in self._sources.items():
                 self._cursor.register(name, source)
             reader = _merge_batches(self._reader())
+
             while True:
                 if self._cancelled:
                     raise Interrupted()
@@ -250,11 +284,13 @@ class RunningQuery:
             raise self._translate_error(error) from error
 
     def _reader(self) -> pa.RecordBatchReader:
+        """Execute the query. If DuckDB rejects a volatile function, retry with `_STABLE_SCHEMA`."""
         try:
             return self._execute()
         except duckdb.BinderException as error:
             if "volatile" not in str(error):
                 raise
+
         self._cursor.execute(f"set search_path = '{_STABLE_SCHEMA},main'")
         return self._execute()
 
@@ -271,36 +307,55 @@ class RunningQuery:
             self._cursor.interrupt()
 
     def close(self) -> None:
+        """Close the cursor, and release free memory if the process has grown much during the query."""
         self._cursor.close()
-        if self._start_bytes and process_memory()[0] - self._start_bytes > _MAX_RETAINED_BYTES:
+
+        # The size is 0 if the query has not started, or if the process cannot be measured.
+        if not self._start_bytes:
+            return
+
+        resident_bytes, _ = process_memory()
+        if resident_bytes - self._start_bytes > _MAX_RETAINED_BYTES:
             _release_free_memory()
 
     def _translate_error(self, error: Exception) -> SqlError:
-        kind = _kind(error)
+        """Return the MySQL error that corresponds to an error of DuckDB. The first matching rule applies."""
+        kind = _classify_error(error)
         if self._cancelled or issubclass(kind, duckdb.InterruptException):
             return Interrupted()
-        if issubclass(kind, duckdb.OutOfMemoryException | MemoryError) or _ALLOCATION_FAILED.search(
-            str(error)
-        ):
+
+        message = str(error)
+        is_out_of_memory = issubclass(kind, duckdb.OutOfMemoryException | MemoryError)
+        if is_out_of_memory or _ALLOCATION_FAILED.search(message):
             return LimitExceeded(out_of_memory(self._memory_limit_mb).message)
-        if "More than one row returned by a subquery" in str(error):
+
+        if "More than one row returned by a subquery" in message:
             return mysql_error(ErrorCode.SUBQUERY_NO_1_ROW)
-        if isinstance(error, duckdb.BinderException) and "volatile" in str(error):
+
+        is_binder_error = isinstance(error, duckdb.BinderException)
+        if is_binder_error and "volatile" in message:
             return Unsupported("This version of z4 doesn't yet support 'RAND() or UUID() in OVER ()'")
-        udf_error = decode_udf_error(str(error))
+
+        udf_error = decode_udf_error(message)
         if udf_error is not None:
             return udf_error
+
+        # Invalid values.
         is_bad_input = issubclass(kind, duckdb.ConversionException | duckdb.InvalidInputException)
-        if is_bad_input and "JSON" in str(error):
+        if is_bad_input and "JSON" in message:
             return mysql_error(ErrorCode.INVALID_JSON_TEXT_IN_PARAM)
         if issubclass(kind, duckdb.OutOfRangeException | duckdb.ConversionException):
             return mysql_error(ErrorCode.DATA_OUT_OF_RANGE)
-        if isinstance(error, duckdb.BinderException) and "aggregate" in str(error).lower():
+
+        # Invalid statements.
+        if is_binder_error and "aggregate" in message.lower():
             return mysql_error(ErrorCode.INVALID_GROUP_FUNC_USE)
-        if "Max expression depth" in str(error):
+        if "Max expression depth" in message:
             return mysql_error(ErrorCode.STACK_OVERRUN_NEED_MORE)
+
         # If z4's own code has raised an SqlError inside the engine, the caller reports that error instead.
-        causes: list[type[SqlError]] = [SqlError, *SqlError.__subclasses__()]
-        if not any(f"{cause.__name__}: " in str(error) for cause in causes):
-            _log.error("engine_failed", kind=kind.__name__, error=str(error)[:2000], sql=self._sql[:2000])
+        own_errors: list[type[SqlError]] = [SqlError, *SqlError.__subclasses__()]
+        is_own_error = any(f"{own_error.__name__}: " in message for own_error in own_errors)
+        if not is_own_error:
+            _log.error("engine_failed", kind=kind.__name__, error=message[:2000], sql=self._sql[:2000])
         return SqlError("The query could not be executed by this version of z4")

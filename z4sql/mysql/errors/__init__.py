@@ -28,8 +28,10 @@ class SqlError(Exception):
     text = "{}"
 
     def __init__(self, *arguments: object, code: int | None = None, state: str | None = None) -> None:
-        self.message = self.text.format(*arguments) + REMEDIES.get(type(self), "")
+        remedy = REMEDIES.get(type(self), "")
+        self.message = self.text.format(*arguments) + remedy
         super().__init__(self.message)
+
         self.code = int(self.code if code is None else code)
         self.state = ErrorCode(self.code).state if state is None else state
 
@@ -166,6 +168,7 @@ def access_denied(privileges: str) -> SqlError:
 
 
 _MARK = "refused by z4: "
+"""The text that precedes an encoded `UdfError` in a DuckDB error message."""
 
 
 class UdfError(SqlError):
@@ -192,11 +195,14 @@ def udf_error(code: ErrorCode, *arguments: object) -> UdfError:
 
 def decode_udf_error(text: str) -> SqlError | None:
     """Return the SQL error that is encoded in a DuckDB error message, or None if there is none."""
-    _, mark, arguments = text.partition(_MARK)
+    _, mark, encoded = text.partition(_MARK)
     if not mark:
         return None
+
     try:
-        (code, state, message), _ = json.JSONDecoder().raw_decode(arguments)
+        # Unlike `json.loads`, `raw_decode` ignores any text that DuckDB has appended.
+        fields, _end = json.JSONDecoder().raw_decode(encoded)
+        code, state, message = fields
         return SqlError(str(message), code=int(code), state=str(state))
     except (TypeError, ValueError):
         # The marker came from a client's string, which an unrelated error message quotes.

@@ -21,7 +21,9 @@ class ErrorCode(IntEnum):
 
     def __new__(cls, number: int, state: str = "HY000", template: str = "{}") -> Self:
         member = int.__new__(cls, number)
-        member._value_, member.state, member.template = number, state, template
+        member._value_ = number
+        member.state = state
+        member.template = template
         return member
 
     YES = 1003, "HY000"

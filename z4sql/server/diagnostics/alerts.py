@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
@@ -170,9 +170,13 @@ def describe_cause(
         return f"reached its concurrency limit of {max_concurrency}"
     if consumers is None:
         return "overdue tasks"
-    if credit:
-        return f"reached its rate limit of {format_rate(rate_limit)}" if rate_limit else "a backlog"
-    return "no consumer with free capacity" if consumers else "no consumer"
+    if not credit:
+        return "no consumer with free capacity" if consumers else "no consumer"
+
+    # The consumers would accept more tasks, so they are not the cause.
+    if rate_limit:
+        return f"reached its rate limit of {format_rate(rate_limit)}"
+    return "a backlog"
 
 
 def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Alert]:
@@ -182,11 +186,14 @@ def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Al
         age = now - backlog.oldest
         if age < MIN_OVERDUE_TIME:
             continue
+
         cause = describe_cause(
             backlog.consumers, backlog.credit, backlog.running, backlog.max_concurrency, backlog.rate_limit
         )
         count_text = "1 task is" if backlog.tasks == 1 else f"{backlog.tasks:,} tasks are"
-        count_text = count_text if backlog.is_counted else f"more than {count_text}"
+        if not backlog.is_counted:
+            count_text = f"more than {count_text}"
+
         text = f"has {cause}: {count_text} overdue, the oldest by {format_duration(age)}"
         search = {"from": f"-{age.days + 1}d", "to": "+0s", "state": "overdue"}
         alerts.append(_create_late_alert(backlog.namespace, text, search, backlog.tasks))
@@ -239,10 +246,12 @@ def create_unserved_alert(namespace: str, tasks: int, *, has_schedule: bool) -> 
 
 def check_pause(namespace: str, oldest: datetime, now: datetime) -> list[Alert]:
     """Return an alert if a paused namespace's oldest task, which was due at `oldest`, is overdue."""
-    if now - oldest < MIN_OVERDUE_TIME:
+    age = now - oldest
+    if age < MIN_OVERDUE_TIME:
         return []
-    text = f"is paused, and its oldest task is overdue by {format_duration(now - oldest)}"
-    search = {"from": f"-{(now - oldest).days + 1}d", "to": "+0s", "state": "scheduled"}
+
+    text = f"is paused, and its oldest task is overdue by {format_duration(age)}"
+    search = {"from": f"-{age.days + 1}d", "to": "+0s", "state": "scheduled"}
     return [_create_late_alert(namespace, text, search)]
 
 
@@ -332,26 +341,19 @@ def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int
     for group in groups:
         names = group.namespaces
         about = names[0] if len(names) == 1 else f"{names[0]} and {len(names) - 1} more"
-        waiting, attempts = group.tasks - group.dead, sum(recent_attempts.get(name, 0) for name in names)
-        kinds = (
-            (
-                "failing",
-                waiting,
-                max(MIN_FAILING_TASKS, attempts / _ATTEMPTS_DIVISOR),
-                f"has been failing since {format_timestamp(group.since)}: "
-                f"{waiting:,} tasks are waiting for a retry",
-            ),
-            (
-                "dead",
-                group.recently_dead,
-                MIN_FAILING_TASKS,
-                f"has {group.recently_dead:,} new dead tasks in the last hour",
-            ),
-        )
-        for state, tasks, threshold, text in kinds:
-            if tasks >= threshold:
-                search = {**group.search, "state": state}
-                alerts.append(Alert(state, about, text, tasks, names, group.example, search))
+
+        retrying = group.tasks - group.dead
+        attempts = sum(recent_attempts.get(name, 0) for name in names)
+        if retrying >= max(MIN_FAILING_TASKS, attempts / _ATTEMPTS_DIVISOR):
+            since = format_timestamp(group.since)
+            text = f"has been failing since {since}: {retrying:,} tasks are waiting for a retry"
+            search = {**group.search, "state": "failing"}
+            alerts.append(Alert("failing", about, text, retrying, names, group.example, search))
+
+        if group.recently_dead >= MIN_FAILING_TASKS:
+            text = f"has {group.recently_dead:,} new dead tasks in the last hour"
+            search = {**group.search, "state": "dead"}
+            alerts.append(Alert("dead", about, text, group.recently_dead, names, group.example, search))
     return alerts
 
 
@@ -376,48 +378,62 @@ def check_peers(peers: Sequence[PeerHealth], voters: Collection[str], now: datet
         voters: The names of the voters, used to report how many more failures the quorum tolerates.
         now: The current time.
     """
-    alerts = []
+    quorum = len(voters) // 2 + 1
     reachable_voters = sum(peer.unreachable_since is None for peer in peers if peer.name in voters)
-    tolerated_failures = reachable_voters - (len(voters) // 2 + 1)
+    tolerated_failures = reachable_voters - quorum
+
+    alerts = []
     for peer in peers:
+        problems: list[str] = []
         if peer.faults:
-            text = f"has injected faults: {', '.join(peer.faults)}; run `z4t fault clear` to remove them"
-            alerts.append(Alert("peer", peer.name, text, 0))
-        if peer.unreachable_since is not None:
-            if peer.name not in voters:
-                impact = "it is a learner, so the quorum is not affected"
-            elif tolerated_failures < 0:
-                impact = "quorum is lost, so writes and deliveries are unavailable"
-            else:
-                impact = (
-                    "one more failure would lose quorum"
-                    if not tolerated_failures
-                    else f"the quorum tolerates the failure of {tolerated_failures} more"
-                )
-            text = f"has been unreachable since {format_timestamp(peer.unreachable_since)}: {impact}"
-            alerts.append(Alert("peer", peer.name, text, 0))
-            continue
-        if peer.stall:
-            remedy = "check its disk; if it stays stalled on a full disk, restart it, and then purge tasks"
-            alerts.append(Alert("peer", peer.name, f"is stalled because {peer.stall}: {remedy}", 0))
-        if peer.state_damage:
-            text = f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
-            alerts.append(Alert("peer", peer.name, text, 0))
-        if peer.disk_low:
-            text = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB of free disk space"
-            if peer.disk_error:
-                text = f"is low on disk space ({peer.disk_error})"
-            text += ": free up space, or purge finished tasks"
-            alerts.append(Alert("peer", peer.name, text, 0))
-        if abs(peer.clock_ahead) >= _MAX_CLOCK_SKEW:
-            side = "behind" if peer.clock_ahead < timedelta(0) else "ahead of"
-            text = f"has a clock {format_duration(abs(peer.clock_ahead))} {side} cluster time: check NTP"
-            alerts.append(Alert("peer", peer.name, text, 0))
-        expires_at = peer.certificate_expires_at
-        if peer.certificate_problem:
-            text = f"has an unusable certificate. {peer.certificate_problem.removesuffix('.')}"
-            alerts.append(Alert("peer", peer.name, text, 0))
-        elif expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
-            text = f"has a certificate that expires at {format_timestamp(expires_at)}: renew it"
-            alerts.append(Alert("peer", peer.name, text, 0))
+            faults = ", ".join(peer.faults)
+            problems.append(f"has injected faults: {faults}; run `z4t fault clear` to remove them")
+
+        if peer.unreachable_since is None:
+            problems += _list_reported_problems(peer, now)
+        else:
+            impact = _describe_quorum_impact(tolerated_failures, is_voter=peer.name in voters)
+            since = format_timestamp(peer.unreachable_since)
+            problems.append(f"has been unreachable since {since}: {impact}")
+
+        alerts += [Alert("peer", peer.name, problem, 0) for problem in problems]
     return alerts
+
+
+def _describe_quorum_impact(tolerated_failures: int, *, is_voter: bool) -> str:
+    """Describe what an unreachable peer means for the quorum, which tolerates that many further failures."""
+    if not is_voter:
+        return "it is a learner, so the quorum is not affected"
+    if tolerated_failures < 0:
+        return "quorum is lost, so writes and deliveries are unavailable"
+    if tolerated_failures == 0:
+        return "one more failure would lose quorum"
+    return f"the quorum tolerates the failure of {tolerated_failures} more"
+
+
+def _list_reported_problems(peer: PeerHealth, now: datetime) -> Iterator[str]:
+    """Yield the text of an alert for each problem of a reachable peer."""
+    if peer.stall:
+        remedy = "check its disk; if it stays stalled on a full disk, restart it, and then purge tasks"
+        yield f"is stalled because {peer.stall}: {remedy}"
+
+    if peer.state_damage:
+        yield f"has damaged state and needs a healthy replica to recover from: {peer.state_damage}"
+
+    if peer.disk_low:
+        if peer.disk_error:
+            shortage = f"is low on disk space ({peer.disk_error})"
+        else:
+            shortage = f"has only {peer.disk_free_bytes / 1e6:,.0f} MB of free disk space"
+        yield f"{shortage}: free up space, or purge finished tasks"
+
+    skew = abs(peer.clock_ahead)
+    if skew >= _MAX_CLOCK_SKEW:
+        side = "behind" if peer.clock_ahead < timedelta(0) else "ahead of"
+        yield f"has a clock {format_duration(skew)} {side} cluster time: check NTP"
+
+    expires_at = peer.certificate_expires_at
+    if peer.certificate_problem:
+        yield f"has an unusable certificate. {peer.certificate_problem.removesuffix('.')}"
+    elif expires_at is not None and expires_at - now < _CERTIFICATE_WARNING_PERIOD:
+        yield f"has a certificate that expires at {format_timestamp(expires_at)}: renew it"

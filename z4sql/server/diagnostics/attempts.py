@@ -29,9 +29,13 @@ def find_latest_event(task: Task, *kinds: str) -> TaskEvent | None:
 
 def find_sleep(task: Task) -> str:
     """Return the name of the sleep that ended the task's latest run, or an empty string."""
-    for step in task.steps[-1:]:
-        if step.wake_at and task.last_attempt_at and task.last_attempt_at <= step.finished_at:
-            return _SLEEP_SIGNATURE.sub("", step.name)
+    if not task.steps:
+        return ""
+
+    # If an attempt has started since the step was stored, the sleep is over.
+    step = task.steps[-1]
+    if step.wake_at and task.last_attempt_at and task.last_attempt_at <= step.finished_at:
+        return _SLEEP_SIGNATURE.sub("", step.name)
     return ""
 
 
@@ -54,21 +58,24 @@ def was_interrupted(task: Task) -> bool:
 
 def has_uncounted_attempt(task: Task) -> bool:
     """Return True if an attempt since the last redrive lost its worker, and its number was used again."""
-    lost: set[int] = set()
+    lost_attempts: set[int] = set()
     is_reused = False
     for event in task.events:
         if event.kind == "redriven":
-            lost, is_reused = set(), False
+            lost_attempts.clear()
+            is_reused = False
         elif event.kind == "leased":
-            is_reused |= event.attempt in lost
+            if event.attempt in lost_attempts:
+                is_reused = True
         elif event.cause == ErrorKind.WORKER_LOST:
-            lost.add(event.attempt)
+            lost_attempts.add(event.attempt)
     return is_reused
 
 
 def describe_snooze(event: TaskEvent) -> str:
     """Return a sentence with the time and the reason of a snooze."""
-    return f"Its consumer snoozed it at {format_time(event.at)}{f': {event.detail}' if event.detail else '.'}"
+    reason = f": {event.detail}" if event.detail else "."
+    return f"Its consumer snoozed it at {format_time(event.at)}{reason}"
 
 
 def is_sleep(task: Task, snooze: TaskEvent) -> bool:
@@ -80,6 +87,7 @@ def describe_steps(task: Task) -> str:
     """Return a sentence that counts the stored steps of a task, or an empty string if it has none."""
     if not task.steps:
         return ""
+
     sleeps = sum(step.wake_at is not None for step in task.steps)
     steps = format_count(len(task.steps), "step")
     if sleeps:
@@ -94,9 +102,10 @@ def describe_uncounted_run(task: Task, obstacle: str) -> str:
     """
     for event in reversed(task.events):
         if event.kind == "snoozed" and event.cause in ("", ReasonKind.OTHER) and not is_sleep(task, event):
+            if obstacle == describe_snooze(event):
+                return ""
             reason = f": {event.detail}" if event.detail else "."
-            text = f"A run ended at {format_time(event.at)} without using an attempt{reason}"
-            return "" if obstacle == describe_snooze(event) else text
+            return f"A run ended at {format_time(event.at)} without using an attempt{reason}"
     return ""
 
 
@@ -105,18 +114,25 @@ def explain_error(task: Task) -> str:
     if task.state == "done":
         if reason := read_unstored_reason(task.result):
             return f"Its result was not stored: {reason}"
-        if (acked := find_latest_event(task, "acked")) and acked.detail:
+        acked = find_latest_event(task, "acked")
+        if acked and acked.detail:
             return f"It raised an expected error: {acked.detail}"
+
     error = task.last_error or "no reason was given"
-    if (failure := find_last_failure(task)) is None:
+    failure = find_last_failure(task)
+    if failure is None:
         return f"Last error: {error}" if task.last_error else ""
     if failure.error_type not in error and failure.error_type not in _INTERRUPTION_TYPES:
         error = f"{failure.error_type}: {error}"
-    subject = "Last error" if len(task.failures) == 1 else "Last error (earlier ones are in task_failures)"
+
     where = f" on {failure.last_worker}" if failure.last_worker else ""
     if call := find_last_call(task.traceback):
+        # A name such as "<module>" gets no parentheses.
         function = f"{call.function}()" if call.function.isidentifier() else call.function
-        where += f", in {function} of {call.path.rpartition('/')[2]}"
+        _, _, file_name = call.path.rpartition("/")
+        where += f", in {function} of {file_name}"
+
+    subject = "Last error" if len(task.failures) == 1 else "Last error (earlier ones are in task_failures)"
     return f"{subject}, at {format_time(failure.last_at)}{where}: {error}"
 
 
@@ -124,11 +140,16 @@ def explain_same_cause(task: Task, same: SameCause | None) -> str:
     """Return the line that counts the other tasks with the cause of the task's last error."""
     if same is None:
         return ""
+
     # Interrupted attempts share a fingerprint, whatever has caused them.
     shared = "error" if is_interruption(find_last_failure(task)) else "cause"
-    since, others = format_time(same.since), format_count(same.tasks, "other task")
+
+    since = format_time(same.since)
+    others = format_count(same.tasks, "other task")
     if not same.is_complete:
-        since, others = f"{since} or earlier", f"At least {others}"
+        since = f"{since} or earlier"
+        others = f"At least {others}"
+
     verb = "has" if same.tasks == 1 else "have"
     return (
         f"{others} of {task.namespace!r} {verb} failed with the same {shared} "
@@ -138,7 +159,11 @@ def explain_same_cause(task: Task, same: SameCause | None) -> str:
 
 def explain_timeout(task: Task, lease: OpenLease, now: datetime) -> str:
     """Return a sentence that states whether a timeout ends the running attempt of a task."""
-    timeout, limit, start = lease.timeout, find_time_limit(task), task.last_attempt_at or now
+    timeout = lease.timeout
+    limit = find_time_limit(task)
+    start = task.last_attempt_at or now
+
+    # Celery's time limit is cited first if it has not passed yet, and is shorter than z4's timeout.
     if limit and start + limit > now and (not timeout or limit < timeout):
         return (
             f"Celery's time limit of {format_duration(limit)} ends the attempt at "

@@ -102,25 +102,38 @@ def compute_alerts(
 
     The alerts that affect the most tasks come first. This function blocks, so run it in a thread.
     """
-    now, consumers, notes = workload.at, workload.consumers or {}, list[str]()
+    now = workload.at
+    consumers = workload.consumers or {}
+    notes: list[str] = []
+
+    # The alert about an overdue namespace also covers its groups and limit keys.
     overdue = {entry.namespace for entry in workload.overdue}
-    lanes = (lane for lane in activity.idle_lanes if lane.namespace not in overdue)
+    blocked_lanes = (
+        lane
+        for lane in activity.idle_lanes
+        if lane.namespace not in overdue and lane.tasks >= MIN_FAILING_TASKS
+    )
     alerts = [
         *check_overdue(workload.overdue, now),
-        *check_blocked_lanes(lane for lane in lanes if lane.tasks >= MIN_FAILING_TASKS),
+        *check_blocked_lanes(blocked_lanes),
         *_check_long_attempts(consumers),
         *_check_incompatibilities(consumers),
         *check_errors(activity.errors, activity.attempted),
     ]
+
+    # Only a complete list of consumers proves that a namespace has none.
     if workload.has_all_consumers:
         reported = {alert.about for alert in alerts}
         unreported = [entry for entry in workload.namespaces if entry.name not in reported]
         alerts += _check_unserved(reader, unreported, consumers)
-    alerts += _check_schedules(reader, grant, to_epoch_us(now), notes)
+
+    now_us = to_epoch_us(now)
+    alerts += _check_schedules(reader, grant, now_us, notes)
     alerts += _check_pauses_and_quotas(reader, grant, workload.namespaces, now)
     with suppress(StorageError):  # A snapshot is replacing the state.
-        alerts += _check_losses(reader, workload.namespaces, to_epoch_us(now))
-        alerts += _check_paused_keys(reader, workload.namespaces, to_epoch_us(now), notes)
+        alerts += _check_losses(reader, workload.namespaces, now_us)
+        alerts += _check_paused_keys(reader, workload.namespaces, now_us, notes)
+
     return sorted(alerts, key=lambda alert: -alert.tasks), notes
 
 
@@ -130,23 +143,32 @@ def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now
     for entry in namespaces:
         if entry.name.endswith(HOOK_SUFFIX) and entry.tasks[State.DEAD]:
             yield create_dead_hook_alert(entry.name, entry.tasks[State.DEAD])
+
         # A short retention removes expired tasks before an operator can see them.
-        if entry.tasks[State.EXPIRED] or entry.settings.retention_seconds * 1_000_000 < DAY_US:
-            days = reader.history().read_newest_first(entry.name, "expired", is_merged=True)
-            if rows := list(takewhile(lambda row: row.last_us + clock.offset_us > now_us - DAY_US, days)):
-                since = to_datetime(clock.to_wall_clock(rows[-1].at_us))
-                yield create_expiry_alert(entry.name, sum(row.tasks for row in rows), since)
+        has_short_retention = entry.settings.retention_seconds * 1_000_000 < DAY_US
+        if not (entry.tasks[State.EXPIRED] or has_short_retention):
+            continue
+
+        expiries = reader.history().read_newest_first(entry.name, "expired", is_merged=True)
+        recent = list(takewhile(lambda row: row.last_us + clock.offset_us > now_us - DAY_US, expiries))
+        if recent:
+            oldest = recent[-1]
+            since = to_datetime(clock.to_wall_clock(oldest.at_us))
+            yield create_expiry_alert(entry.name, sum(row.tasks for row in recent), since)
 
 
 def _check_paused_keys(
     reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int, notes: list[str]
 ) -> Iterator[Alert]:
     """Yield an alert for each namespace in which a paused limit key has delayed a task by more than a day."""
-    owners, offset_us = set(reader.list_lane_owners()), reader.clock().offset_us
+    owners = set(reader.list_lane_owners())
+    offset_us = reader.clock().offset_us
     waiting = [entry for entry in namespaces if entry.name in owners and entry.tasks[State.SCHEDULED]]
+
     for entry in waiting:
         limit = max(_MAX_CHECKED_KEYS // len(waiting), _MAX_LISTED)
         lanes = reader.limit_keys(entry.name, "", limit + 1)
+
         # There can be a key for each task, but the history names the keys that were paused recently.
         if len(lanes) > limit:
             if _KEYS_NOTE not in notes:
@@ -154,38 +176,42 @@ def _check_paused_keys(
             rows = reader.history().read_newest_first(entry.name, "limit_changed")
             keys = {json.loads(row.detail).get("limit_key") for row in rows}
             lanes += (reader.lane(entry.name, limit_key_lane(key)) for key in keys if key)
-        ages_us = [
-            (now_us - head.at_us - (0 if head.by_clock else offset_us), lane.text)
-            for lane in lanes
-            if lane.limits(entry.settings).max_concurrency == 0
-            for head in lane.heads.values()
-        ]
-        if overdue := {key for age_us, key in ages_us if age_us > DAY_US}:
-            age_us, key = max(ages_us)
-            yield create_paused_key_alert(entry.name, key, len(overdue) - 1, timedelta(microseconds=age_us))
+
+        # Find the age of the first task in each queue of a paused key, by the wall clock.
+        delays: list[tuple[int, str]] = []
+        paused_lanes = (lane for lane in lanes if lane.limits(entry.settings).max_concurrency == 0)
+        for lane in paused_lanes:
+            for head in lane.heads.values():
+                due_us = head.at_us if head.by_clock else head.at_us + offset_us
+                delays.append((now_us - due_us, lane.text))
+
+        overdue_keys = {key for age_us, key in delays if age_us > DAY_US}
+        if overdue_keys:
+            age_us, key = max(delays)
+            others = len(overdue_keys) - 1
+            yield create_paused_key_alert(entry.name, key, others, timedelta(microseconds=age_us))
 
 
 def _check_long_attempts(consumers: Consumers) -> list[Alert]:
     """Return an alert for each namespace in which an attempt has run unusually long."""
     alerts = []
     for namespace, rows in consumers.items():
-        age_s, name = max(
-            ((row.get("long_attempt_seconds") or 0, row["name"]) for row in rows), default=(0, "")
-        )
+        attempts = [(row.get("long_attempt_seconds") or 0, row["name"]) for row in rows]
+        age_s, consumer = max(attempts, default=(0, ""))
         if age_s:
-            alerts.append(create_long_attempt_alert(namespace, name, timedelta(seconds=age_s)))
+            alerts.append(create_long_attempt_alert(namespace, consumer, timedelta(seconds=age_s)))
     return alerts
 
 
 def _check_incompatibilities(consumers: Consumers) -> list[Alert]:
     """Return an alert for each namespace in which a worker has left tasks for another version of the code."""
-    found = {
-        namespace: create_incompatibility_alert(namespace, row["name"], row["incompatibility"])
-        for namespace, rows in consumers.items()
-        for row in rows
-        if row.get("incompatibility")
-    }
-    return list(found.values())
+    alerts = []
+    for namespace, rows in consumers.items():
+        incompatible = [row for row in rows if row.get("incompatibility")]
+        if incompatible:
+            cited = incompatible[-1]
+            alerts.append(create_incompatibility_alert(namespace, cited["name"], cited["incompatibility"]))
+    return alerts
 
 
 def _check_unserved(
@@ -196,18 +222,20 @@ def _check_unserved(
     If an application has no consumers at all, it may poll or be scaled to zero, so only its overdue tasks are
     reported.
     """
-    applications = {name.partition(".")[0] for name in consumers if "." in name}
-    unserved = (
-        entry
-        for entry in namespaces
-        if entry.name not in consumers and not entry.paused and entry.name.partition(".")[0] in applications
-        if "." in entry.name
-    )
+    served_applications = {name.partition(".")[0] for name in consumers if "." in name}
+
+    def is_unserved(entry: NamespaceStatus) -> bool:
+        if entry.name in consumers or entry.paused:
+            return False
+        application, dot, _ = entry.name.partition(".")
+        return bool(dot) and application in served_applications
+
     alerts = []
     with suppress(StorageError):  # A snapshot is replacing the state.
-        for entry in islice(unserved, MAX_EXAMINED):
+        for entry in islice(filter(is_unserved, namespaces), MAX_EXAMINED):
             has_schedule = any(not schedule.plan.paused for schedule in reader.schedules(entry.name))
-            if (tasks := entry.tasks[State.SCHEDULED]) or has_schedule:
+            tasks = entry.tasks[State.SCHEDULED]
+            if tasks or has_schedule:
                 alerts.append(create_unserved_alert(entry.name, tasks, has_schedule=has_schedule))
     return alerts[:_MAX_LISTED]
 
@@ -216,18 +244,24 @@ def _check_pauses_and_quotas(
     reader: TaskReader, grant: Grant, namespaces: Sequence[NamespaceStatus], now: datetime
 ) -> list[Alert]:
     """Return alerts for pauses that delay tasks, and for full quotas."""
-    pauses, quotas = list[Alert](), list[Alert]()
+    pauses: list[Alert] = []
+    quotas: list[Alert] = []
     with suppress(StorageError):  # A snapshot is replacing the state.
-        for entry in islice(
-            (one for one in namespaces if one.paused and one.tasks[State.SCHEDULED]), MAX_EXAMINED
-        ):
-            if (due_us := reader.due_since_us(entry.name, int(now.timestamp() * 1e6))) is not None:
+        paused = (entry for entry in namespaces if entry.paused and entry.tasks[State.SCHEDULED])
+        for entry in islice(paused, MAX_EXAMINED):
+            due_us = reader.due_since_us(entry.name, int(now.timestamp() * 1e6))
+            if due_us is not None:
                 pauses += check_pause(entry.name, datetime.fromtimestamp(due_us / 1e6, UTC), now)
+
         for quota in reader.quotas():
-            for name, limit in quota.limits.items() if grant.allows(quota.name.decode()) else ():
-                quotas += check_quota(
-                    quota.name.decode(), name, limit, getattr(quota, name.replace("max", "used"))
-                )
+            quota_name = quota.name.decode()
+            if not grant.allows(quota_name):
+                continue
+            for field, limit in quota.limits.items():
+                # The usage of the limit "max_X" is in the attribute "used_X".
+                used = getattr(quota, field.replace("max", "used"))
+                quotas += check_quota(quota_name, field, limit, used)
+
     return pauses[:_MAX_LISTED] + quotas[:_MAX_LISTED]
 
 
@@ -236,37 +270,50 @@ def _check_schedules(reader: TaskReader, grant: Grant, now_us: int, notes: list[
 
     If some are omitted, add a note to `notes`.
     """
-    found = []
+    alerts = []
     try:
-        names = (
-            entry for entry in reader.late_schedules(now_us - _LATE_SCHEDULE_US) if grant.allows(entry[0])
-        )
-        for namespace, name in islice(names, _MAX_LISTED):
-            if (schedule := reader.schedule(namespace, name)) is not None and schedule.is_due(now_us):
+        all_late = reader.late_schedules(now_us - _LATE_SCHEDULE_US)
+        late = ((namespace, name) for namespace, name in all_late if grant.allows(namespace))
+        for namespace, name in islice(late, _MAX_LISTED):
+            schedule = reader.schedule(namespace, name)
+            if schedule is not None and schedule.is_due(now_us):
                 error = find_error(schedule, reader.quotas_covering(namespace), now_us)
                 lateness = timedelta(microseconds=schedule.lateness_us(now_us))
-                found.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
+                alerts.append(create_late_schedule_alert(namespace, name, lateness, str(error or "")))
+
         skipping = _find_skipping_schedules(reader, grant, now_us)
-        found += islice(skipping, _MAX_LISTED)
-        if next(names, None) or next(skipping, None):
+        alerts += islice(skipping, _MAX_LISTED)
+
+        # Anything that remains in the two iterators has been omitted.
+        if next(late, None) or next(skipping, None):
             notes.append(f"At most {_MAX_LISTED} late and {_MAX_LISTED} skipping schedules are listed.")
     except StorageError:
         return []  # A snapshot is replacing the state.
-    return found
+    return alerts
 
 
 def _find_skipping_schedules(reader: TaskReader, grant: Grant, now_us: int) -> Iterator[Alert]:
     """Return alerts for the active schedules that have recently skipped a run, round-robin by namespace."""
-    alerts, since_us = defaultdict[str, list[Alert]](list), now_us - _RECENT_SKIP_US
+    alerts: dict[str, list[Alert]] = defaultdict(list)
+    since_us = now_us - _RECENT_SKIP_US
+
     for number, (namespace, name, history) in enumerate(reader.schedule_histories()):
-        if not number % _HISTORIES_PER_SLICE:
+        if number % _HISTORIES_PER_SLICE == 0:
             time.sleep(0)  # Release the GIL to the event loop.
+
+        # One alert more than can be listed lets the caller detect the omission.
         if len(alerts[namespace]) > _MAX_LISTED or not grant.allows(namespace):
             continue
+
         skip = next((outcome for outcome in history.recent if outcome.kind in SKIP_CAUSES), None)
         if skip is None or skip.at_us < since_us:
             continue
-        if (schedule := reader.schedule(namespace, name)) is not None and not schedule.plan.paused:
+
+        schedule = reader.schedule(namespace, name)
+        if schedule is not None and not schedule.plan.paused:
             alert = create_skipping_schedule_alert(namespace, name, skip.kind, skip.count, skip.task_id)
             alerts[namespace].append(alert)
-    return filter(None, chain.from_iterable(zip_longest(*alerts.values())))
+
+    # Take the first alert of each namespace, then the second, and so on. Short lists are padded with None.
+    interleaved = chain.from_iterable(zip_longest(*alerts.values()))
+    return filter(None, interleaved)

@@ -48,17 +48,23 @@ class Explanation(NamedTuple):
 
     def warn_of_missing_leader(self, *, is_cause: bool) -> Explanation:
         """Return the explanation with a line about the missing leader. It may displace the last line."""
-        lines = self.lines[: MAX_LINES - 1 - bool(self.remedy)]
-        return self._replace(lines=[_NO_LEADER, *lines] if is_cause else [*lines, _NO_LEADER])
+        # The warning and the remedy both count toward `MAX_LINES`.
+        reserved = 2 if self.remedy else 1
+        lines = self.lines[: MAX_LINES - reserved]
+
+        if is_cause:
+            return self._replace(lines=[_NO_LEADER, *lines])
+        return self._replace(lines=[*lines, _NO_LEADER])
 
 
 def explain(case: Situation) -> Explanation:
     """Explain a task's current state, and suggest a remedy if there is one."""
-    task, evidence = case.task, case.evidence
-    origin = explain_origin(
-        task, evidence.parent, is_replaced=find_replacement(task, case.history) is not None
-    )
+    task = case.task
+    evidence = case.evidence
+    is_replaced = find_replacement(task, case.history) is not None
+    origin = explain_origin(task, evidence.parent, is_replaced=is_replaced)
     obstacle = _explain_obstacle(case)
+
     lines = (
         explain_state(case),
         explain_error(task if task.state == "done" else find_failed_try(task, evidence.parent)),
@@ -72,42 +78,60 @@ def explain(case: Situation) -> Explanation:
 
 def _explain_obstacle(case: Situation) -> str:
     """Return the line about what blocks the task, what can end its attempt, or what has delayed it."""
-    task, history, now = case.task, case.history, case.now
+    task = case.task
+    if task.state == "scheduled":
+        return _explain_wait(case)
     if task.state == "leased":
         return _explain_lease(case)
-    if task.state != "scheduled":
-        is_relevant = task.state == "done" or task.last_attempt_at is None
-        return explain_delay(task, history, now) if is_relevant else ""
+    if task.state == "done" or task.last_attempt_at is None:
+        return explain_delay(task, case.history, case.now)
+    return ""
+
+
+def _explain_wait(case: Situation) -> str:
+    """Return the line about what blocks a scheduled task, or what has delayed it."""
+    task = case.task
     if case.is_paused:
-        return explain_pause(history)
-    if case.due_at <= now and task.blocked_by:
-        return to_line(explain_limit(task, history), explain_blocker(task, case.evidence, now))
-    for last in task.events[-1:]:
-        if last.kind == "snoozed" and not find_sleep(task):
-            return describe_snooze(last)
-    if case.due_at <= now:
-        return explain_delay(task, history, now)
+        return explain_pause(case.history)
+
+    is_due = case.due_at <= case.now
+    if is_due and task.blocked_by:
+        return to_line(explain_limit(task, case.history), explain_blocker(task, case.evidence, case.now))
+
+    # A sleep also adds a snooze event, but it is no obstacle.
+    if task.events and task.events[-1].kind == "snoozed" and not find_sleep(task):
+        return describe_snooze(task.events[-1])
+    if is_due:
+        return explain_delay(task, case.history, case.now)
+
+    # The task is not due yet, so name what would block it if it were.
     if task.blocked_by:
         return f"At present, {task.blocked_by}."
-    return f"No consumer of {task.namespace!r} is connected." if case.is_unserved else ""
+    if case.is_unserved:
+        return f"No consumer of {task.namespace!r} is connected."
+    return ""
 
 
 def _explain_lease(case: Situation) -> str:
-    task, lease, consumers = case.task, case.evidence.lease, case.consumers
+    """Return the line about what can end the attempt of a leased task."""
+    task = case.task
+    lease = case.evidence.lease
     if task.lease_until is not None and task.lease_until <= case.now:
-        return ""
-    if (
-        consumers is not None
-        and not lease.is_polled
-        and all(one.name != task.lease_owner for one in consumers)
-    ):
-        until = format_time(task.lease_until)
-        return (
-            "Its worker is not connected, so it may have crashed. Unless it reconnects, the task is released "
-            f"within a minute, or when the lease expires at {until} if that is sooner."
-        )
+        return ""  # The conclusion states that the lease has expired.
+
+    # A polling worker has no connection, so its absence proves nothing.
+    if case.consumers is not None and not lease.is_polled:
+        is_connected = any(consumer.name == task.lease_owner for consumer in case.consumers)
+        if not is_connected:
+            until = format_time(task.lease_until)
+            return (
+                "Its worker is not connected, so it may have crashed. Unless it reconnects, the task is "
+                f"released within a minute, or when the lease expires at {until} if that is sooner."
+            )
+
     if lease.is_buffered:
         return ""
+
     text = explain_timeout(task, lease, case.now)
     if task.progress and not is_celery(task):
         text += f" Its last reported progress is: {task.progress}"
@@ -115,20 +139,37 @@ def _explain_lease(case: Situation) -> str:
 
 
 def _suggest_remedy(case: Situation) -> str:
-    task, name = case.task, shlex.quote(case.task.namespace)
+    task = case.task
     needs_resume = case.is_paused and case.paused_until is None
+
     if task.state == "scheduled" and not explain_end(case):
-        if needs_resume:
-            return f"To resume delivery, run `z4t namespace resume {name}`"
-        if case.evidence.is_key_paused:
-            return suggest_resuming_key(task.namespace, task.limit_key)
-        if case.is_unserved and case.due_at <= case.now and not (case.is_paused or task.blocked_by):
-            may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
-            if may_be_typed and not task.namespace.endswith(HOOK_SUFFIX):
-                return f"Start a worker.{_RENAMED}"
-            return "Start a worker."
-    if task.state not in ("dead", "canceled", "expired") or is_continued(task):
+        return _suggest_unblocking(case, needs_resume=needs_resume)
+    if task.state in ("dead", "canceled", "expired") and not is_continued(task):
+        return _suggest_redrive(case, needs_resume=needs_resume)
+    return ""
+
+
+def _suggest_unblocking(case: Situation, *, needs_resume: bool) -> str:
+    """Return the remedy for a scheduled task that may still run, or an empty string if it needs none."""
+    task = case.task
+    if needs_resume:
+        return f"To resume delivery, run `z4t namespace resume {shlex.quote(task.namespace)}`"
+    if case.evidence.is_key_paused:
+        return suggest_resuming_key(task.namespace, task.limit_key)
+
+    is_deliverable = case.due_at <= case.now and not (case.is_paused or task.blocked_by)
+    if not (case.is_unserved and is_deliverable):
         return ""
+
+    may_be_typed = "." in task.namespace and not (is_celery(task) or is_django(task))
+    if may_be_typed and not task.namespace.endswith(HOOK_SUFFIX):
+        return f"Start a worker.{_RENAMED}"
+    return "Start a worker."
+
+
+def _suggest_redrive(case: Situation, *, needs_resume: bool) -> str:
+    """Return the remedy for a dead, canceled or expired task."""
+    task = case.task
     holder = case.evidence.key_holder
     if is_superseded(task):
         return f"The latest task with its unique key is {name_task(holder)}." if holder else ""
@@ -137,12 +178,19 @@ def _suggest_remedy(case: Situation) -> str:
             f"It cannot be redriven while its unique key is held by {name_task(holder)}. "
             "Let that task do the work, or cancel it first."
         )
-    purpose = "To retry it" if task.state == "dead" else "To deliver it anyway"
-    if task.state != "dead" and task.deliver_at > case.now:
-        purpose += " when it is due"
-    group = "dead" if task.state == "dead" else "task"
-    steps = f"run `z4t {group} redrive {name} {task.id}`"
+
+    if task.state == "dead":
+        purpose = "To retry it"
+        command = "z4t dead redrive"
+    else:
+        purpose = "To deliver it anyway"
+        command = "z4t task redrive"
+        if task.deliver_at > case.now:
+            purpose += " when it is due"
+
+    steps = f"run `{command} {shlex.quote(task.namespace)} {task.id}`"
     if needs_resume:
         steps = f"resume the namespace and {steps}"
+
     warning = _INTERRUPTED if was_interrupted(task) else ""
     return f"{warning}{purpose}, {steps}"

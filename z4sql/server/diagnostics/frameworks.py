@@ -48,21 +48,31 @@ def is_continued(task: Task) -> bool:
     """Return True if the task has finished because Celery has sent its retry as a new task."""
     kinds = [event.kind for event in task.events[-2:]]
     if "acked" in kinds:  # An expected error is stored only in the event.
-        return classify(ErrorKind, task.events[-1].detail, task.events[-1].cause) is ErrorKind.CELERY_RETRIED
+        last = task.events[-1]
+        return classify(ErrorKind, last.detail, last.cause) is ErrorKind.CELERY_RETRIED
     return kinds == ["nacked", "canceled"] and read_error_kind(task) is ErrorKind.CELERY_RETRIED
 
 
 def find_failed_try(task: Task, parent: Task | None) -> Task:
     """Return the task that has the last error of `task`, which is its parent for a new Celery retry."""
-    if parent and is_celery(task) and not task.failures:
-        return parent if parent.metadata.get("task_id") == task.metadata["task_id"] else task
-    return task
+    if not parent or not is_celery(task) or task.failures:
+        return task
+
+    # A retry has the Celery ID of its parent, unlike any other task that the parent has sent.
+    is_retry = parent.metadata.get("task_id") == task.metadata["task_id"]
+    return parent if is_retry else task
 
 
 def is_last_run(task: Task) -> bool:
     """Return True if Celery does not run the task again after an interruption, because it acked it early."""
+    if task.progress != CELERY_STARTED:
+        return False
+    if task.state == "leased":
+        return True
+
+    # A redrive after the last interruption permits another run.
     kinds = [event.kind for event in task.events if event.kind in ("redriven", "lease_expired", "nacked")]
-    return task.progress == CELERY_STARTED and (task.state == "leased" or kinds[-1:] != ["redriven"])
+    return not kinds or kinds[-1] != "redriven"
 
 
 def find_time_limit(task: Task) -> timedelta | None:
@@ -75,11 +85,16 @@ def find_expiry(task: Task) -> datetime | None:
     """Return the time from which z4 or Celery no longer starts the task."""
     if found := _EXPIRES.search(_get_envelope(task)):
         with suppress(ValueError, OverflowError):
-            at = datetime.fromisoformat(found[1].decode()).astimezone(UTC)
-            if not any(event.kind == "redriven" and event.at > at for event in task.events):
-                return at
+            expires_at = datetime.fromisoformat(found[1].decode()).astimezone(UTC)
+            is_redriven = any(event.kind == "redriven" and event.at > expires_at for event in task.events)
+            if not is_redriven:
+                return expires_at
     return task.expire_at
 
 
 def _get_envelope(task: Task) -> bytes:
-    return task.payload.rpartition(b"\n")[2] if is_celery(task) else b""
+    """Return the last line of a Celery task's payload, which has the headers. Other tasks have none."""
+    if not is_celery(task):
+        return b""
+    _, _, envelope = task.payload.rpartition(b"\n")
+    return envelope

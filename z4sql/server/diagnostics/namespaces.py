@@ -101,6 +101,7 @@ class FirstDueCache:
             for name, tasks in waiting.items()
             if name not in entries or not entries[name].is_valid(tasks, now_us)
         ]
+
         all_dues = reader.first_dues_us() if len(outdated) > _MAX_SINGLE_READS else None
         for name in outdated:
             due_us = reader.first_due_us(name) if all_dues is None else all_dues.get(name)
@@ -108,6 +109,7 @@ class FirstDueCache:
             until_us = now_us + int(_DUE_TTL_US * (0.5 + random()))  # noqa: S311
             entries[name] = _FirstDue(due_us, waiting[name], now_us, until_us)
         self._entries = entries
+
         firsts = {name: entries[name].due_us for name in waiting}
         return {name: due_us for name, due_us in firsts.items() if due_us is not None and due_us <= now_us}
 
@@ -120,25 +122,27 @@ def read_namespaces(
     This function blocks on disk reads, so run it in a thread.
     """
     now_us = int(now.timestamp() * 1e6)
-    counts, no_tasks = reader.counts_of_namespaces(), dict.fromkeys(State, 0)
+    counts = reader.counts_of_namespaces()
     settings = {
         name: one for name, one in reader.namespaces().items() if grant.everything or grant.allows(name)
     }
     paused = {name: one.is_paused(now_us) for name, one in settings.items()}
-    tasks = {name: counts.get(name, no_tasks) for name in paused}
-    waiting = {name: items for name, items in tasks.items() if items[State.SCHEDULED] and not paused[name]}
-    since = dues.since(reader, waiting, now_us - _LATE_US)
-    found = [
-        NamespaceStatus(
-            name,
-            paused[name],
-            items,
-            datetime.fromtimestamp(since[name] / 1e6, UTC) if name in since else None,
-            settings[name],
-        )
-        for name, items in tasks.items()
-    ]
-    return sorted(found, key=lambda entry: (-entry.size, entry.name))
+    no_tasks = dict.fromkeys(State, 0)
+    tasks = {name: counts.get(name, no_tasks) for name in settings}
+
+    # Only a namespace that has scheduled tasks and is not paused can be overdue.
+    waiting = {
+        name: counted for name, counted in tasks.items() if counted[State.SCHEDULED] and not paused[name]
+    }
+    due_since_us = dues.since(reader, waiting, now_us - _LATE_US)
+
+    statuses = []
+    for name, counted in tasks.items():
+        due_since: datetime | None = None
+        if name in due_since_us:
+            due_since = datetime.fromtimestamp(due_since_us[name] / 1e6, UTC)
+        statuses.append(NamespaceStatus(name, paused[name], counted, due_since, settings[name]))
+    return sorted(statuses, key=lambda entry: (-entry.size, entry.name))
 
 
 def find_overdue(
@@ -152,23 +156,34 @@ def find_overdue(
     entries = {entry.name: entry for entry in namespaces}
     names = sorted(since, key=since.__getitem__)[:MAX_EXAMINED]
     late_us = int((now - _LATE).timestamp() * 1e6)
-    found = []
+
+    overdue = []
     for name in names:
         limit = _MAX_OVERDUE // len(names)
         try:
             tasks = reader.count_due(name, late_us, limit)
         except StorageError:
             tasks = 0  # The state is being replaced.
-        connected = None if consumers is None else consumers.get(name, ())
-        credit = sum(0 if entry["draining"] else entry["credit"] for entry in connected or ())
-        consumer_count = None if connected is None else len(connected)
-        found.append(
+
+        consumer_count: int | None = None
+        credit = 0
+        if consumers is not None:
+            connected = consumers.get(name, ())
+            consumer_count = len(connected)
+            credit = sum(row["credit"] for row in connected if not row["draining"])
+
+        entry = entries[name]
+        overdue.append(
             OverdueNamespace(
-                *(name, max(1, tasks), since[name], consumer_count, credit),
+                namespace=name,
+                tasks=max(1, tasks),  # At least the task that was due at `oldest` has been seen.
+                oldest=since[name],
+                consumers=consumer_count,
+                credit=credit,
                 is_counted=tasks < limit,
-                running=entries[name].tasks[State.LEASED],
-                max_concurrency=entries[name].settings.max_concurrency,
-                rate_limit=entries[name].settings.rate_limit,
+                running=entry.tasks[State.LEASED],
+                max_concurrency=entry.settings.max_concurrency,
+                rate_limit=entry.settings.rate_limit,
             )
         )
-    return found
+    return overdue

@@ -93,11 +93,10 @@ def explain_state(case: Situation) -> str:
 
 def explain_end(case: Situation) -> str:
     """Return the reason why a scheduled task will not run, or an empty string if it may run."""
-    expiry, now, start_at = (
-        find_expiry(case.task),
-        case.now,
-        max(case.due_at, case.paused_until or case.due_at),
-    )
+    now = case.now
+    expiry = find_expiry(case.task)
+    start_at = max(case.due_at, case.paused_until or case.due_at)
+
     if expiry is not None and expiry <= now:
         return f"The task expired at {format_time(expiry, now)}, while it was waiting."
     if expiry is not None and expiry <= start_at:
@@ -113,12 +112,17 @@ def explain_end(case: Situation) -> str:
 
 
 def _explain_scheduled(case: Situation) -> str:
-    task, due = case.task, format_time(case.due_at, case.now)
+    task = case.task
+    due = format_time(case.due_at, case.now)
+    is_recently_due = case.now - case.due_at < _LATE_THRESHOLD
+    may_be_accepted = case.consumers is None or any(consumer.is_accepting for consumer in case.consumers)
+
     if case.is_paused:
         until = f" until {format_time(case.paused_until, case.now)}" if case.paused_until else ""
+        verb = "is due at" if case.due_at > case.now else "has been due since"
         state = (
             f"The namespace {task.namespace!r} is paused{until}, so no tasks are delivered. "
-            f"The task {'is due at' if case.due_at > case.now else 'has been due since'} {due}."
+            f"The task {verb} {due}."
         )
     elif case.due_at > case.now:
         state = _explain_future(task, due, is_blocked=case.is_unserved or bool(task.blocked_by))
@@ -126,12 +130,11 @@ def _explain_scheduled(case: Situation) -> str:
         state = f"The task has been due since {due}, but group {task.group!r} runs its tasks in order."
     elif task.blocked_by:
         state = f"The task has been due since {due}, but is blocked: {task.blocked_by}."
-    elif case.now - case.due_at < _LATE_THRESHOLD and (
-        case.consumers is None or any(consumer.is_accepting for consumer in case.consumers)
-    ):
+    elif is_recently_due and may_be_accepted:
         state = f"The task has just become due, at {format_time(case.due_at)}."
     else:
         state = f"The task has been due since {due}, but has not been delivered: {_describe_consumers(case)}."
+
     expiry = find_expiry(task)
     return f"{state} It expires at {format_time(expiry)}." if expiry else state
 
@@ -141,51 +144,74 @@ def _explain_future(task: Task, due: str, *, is_blocked: bool) -> str:
         return f"The task sleeps in step {sleep!r} until {due}."
     if task.events and task.events[-1].kind == "snoozed":
         return f"The task is postponed until {due}."
+
     retries = count_retries(task) if is_celery(task) else 0
     if not (task.attempts or retries):
         return f"The task is not due yet: it will be due at {due}."
+
     text = f"The task will be retried at {due}"
     if is_django(task) and read_error_kind(task) is ErrorKind.TIMED_OUT:
         return f"{text} only if the Django option MAX_ATTEMPTS exceeds {task.attempts}."
-    text += f" as Celery retry {retries}" if retries else f", after {format_count(task.attempts, 'attempt')}"
-    return f"{text}, but only if it can be delivered then." if is_blocked else f"{text}."
+
+    if retries:
+        text += f" as Celery retry {retries}"
+    else:
+        text += f", after {format_count(task.attempts, 'attempt')}"
+    if is_blocked:
+        text += ", but only if it can be delivered then"
+    return f"{text}."
 
 
 def _describe_consumers(case: Situation) -> str:
-    name, consumers = case.task.namespace, case.consumers
+    name = case.task.namespace
+    consumers = case.consumers
     if consumers is None:
         return f"the consumers of {name!r} are unknown"
     if not consumers:
         return f"no consumer of {name!r} is connected"
+
     is_single = len(consumers) == 1
-    connected = (
-        f"{format_count(len(consumers), 'consumer')} of {name!r} {'is' if is_single else 'are'} connected"
-    )
+    verb = "is" if is_single else "are"
+    connected = f"{format_count(len(consumers), 'consumer')} of {name!r} {verb} connected"
     if available := sum(consumer.is_accepting for consumer in consumers):
         return f"{connected} ({available} with free capacity)"
     if all(consumer.draining for consumer in consumers):
         return f"{connected} but draining"
-    held = sum(consumer.leases for consumer in consumers)
+
+    leased = sum(consumer.leases for consumer in consumers)
     if any(consumer.draining for consumer in consumers):
-        return f"{connected} but busy or draining ({held} leased)"
-    return f"{connected} but all {'its' if is_single else 'their'} slots are busy ({held} leased)"
+        return f"{connected} but busy or draining ({leased} leased)"
+    pronoun = "its" if is_single else "their"
+    return f"{connected} but all {pronoun} slots are busy ({leased} leased)"
 
 
 def _explain_leased(case: Situation) -> str:
-    task, now = case.task, case.now
-    if task.lease_until is not None and task.lease_until <= now:
-        is_last = case.namespace is not None and task.attempts >= case.namespace.max_attempts
-        outcome = "becomes dead if this last attempt counts" if is_last else "will be redelivered"
-        if is_last_run(task) or ((expiry := find_expiry(task)) and expiry <= now):
-            outcome = "will not run again"
-        elif case.evidence.key_holder:
-            outcome += ", unless a newer task has replaced it"
-        until = format_time(task.lease_until, now)
+    task = case.task
+    if task.lease_until is not None and task.lease_until <= case.now:
+        outcome = _predict_after_lease(case)
+        until = format_time(task.lease_until, case.now)
         return f"The lease of {task.lease_owner} expired at {until}, so the task {outcome}."
-    where = f"{task.lease_owner} since {format_time(task.last_attempt_at, now)}"
+
+    where = f"{task.lease_owner} since {format_time(task.last_attempt_at, case.now)}"
     if case.evidence.lease.is_buffered:
         return f"The task has not started: it has waited in the buffer of busy worker {where}."
     return f"The task has been running on {where}, in {_name_attempt(task)}."
+
+
+def _predict_after_lease(case: Situation) -> str:
+    """Return what happens to a task whose lease has expired, such as ``will be redelivered``."""
+    task = case.task
+    if is_last_run(task):
+        return "will not run again"
+    expiry = find_expiry(task)
+    if expiry is not None and expiry <= case.now:
+        return "will not run again"
+
+    is_last_attempt = case.namespace is not None and task.attempts >= case.namespace.max_attempts
+    outcome = "becomes dead if this last attempt counts" if is_last_attempt else "will be redelivered"
+    if case.evidence.key_holder:
+        outcome += ", unless a newer task has replaced it"
+    return outcome
 
 
 def _name_attempt(task: Task) -> str:
@@ -195,15 +221,18 @@ def _name_attempt(task: Task) -> str:
 
 
 def _explain_finished(case: Situation) -> str:
-    task, at = case.task, format_time(case.task.finished_at, case.now)
+    task = case.task
+    at = format_time(task.finished_at, case.now)
     if is_continued(task):
         return (
             f"The task failed, and Celery sent retry {count_retries(task) + 1} as a new task at {at}. "
             f"To find that task, search for the Celery ID {task.metadata.get('task_id')}."
         )
-    after = (
-        f", after {format_count(task.attempts, 'attempt')}" if task.attempts and not is_celery(task) else ""
-    )
+
+    after = ""
+    if task.attempts and not is_celery(task):
+        after = f", after {format_count(task.attempts, 'attempt')}"
+
     match task.state:
         case "done":
             return f"The task completed at {at}. {_describe_last_run(case)}"
@@ -219,29 +248,43 @@ def _explain_finished(case: Situation) -> str:
                 "took its unique key while it was running."
             )
         case _:
-            changes = [one for one in list_changes(task, case.history) if one.kind == "canceled"]
-            return f"The task was canceled at {at}{changes[-1].describe_author() if changes else ''}{after}."
+            cancellations = [one for one in list_changes(task, case.history) if one.kind == "canceled"]
+            author = cancellations[-1].describe_author() if cancellations else ""
+            return f"The task was canceled at {at}{author}{after}."
 
 
 def _describe_last_run(case: Situation) -> str:
     task = case.task
     if task.finished_at is None or task.last_attempt_at is None:
         return ""
-    subject = "It"
-    if (attempt := _name_attempt(task)) != "attempt 1":
+
+    # "It" and "late" are used only for a task that has run exactly once.
+    attempt = _name_attempt(task)
+    if attempt != "attempt 1":
         subject = attempt[0].upper() + attempt[1:]
     elif task.failures or find_latest_event(task, "snoozed", "released", "redriven"):
         subject = "Its last run"
-    delay = find_delay(task, case.history, case.now)
-    reference = "late" if subject == "It" else "after the task became due"
-    late = f" started {format_duration(delay.length)} {reference}, and" if delay else ""
+    else:
+        subject = "It"
+
+    late = ""
+    if delay := find_delay(task, case.history, case.now):
+        reference = "late" if subject == "It" else "after the task became due"
+        late = f" started {format_duration(delay.length)} {reference}, and"
+
+    duration = format_duration(task.finished_at - task.last_attempt_at)
     worker = f" on {task.worker_name}" if task.worker_name else ""
-    return f"{subject}{late} took {format_duration(task.finished_at - task.last_attempt_at)}{worker}."
+    return f"{subject}{late} took {duration}{worker}."
 
 
 def _describe_death(case: Situation) -> str:
-    task, limit = case.task, case.namespace.max_attempts if case.namespace else None
-    limit = find_former_setting(case.history, "max_attempts", task.finished_at or case.now, case.now) or limit
+    task = case.task
+
+    # The limit may have been changed since the task became dead.
+    current_limit = case.namespace.max_attempts if case.namespace else None
+    former_limit = find_former_setting(case.history, "max_attempts", task.finished_at or case.now, case.now)
+    limit = former_limit or current_limit
+
     if limit is not None and task.attempts >= limit:
         if is_celery(task):
             return f"it failed in {_name_attempt(task)}, and z4's max_attempts is used up"
@@ -249,6 +292,7 @@ def _describe_death(case: Situation) -> str:
         if has_uncounted_attempt(task):
             text += ", and an earlier, interrupted attempt did not count"
         return text
+
     if is_celery(task):
         return f"it failed in {_name_attempt(task)}, and Celery sent no further retry"
     if is_django(task):

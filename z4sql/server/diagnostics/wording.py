@@ -20,7 +20,11 @@ def format_time(at: datetime | None, now: datetime | None = None) -> str:
     """Format `at` to the second, followed by its distance from `now` if that is given. None becomes ""."""
     if at is None:
         return ""
-    return format_timestamp(at.replace(microsecond=0)) + (f" ({format_relative(at, now)})" if now else "")
+
+    text = format_timestamp(at.replace(microsecond=0))
+    if now is not None:
+        text += f" ({format_relative(at, now)})"
+    return text
 
 
 def to_line(*texts: str) -> str:

@@ -89,6 +89,7 @@ class ServiceApp:
         self._grpc = grpc
         self._guard = guard
         self._metrics_page = _metrics_page()
+
         calls = JsonGateway(methods, pb.DESCRIPTOR, bodies, max_bytes=MAX_MESSAGE_BYTES)
         pages = Starlette(
             routes=[
@@ -108,14 +109,18 @@ class ServiceApp:
             },
         )
         pages.router.redirect_slashes = False
-        pages.router.default = calls
-        self._pages = OriginCheck(pages, origins, None if guard else hosts)
+        pages.router.default = calls  # Any other path may name an RPC.
+
+        checked_hosts = None if guard else hosts
+        self._pages = OriginCheck(pages, origins, checked_hosts)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if self._guard is not None:
             address = address_text(scope.get("client"))
-            if delay_s := self._guard.get_rejection_delay_s(decode_authorization(scope["headers"]), address):
+            authorization = decode_authorization(scope["headers"])
+            if delay_s := self._guard.get_rejection_delay_s(authorization, address):
                 await asyncio.sleep(delay_s)
+
         app = self._grpc if _is_grpc(scope) else self._pages
         await app(scope, receive, send)
 
@@ -142,8 +147,13 @@ def metrics_app(health: Health, *, hosts: Collection[str] | None, origins: Colle
 
 async def _on_method_not_allowed(request: Request, _error: Exception) -> Response:
     """Respond with 405 and list the allowed methods of all routes that match the path."""
-    matching = (one for one in request.app.routes if one.matches(request.scope)[0] is not Match.NONE)
-    allowed = ", ".join(sorted({method for route in matching for method in route.methods or ()}))
+    methods: set[str] = set()
+    for route in request.app.routes:
+        match, _ = route.matches(request.scope)
+        if match is not Match.NONE:
+            methods.update(route.methods or ())
+
+    allowed = ", ".join(sorted(methods))
     problem = f"method {truncate(request.method)} not allowed for {truncate(request.url.path)}; use {allowed}"
     error = CallError(StatusCode.UNIMPLEMENTED, problem)
     return error_response(error, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
@@ -169,7 +179,9 @@ def _require_available(methods: Methods, handler: Handler) -> Handler:
     async def respond(request: Request) -> Response:
         methods.check_cluster(request.headers.items())
         rejection = methods.find_rejection()
-        return await handler(request) if rejection is None else error_response(rejection)
+        if rejection is not None:
+            return error_response(rejection)
+        return await handler(request)
 
     return respond
 

@@ -46,11 +46,14 @@ async def _receive_body(request: Request, holder: Reservation, max_bytes: int) -
     try:
         async with holder.evictable(buffer_full(), _READ_TIMEOUT_S):
             async for chunk in request.stream():
-                before = len(data)
+                previous_bytes = len(data)
                 data += chunk
                 holder.hold(len(chunk))
-                if before // _PROGRESS_BYTES < len(data) // _PROGRESS_BYTES:
+
+                # Only whole blocks count as progress, so an upload that trickles still appears slow.
+                if previous_bytes // _PROGRESS_BYTES < len(data) // _PROGRESS_BYTES:
                     holder.record_progress()
+
                 if len(data) > max_bytes:
                     raise too_large(max_bytes)
                 if holder.is_evicted:

@@ -40,13 +40,18 @@ class ClientCalls:
 
     def serve(self, request: Http1Request) -> bool:
         """Start the call in `request` and return True, or return False if the application must serve it."""
-        path, address = request.target.decode(), request.connection.client_address
+        path = request.target.decode()
+        address = request.connection.client_address
         if path not in self._methods.unary_calls:
             return False
+
         # No header contains a line feed, so all of them can be decoded in one call.
+        # Names and values alternate in the result.
         texts = b"\n".join(chain.from_iterable(request.headers)).decode("latin-1").split("\n")
         metadata = tuple(zip(texts[::2], texts[1::2], strict=True))
         headers = dict(metadata)
+
+        # The application serves the requests that it may have to check, reject or delay.
         if (
             CLIENT_HEADER not in headers
             or headers.get("content-type") != PROTOBUF
@@ -59,8 +64,10 @@ class ClientCalls:
             context = LocalCall(metadata, parse_timeout(headers), address)
         except CallError:
             return False
+
         data = b"".join(request.body)
-        if (call := self._methods.direct.get(path)) is not None:
+        call = self._methods.direct.get(path)
+        if call is not None:
             call(data, context, partial(_respond, request))
         else:
             request.run(partial(self._call, request, path, data, context))
@@ -85,7 +92,12 @@ def _respond(request: Http1Request, result: bytes | CallError) -> None:
     if isinstance(result, bytes):
         request.respond(_OK, _CONTENT_TYPE, result)
         return
+
     response = error_response(result)
-    request.keep_alive &= "connection" not in response.headers
-    fields = [b"%s: %s\r\n" % field for field in response.raw_headers if field[0] not in _SET_BY_SERVER]
+    if "connection" in response.headers:  # `error_response` sets this header only to "close".
+        request.keep_alive = False
+
+    fields = [
+        b"%s: %s\r\n" % (name, value) for name, value in response.raw_headers if name not in _SET_BY_SERVER
+    ]
     request.respond(response.status_code, b"".join(fields), bytes(response.body))

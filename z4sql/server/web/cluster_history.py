@@ -105,16 +105,24 @@ class ClusterHistory:
         status = self._host.status()
         if status is None:
             return ()
+
         voters = {entry.name for entry in status.membership.members if entry.id in status.membership.voters}
-        shards = [
-            shard.name for shard in known_shards(self._host, self._registry) if not shard.placement.leader
-        ]
-        peers = [_to_peer_status(name, peer) for name, peer in self._peers.items()]
+        shards = known_shards(self._host, self._registry)
+        leaderless = [shard.name for shard in shards if not shard.placement.leader]
+        peers = [_to_peer_health(name, peer) for name, peer in self._peers.items()]
+
+        # Membership problems come from the leader. A shard without a leader has its own alert.
+        problems: dict[str, str] = {}
         leader = self._peers.get(self._leader)
-        reported = () if leader is None or leader.info is None else leader.info.shards
-        problems = {shard.name: shard.membership_problem for shard in reported if shard.name not in shards}
+        if leader is not None and leader.info is not None:
+            problems = {
+                shard.name: shard.membership_problem
+                for shard in leader.info.shards
+                if shard.name not in leaderless
+            }
+
         return [
-            *check_leaderless_shards(shards),
+            *check_leaderless_shards(leaderless),
             *check_memberships(problems),
             *check_peers(peers, voters, datetime.now(UTC)),
         ]
@@ -123,11 +131,11 @@ class ClusterHistory:
         admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
         brief = request.query_params.get("points") == "0"
         restricted = admitted is not None and admitted.user.restricted
+
         response = self._response_cache.get((brief, restricted))
         if response is None:
-            response = self._response_cache[brief, restricted] = self._encode_response(
-                brief=brief, restricted=restricted
-            )
+            response = self._encode_response(brief=brief, restricted=restricted)
+            self._response_cache[brief, restricted] = response
         return Response(response, headers={"cache-control": "no-store"}, media_type=CONTENT_TYPE)
 
     def _encode_response(self, *, brief: bool, restricted: bool) -> bytes:
@@ -139,85 +147,128 @@ class ClusterHistory:
                 them.
         """
         points = () if brief or restricted else tuple(self._points)
+        events = () if brief else tuple(reversed(self._events))
+
+        peers = {}
+        for name, peer in sorted(self._peers.items()):
+            peers[name] = _encode_peer(peer, restricted=restricted)
+            peers[name]["fsync_p99_us"] = [fsync_p99_us.get(name) for _, fsync_p99_us in points]
+
         content = {
             "leader": self._leader,
             "leader_since": self._leader_since and format_timestamp(self._leader_since),
-            "peers": {
-                name: {
-                    "unreachable_since": format_timestamp(peer.since) if peer.info is None else None,
-                    "version": peer.version,
-                    "lag_entries": peer.lag_entries,
-                    "host": None if peer.info is None or restricted else MessageToDict(peer.info.host),
-                    "report": None
-                    if peer.report is None
-                    else _encode_report(peer.report, restricted=restricted),
-                    "fsync_p99_us": [fsync_p99_us.get(name) for _, fsync_p99_us in points],
-                }
-                for name, peer in sorted(self._peers.items())
-            },
+            "peers": peers,
             "points": [format_timestamp(at) for at, _ in points],
-            "events": []
-            if brief
-            else [{"at": format_timestamp(at), "text": text} for at, text in reversed(self._events)],
+            "events": [{"at": format_timestamp(at), "text": text} for at, text in events],
         }
         return json.dumps(content).encode()
 
     async def _poll(self, now: datetime) -> None:
-        status, reader = self._host.status(), self._state.reader()
+        status = self._host.status()
+        reader = self._state.reader()
         if status is None or reader is None:
             return
+
         members = {member.name: reader.member(member.name) for member in status.membership.members}
         leader = "" if status.leader_member is None else status.leader_member.name
-        if leader != self._leader:
-            self._leader, self._leader_since = leader, now
-            self._events.append(
-                (now, f"{leader} became the leader" if leader else "the cluster has no leader")
-            )
+        self._record_leader(leader, now)
         for name in self._peers.keys() - members.keys():
             del self._peers[name]
             self._events.append((now, f"{name} was removed from the cluster"))
+
         addresses = {name: entry.service_address for name, entry in members.items() if entry is not None}
-        responses = await asyncio.gather(
-            *(self._fetch_info(name, addresses.get(name, "")) for name in members)
-        )
+        fetches = [self._fetch_info(name, addresses.get(name, "")) for name in members]
+        responses = await asyncio.gather(*fetches)
+
         for name, response in zip(members, responses, strict=True):
             self._record_status(name, response, now)
         for response in responses:
             if response is not None and response.leader_id == response.server_id:
-                for member in response.members:
-                    if (peer := self._peers.get(member.id)) is not None:
-                        peer.version, peer.report = member.version, member.report
-                        peer.lag_entries = member.lag_entries
-        if not self._points or now - self._points[-1][0] >= _POINT_INTERVAL:
-            fsync_p99_us = {
-                name: entry.info.host.log_fsync_p99_us for name, entry in self._peers.items() if entry.info
-            }
-            self._points.append((now, fsync_p99_us))
+                self._record_reports(response)
+        self._record_point(now)
+
+    def _record_leader(self, leader: str, now: datetime) -> None:
+        """Record a change of the leader. `leader` is empty if there is none."""
+        if leader == self._leader:
+            return
+
+        self._leader = leader
+        self._leader_since = now
+        text = f"{leader} became the leader" if leader else "the cluster has no leader"
+        self._events.append((now, text))
 
     def _record_status(self, name: str, info: pb.ClusterInfo | None, now: datetime) -> None:
+        """Record a peer's response, or None if it has not responded. Its first poll causes no event."""
         peer = self._peers.setdefault(name, _Peer(info, now))
-        if (peer.info is None) != (info is None):
+        was_reachable = peer.info is not None
+        is_reachable = info is not None
+
+        if is_reachable != was_reachable:
+            if not is_reachable:
+                change = "is unreachable"
+            elif peer.has_responded:
+                change = "recovered"
+            else:
+                change = "is reachable"
             peer.since = now
-            change = (
-                "is unreachable" if info is None else "recovered" if peer.has_responded else "is reachable"
-            )
             self._events.append((now, f"{name} {change}"))
+
         peer.info = info
-        peer.has_responded |= info is not None
+        if is_reachable:
+            peer.has_responded = True
+
+    def _record_reports(self, leader_info: pb.ClusterInfo) -> None:
+        """Record what the leader reports about each member."""
+        for member in leader_info.members:
+            peer = self._peers.get(member.id)
+            if peer is not None:
+                peer.version = member.version
+                peer.report = member.report
+                peer.lag_entries = member.lag_entries
+
+    def _record_point(self, now: datetime) -> None:
+        """Add a data point, unless the last one is more recent than `_POINT_INTERVAL`."""
+        if self._points:
+            last_at, _ = self._points[-1]
+            if now - last_at < _POINT_INTERVAL:
+                return
+
+        fsync_p99_us = {
+            name: peer.info.host.log_fsync_p99_us for name, peer in self._peers.items() if peer.info
+        }
+        self._points.append((now, fsync_p99_us))
 
     async def _fetch_info(self, name: str, address: str) -> pb.ClusterInfo | None:
         if name == self._name:
-            return await self._admin.get_cluster_info(
-                pb.GetClusterInfoRequest(), LocalCall((), _POLL_TIMEOUT_S)
-            )
+            context = LocalCall((), _POLL_TIMEOUT_S)
+            return await self._admin.get_cluster_info(pb.GetClusterInfoRequest(), context)
         if not address:
             return None
+
         call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
         try:
             response: bytes = await call(b"", timeout=_POLL_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
         return pb.ClusterInfo.FromString(response)
+
+
+def _encode_peer(peer: _Peer, *, restricted: bool) -> dict[str, object]:
+    """Return the current status of a peer as a JSON object."""
+    content: dict[str, object] = {
+        "unreachable_since": None,
+        "version": peer.version,
+        "lag_entries": peer.lag_entries,
+        "host": None,
+        "report": None,
+    }
+    if peer.info is None:
+        content["unreachable_since"] = format_timestamp(peer.since)
+    elif not restricted:
+        content["host"] = MessageToDict(peer.info.host)
+    if peer.report is not None:
+        content["report"] = _encode_report(peer.report, restricted=restricted)
+    return content
 
 
 def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, object]:
@@ -227,28 +278,29 @@ def _encode_report(report: pb.MemberReport, *, restricted: bool) -> dict[str, ob
     return MessageToDict(report)
 
 
-def _to_peer_status(name: str, peer: _Peer) -> PeerHealth:
+def _to_peer_health(name: str, peer: _Peer) -> PeerHealth:
     if peer.info is None:
         return PeerHealth(name, unreachable_since=peer.since)
-    report, faults = peer.report, peer.info.faults
+
+    # The sum is the peer's own entry, or 0 if it does not list itself.
     ahead_ms = sum(member.clock_ahead_ms for member in peer.info.members if member.id == name)
     clock_ahead = timedelta(milliseconds=ahead_ms)
+    report = peer.report
     if report is None:
-        return PeerHealth(name, clock_ahead=clock_ahead, faults=faults)
-    expires_at = (
-        report.certificate_expires_at.ToDatetime(UTC) if report.HasField("certificate_expires_at") else None
-    )
-    free_bytes, is_low, disk_error = report.disk_free_bytes, report.disk_low, report.disk_error
+        return PeerHealth(name, clock_ahead=clock_ahead, faults=peer.info.faults)
+
+    expires_at: datetime | None = None
+    if report.HasField("certificate_expires_at"):
+        expires_at = report.certificate_expires_at.ToDatetime(UTC)
     return PeerHealth(
         name,
-        None,
-        free_bytes,
-        is_low,
-        expires_at,
-        clock_ahead,
-        faults,
-        disk_error,
-        report.state_damage,
-        report.stall,
-        report.certificate_problem,
+        disk_free_bytes=report.disk_free_bytes,
+        disk_low=report.disk_low,
+        certificate_expires_at=expires_at,
+        clock_ahead=clock_ahead,
+        faults=peer.info.faults,
+        disk_error=report.disk_error,
+        state_damage=report.state_damage,
+        stall=report.stall,
+        certificate_problem=report.certificate_problem,
     )

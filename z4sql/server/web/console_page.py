@@ -56,13 +56,15 @@ class Console:
     def __init__(self, peer: str, cluster: str, recent_hours: int, guard: Guard | None) -> None:
         self._facts = {"peer": peer, "cluster": cluster, "version": RELEASE, "recent_hours": recent_hours}
         self._guard = guard
-        self._files = {
-            file.name: file.read_bytes()
-            for file in sorted(
-                files("z4sql.server.web").joinpath("console").iterdir(), key=lambda file: file.name
-            )
-            if file.name.rpartition(".")[2] in _MEDIA_TYPES
-        }
+
+        directory = files("z4sql.server.web").joinpath("console")
+        self._files: dict[str, bytes] = {}
+        for file in sorted(directory.iterdir(), key=lambda file: file.name):
+            _, _, extension = file.name.rpartition(".")
+            if extension in _MEDIA_TYPES:
+                self._files[file.name] = file.read_bytes()
+
+        # The URLs contain a digest of all files, so they change whenever a file changes.
         self._release = sha256(b"".join(self._files.values())).hexdigest()[:12]
         self._files[_INDEX] = self._render_index()
 
@@ -85,11 +87,13 @@ class Console:
         content = self._files.get(name)
         if content is None:
             return PlainTextResponse("file not found\n", 404)
+
         # A page from another release may still be open. Do not let it cache these files under its URLs.
         is_current_release = request.path_params.get("release") == self._release
         cache_control = f"public, max-age={_YEAR_S}, immutable" if is_current_release else "no-cache"
         headers = _HEADERS | {"cache-control": cache_control}
-        return Response(content, headers=headers, media_type=_MEDIA_TYPES[name.rpartition(".")[2]])
+        _, _, extension = name.rpartition(".")
+        return Response(content, headers=headers, media_type=_MEDIA_TYPES[extension])
 
     async def _serve_session(self, request: Request) -> Response:
         """Authenticate the caller and return its roles and namespaces, and this peer's name and version.
@@ -104,7 +108,9 @@ class Console:
             address = address_text(request.scope.get("client"))
             signing_in = self._guard.sign_in(request.headers.items(), address)
             user, token = await while_connected(request, signing_in)
+
             roles = [role for role in UserRole if user.has(role)]
             session |= {"user": user.name, "roles": roles, "namespaces": user.grant.patterns}
-            session |= {"token": token} if token else {}
+            if token:
+                session["token"] = token
         return JSONResponse(session, headers={"cache-control": "no-store"})

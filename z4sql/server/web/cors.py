@@ -61,6 +61,7 @@ class OriginCheck:
         if hosts is not None:
             trusted = (urlsplit(origin).hostname or "" for origin in origins)
             self._hosts = frozenset(host.lower() for host in (*hosts, *trusted))
+
         self._app = app
         if origins:
             self._app = CORSMiddleware(
@@ -72,15 +73,20 @@ class OriginCheck:
             )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        rejection = (
-            self._check_request(scope["method"], Headers(scope=scope)) if scope["type"] == "http" else None
-        )
-        await (rejection or self._app)(scope, receive, send)
+        if scope["type"] == "http":
+            rejection = self._check_request(scope["method"], Headers(scope=scope))
+            if rejection is not None:
+                await rejection(scope, receive, send)
+                return
+
+        await self._app(scope, receive, send)
 
     def _check_request(self, method: str, headers: Headers) -> Response | None:
         hosts = headers.getlist("host")
         if len(hosts) > 1:
             return _rejection(HTTPStatus.BAD_REQUEST, "host", "header must appear only once")
+
+        # With DNS rebinding, the browser treats this peer as the page's origin. Only the host reveals it.
         host = hosts[0].lower() if hosts else ""
         may_be_browser = CLIENT_HEADER not in headers
         if self._hosts is not None and host and may_be_browser and not self._is_own_host(host):
@@ -90,6 +96,7 @@ class OriginCheck:
                 f"unknown host {host!r}. With authentication disabled, this peer accepts only its own names; "
                 f"use its IP address, or add http://{host} to {SETTING}",
             )
+
         origin = headers.get("origin")
         if origin is not None:
             if origin in self._origins or _is_same_origin(origin, host):
@@ -99,6 +106,8 @@ class OriginCheck:
                 "origin",
                 f"cross-origin request from {origin!r} rejected; add the origin to {SETTING} to allow it",
             )
+
+        # A client that sends neither of the two headers is treated like a page of this peer.
         site = headers.get("sec-fetch-site", "same-origin")
         if method not in _SAFE_METHODS and site != "same-origin":
             return _rejection(HTTPStatus.FORBIDDEN, "sec-fetch-site", "cross-site requests are not allowed")
@@ -108,9 +117,13 @@ class OriginCheck:
         matched = _HOST.fullmatch(host)
         if matched is None:
             return False
-        name = (matched[1] or matched[2]).removesuffix(".")
+
+        ipv6_address, other_name = matched.groups()
+        name = (ipv6_address or other_name).removesuffix(".")
         if name == "localhost" or name.endswith(".localhost") or name in (self._hosts or ()):
             return True
+
+        # Any IP address is accepted, because DNS rebinding needs a name.
         try:
             ip_address(name)
         except ValueError:
@@ -121,8 +134,8 @@ class OriginCheck:
 def _is_same_origin(origin: str, host: str) -> bool:
     """Return True if `origin` refers to `host`. The scheme may differ, because a proxy can terminate TLS."""
     scheme, _, authority = origin.lower().partition("://")
-    port = _PORTS.get(scheme, "")
-    return bool(host) and authority.removesuffix(port) == host.removesuffix(port)
+    default_port = _PORTS.get(scheme, "")
+    return bool(host) and authority.removesuffix(default_port) == host.removesuffix(default_port)
 
 
 def _rejection(status: HTTPStatus, header: str, problem: str) -> Response:

@@ -19,14 +19,16 @@ async def serve_explanation(explainer: Explainer, guard: Guard | None, request: 
     The JSON response has the sentences in ``lines``, a command to run in ``remedy``, and ``exists``. The
     task's last error message appears at the end of one of the lines, and also separately in ``error``.
     """
-    namespace, task_id = (request.query_params.get(name, "") for name in ("namespace", "task_id"))
+    namespace = request.query_params.get("namespace", "")
+    task_id = request.query_params.get("task_id", "")
+
     admitted = guard and guard.admit_request(EXPLAIN, request)
     if admitted:
         admitted.check(pb.GetTaskRequest(namespace=namespace, task_id=task_id).SerializeToString())
-    id_key(namespace, task_id)
-    ((task, explanation),) = await explainer.explain(
-        [(namespace, task_id)], admitted.grant if admitted else EVERYTHING
-    )
+    id_key(namespace, task_id)  # Raises an error if the namespace or the ID is malformed.
+
+    grant = admitted.grant if admitted else EVERYTHING
+    ((task, explanation),) = await explainer.explain([(namespace, task_id)], grant)
     content = {
         **explanation._asdict(),
         "exists": task is not None,

@@ -104,6 +104,7 @@ class _FairLock:
         share = self._get_share(caller)
         if self._is_locked:
             await self._wait(share)
+
         self._is_locked = True
         started_s = perf_counter()
         try:
@@ -119,18 +120,22 @@ class _FairLock:
             await waiter
         except asyncio.CancelledError:
             self._waiting.pop(waiter, None)
+            # If the lock was handed over just before the cancellation, pass it to the next waiter.
             if not waiter.cancelled():
                 self._wake_next()
             raise
 
     def _wake_next(self) -> None:
-        self._is_locked = False
-        while self._waiting and not self._is_locked:
+        """Hand the lock to the waiter with the least recent usage, or release it if none is waiting."""
+        while self._waiting:
             waiter = min(self._waiting, key=lambda item: self._waiting[item].rank())
             del self._waiting[waiter]
             if not waiter.cancelled():
-                self._is_locked = True
+                # The lock stays locked, so a new caller cannot take it before the waiter resumes.
                 waiter.set_result(None)
+                return
+
+        self._is_locked = False
 
 
 class JsonGateway:
@@ -144,7 +149,8 @@ class JsonGateway:
         self._methods = methods
         self._max_bytes = max_bytes
         self._bodies = bodies
-        self._small_lock, self._large_lock = _FairLock(), _FairLock()
+        self._small_lock = _FairLock()
+        self._large_lock = _FairLock()
         """The locks that serialize the JSON conversions of small messages and of large messages.
 
         Conversions are serialized because each can need 20 times as much memory as the size of its JSON.
@@ -162,13 +168,9 @@ class JsonGateway:
 
     async def _respond(self, request: Request) -> Response:
         path = request.scope["path"]
-        method = self._descriptors.get(path)
-        if method is None:
-            # Unauthenticated clients can trigger this search. Comparing only method names is much cheaper.
-            closest = find_closest(path.rpartition("/")[2], self._paths_by_method)
-            hint = f"; did you mean {self._paths_by_method[closest]}?" if closest else ""
-            problem = f"unknown path {truncate(path)}{hint}"
-            return error_response(CallError(StatusCode.UNIMPLEMENTED, problem), HTTPStatus.NOT_FOUND)
+        if path not in self._descriptors:
+            return self._reject_unknown_path(path)
+
         try:
             if request.method != "POST":
                 return error_response(
@@ -176,6 +178,7 @@ class JsonGateway:
                     HTTPStatus.METHOD_NOT_ALLOWED,
                     {"allow": "POST"},
                 )
+
             content_type = request.headers.get("content-type", "")
             if content_type != PROTOBUF and not is_json(content_type):
                 return error_response(
@@ -183,30 +186,53 @@ class JsonGateway:
                     HTTPStatus.UNSUPPORTED_MEDIA_TYPE,
                     {"accept-post": f"{CONTENT_TYPE}, {PROTOBUF}"},
                 )
+
             if path not in self._methods.unary_calls:
                 raise CallError(
                     StatusCode.UNIMPLEMENTED,
                     f"{path} is a streaming RPC, which the JSON API does not support; use gRPC",
                 )
+
             version = request.headers.get("connect-protocol-version", "1")
             if version != "1":
                 raise invalid("connect-protocol-version", f"must be 1, got {version!r}")
+
             metadata = tuple(request.headers.items())
-            caller = address_text(request.scope.get("client"))
-            context = LocalCall(metadata, parse_timeout(request.headers), caller)
+            address = address_text(request.scope.get("client"))
+            context = LocalCall(metadata, parse_timeout(request.headers), address)
+
             # Authorize before reading the body, so that an unauthorized client cannot make this peer do work.
-            user = self._methods.admit(path, metadata, caller)
+            user = self._methods.admit(path, metadata, address)
             if content_type == PROTOBUF:
                 return await self._call_binary(request, path, context)
-            caller_key = f"{user} {caller.rpartition(':')[0]}"
-            data = await self._read_request(request, GetMessageClass(method.input_type)(), caller_key)
-            encoded = await self._call(request, path, data, context)
-            response = GetMessageClass(method.output_type).FromString(encoded)
-            text = await self._convert(
-                request, caller_key, len(encoded), lambda _on_value: write_message(response)
-            )
+
+            # All connections of one user from one host share their conversion time.
+            host, _, _ = address.rpartition(":")
+            return await self._call_json(request, path, context, caller_key=f"{user} {host}")
         except CallError as error:
             return error_response(error)
+
+    def _reject_unknown_path(self, path: str) -> Response:
+        # Unauthenticated clients can trigger this search. Comparing only method names is much cheaper.
+        _, _, method_name = path.rpartition("/")
+        closest = find_closest(method_name, self._paths_by_method)
+
+        hint = f"; did you mean {self._paths_by_method[closest]}?" if closest else ""
+        problem = f"unknown path {truncate(path)}{hint}"
+        return error_response(CallError(StatusCode.UNIMPLEMENTED, problem), HTTPStatus.NOT_FOUND)
+
+    async def _call_json(self, request: Request, path: str, context: LocalCall, caller_key: str) -> Response:
+        """Serve a call whose request and response are JSON."""
+        method = self._descriptors[path]
+        request_class = GetMessageClass(method.input_type)
+        data = await self._read_request(request, request_class(), caller_key)
+
+        encoded = await self._call(request, path, data, context)
+
+        response = GetMessageClass(method.output_type).FromString(encoded)
+        text = await self._convert(
+            request, caller_key, len(encoded), lambda _on_value: write_message(response)
+        )
         return Response(text, media_type=CONTENT_TYPE)
 
     async def _call_binary(self, request: Request, path: str, context: LocalCall) -> Response:
@@ -216,6 +242,8 @@ class JsonGateway:
                 StatusCode.UNIMPLEMENTED,
                 f"{PROTOBUF} requests cannot be compressed; remove the content-encoding header",
             )
+
+        # The call is awaited after the body has stopped counting against the memory limit for uploads.
         async with self._bodies.read(request, self._max_bytes) as body:
             calling = self._call(request, path, body, context)
         return Response(await calling, media_type=PROTOBUF)
@@ -229,6 +257,7 @@ class JsonGateway:
         encoding = request.headers.get("content-encoding", "identity").lower()
         if encoding not in ("identity", "gzip"):
             raise CallError(StatusCode.UNIMPLEMENTED, f"unsupported content-encoding {encoding!r}; use gzip")
+
         async with self._bodies.read(request, self._max_bytes) as body:
 
             def convert(on_value: Callable[[], None] | None) -> bytes:
@@ -319,6 +348,7 @@ def _decompress(body: bytes, max_bytes: int) -> bytes:
         decompressed = reader.decompress(body, max_bytes + 1)
     except zlib.error:
         raise malformed("content-encoding: the request body is not valid gzip") from None
+
     if len(decompressed) > max_bytes:
         raise too_large(max_bytes)
     if not reader.eof:
@@ -346,22 +376,22 @@ def error_response(
     """
     code = StatusCode.UNAVAILABLE if error.reason == NO_LEADER else error.code
     if status is None:
-        large = error.reason == TOO_LARGE
-        status = (
-            HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-            if large
-            else _HTTP_STATUS.get(code, HTTPStatus.INTERNAL_SERVER_ERROR)
-        )
-    content: dict[str, object] = {
-        "code": code.name.lower().replace("cancelled", "canceled"),
-        "message": error.message,
-        "reason": error.reason,
-    }
+        if error.reason == TOO_LARGE:
+            status = HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        else:
+            status = _HTTP_STATUS.get(code, HTTPStatus.INTERNAL_SERVER_ERROR)
+
     if status == HTTPStatus.UNAUTHORIZED:
         headers = {"www-authenticate": "Bearer"}
     elif code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED):
         # A load balancer can then choose another peer. Clients such as `fetch` cannot reconnect on their own.
         headers = {**(headers or {}), "connection": "close"}
+
+    content: dict[str, object] = {
+        "code": code.name.lower().replace("cancelled", "canceled"),  # The spelling of the Connect protocol.
+        "message": error.message,
+        "reason": error.reason,
+    }
     if error.field:
         content["field"] = error.field
     content["details"] = [_encode_detail(detail) for detail in error.as_message().details]
@@ -393,6 +423,8 @@ async def while_connected(request: Request, work: Awaitable[T], timeout_s: float
         nonlocal is_disconnected
         while (await request.receive())["type"] != "http.disconnect":
             pass
+
+        # Cancel `work` by letting the timeout expire now.
         is_disconnected = True
         if not timeout.expired():
             timeout.reschedule(0.0)
@@ -420,10 +452,15 @@ async def while_connected(request: Request, work: Awaitable[T], timeout_s: float
 def is_json(content_type: str) -> bool:
     """Return True if a ``Content-Type`` value is ``application/json`` with UTF-8 or no charset."""
     kind, *parameters = (part.strip().lower() for part in content_type.split(";"))
-    return kind == CONTENT_TYPE and all(
-        not item.startswith("charset=") or item.removeprefix("charset=").strip('"') in ("utf-8", "utf8")
-        for item in parameters
-    )
+    if kind != CONTENT_TYPE:
+        return False
+
+    for parameter in parameters:
+        if parameter.startswith("charset="):
+            charset = parameter.removeprefix("charset=").strip('"')
+            if charset not in ("utf-8", "utf8"):
+                return False
+    return True
 
 
 def parse_timeout(headers: Mapping[str, str]) -> float | None:

@@ -89,6 +89,7 @@ def read_json(data: bytes, on_value: Callable[[], None] | None) -> object:
     # A short body cannot exceed the limits, because each value takes at least two bytes.
     is_short = on_value is None and len(data) <= 2 * min(MAX_MEMBERS, MAX_VALUES)
     decoder = _FAST_DECODER if is_short else _decoder(on_value or (lambda: None))
+
     try:
         return decoder.decode(data.decode("utf-8-sig"))
     except UnicodeDecodeError:
@@ -117,7 +118,9 @@ def find_closest(name: str, known: Iterable[str]) -> str:
 
     The comparison is slow for long, similar names.
     """
-    closest = get_close_matches(name, known, n=1) if len(name) <= _MAX_DISPLAY_CHARS else ()
+    if len(name) > _MAX_DISPLAY_CHARS:
+        return ""
+    closest = get_close_matches(name, known, n=1)
     return closest[0] if closest else ""
 
 
@@ -134,16 +137,17 @@ def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
     finished.
     """
     decoder = json.JSONDecoder(object_pairs_hook=_build_object, parse_int=_parse_int)
-    left = MAX_VALUES
+    values_left = MAX_VALUES
 
     def counting(scan: Callable[[str, int], Any]) -> Callable[[str, int], Any]:
+        """Wrap the function that scans the members of one array or object."""
         members_left = MAX_MEMBERS
 
         def scan_member(text: str, at: int) -> Any:
-            nonlocal left, members_left
-            left -= 1
+            nonlocal values_left, members_left
+            values_left -= 1
             members_left -= 1
-            if left < 0 or members_left < 0:
+            if values_left < 0 or members_left < 0:
                 raise malformed(
                     f"the request has more than {MAX_MEMBERS} values in one list or object, "
                     f"or {MAX_VALUES} in total; split it into smaller requests"
@@ -161,7 +165,9 @@ def _decoder(on_value: Callable[[], None]) -> json.JSONDecoder:
     ) -> Any:
         return JSONObject(text_and_position, strict, counting(scan), *hooks)
 
-    decoder.parse_array, decoder.parse_object = read_array, read_object  # type: ignore[attr-defined]
+    # The scanner copies the parse functions from the decoder, so it is created last.
+    decoder.parse_array = read_array  # type: ignore[attr-defined]
+    decoder.parse_object = read_object  # type: ignore[attr-defined]
     decoder.scan_once = py_make_scanner(decoder)  # type: ignore[attr-defined]
     return decoder
 
@@ -181,29 +187,36 @@ _FAST_DECODER: Final = json.JSONDecoder(object_pairs_hook=_build_object, parse_i
 def _fill(message: Message, source: object, prefix: str) -> None:
     """Copy the JSON object `source` into `message`. `prefix` is its field path, empty at the root."""
     if not isinstance(source, dict):
-        where = prefix.removesuffix(".")
-        raise invalid(where, "must be an object") if where else malformed("the request must be an object")
+        if path := prefix.removesuffix("."):
+            raise invalid(path, "must be an object")
+        raise malformed("the request must be an object")
+
     refs = _fields_by_key(message.DESCRIPTOR)
-    filled: dict[str, str] = {}
+    filled: dict[str, str] = {}  # The JSON key that has set each field or oneof.
     for name, value in source.items():
         ref = refs.get(name)
         if ref is None:
             known = ", ".join(field.name for field in message.DESCRIPTOR.fields) or "none"
             hint = did_you_mean(name, refs.keys()) or f"valid fields: {known}"
             raise invalid(prefix + truncate(name), f"unknown field; {hint}")
-        field = ref.field
+
         # An omitted filter selects all tasks, which an explicitly empty one must never do.
+        field = ref.field
         if value in (None, [], {}) and (field.name in _FILTERS or field.full_name in _FILTERS):
             raise invalid(
                 prefix + name, "must not be empty; omit the field if it should not restrict the selection"
             )
         if value is None:
             continue
-        choice = field.containing_oneof.name if field.containing_oneof is not None else field.name
-        if choice in filled and not (
-            refs[filled[choice]].field is field and _repeats_value(message, ref, value)
-        ):
-            raise invalid(prefix + name, f"cannot be combined with {filled[choice]}; specify only one")
+
+        # Two keys conflict if they are spellings of one field, or belong to the same oneof.
+        choice = field.name if field.containing_oneof is None else field.containing_oneof.name
+        if choice in filled:
+            earlier_name = filled[choice]
+            is_repetition = refs[earlier_name].field is field and _repeats_value(message, ref, value)
+            if not is_repetition:
+                raise invalid(prefix + name, f"cannot be combined with {earlier_name}; specify only one")
+
         filled[choice] = name
         _set(message, ref, value, prefix + name)
 
@@ -216,21 +229,24 @@ def _repeats_value(message: Message, ref: _FieldRef, value: object) -> bool:
     """
     if ref.field.type != FieldDescriptor.TYPE_BYTES or not isinstance(value, str):
         return False
-    before: bytes = getattr(message, ref.field.name)
+
+    current: bytes = getattr(message, ref.field.name)
     try:
-        return before == (value.encode() if ref.as_text else _from_base64(value))
+        repeated = value.encode() if ref.as_text else _from_base64(value)
     except ValueError:
         return False
+    return repeated == current
 
 
 def _set(message: Message, ref: _FieldRef, value: object, path: str) -> None:
+    """Set a field from its JSON value. The messages of z4's own protocol are filled recursively."""
     field = ref.field
     kind = field.message_type
     if kind is None or kind.GetOptions().map_entry or kind.file is not message.DESCRIPTOR.file:
         _set_value(message, ref, value, path)
     elif not field.is_repeated:
         part = getattr(message, field.name)
-        part.SetInParent()
+        part.SetInParent()  # An empty object also makes the field present.
         _fill(part, value, f"{path}.")
     elif isinstance(value, list):
         for number, item in enumerate(value):
@@ -260,7 +276,9 @@ def _set_value(message: Message, ref: _FieldRef, value: object, path: str) -> No
 
 def _format_value(value: object) -> str:
     """Return the start of `value` as JSON for an error message, without encoding the rest."""
-    return truncate("".join(islice(json.JSONEncoder().iterencode(value), _MAX_DISPLAY_CHARS + 1)))
+    pieces = json.JSONEncoder().iterencode(value)
+    start = "".join(islice(pieces, _MAX_DISPLAY_CHARS + 1))
+    return truncate(start)
 
 
 def _check_format(field: FieldDescriptor, value: object) -> None:
@@ -285,15 +303,18 @@ def _check_format(field: FieldDescriptor, value: object) -> None:
         is_valid = isinstance(value, list) and all(map(_is_number, value))
     else:
         is_valid = _is_number(value)
+
     if not is_valid:
         raise ValueError("invalid format")
 
 
 def _is_number(value: object) -> bool:
-    number = float(value) if isinstance(value, str) and _NUMBER.fullmatch(value) else value
-    return (
-        isinstance(number, int | float) and not isinstance(number, bool) and abs(number) <= sys.float_info.max
-    )
+    """Return True for a number in the range of a float, which may be written as a string."""
+    if isinstance(value, str) and _NUMBER.fullmatch(value):
+        value = float(value)
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return False
+    return abs(value) <= sys.float_info.max
 
 
 def _describe_type(ref: _FieldRef) -> str:
@@ -302,6 +323,7 @@ def _describe_type(ref: _FieldRef) -> str:
         return "a string without unpaired surrogates"
     if field.type == FieldDescriptor.TYPE_BYTES:
         return f"base64 (use {field.name}{TEXT} for plain text)"
+
     kind = field.message_type
     if kind is not None and kind.GetOptions().map_entry:
         return "an object with string values"
@@ -320,11 +342,14 @@ def _from_base64(value: object) -> bytes:
     """
     if not isinstance(value, str) or not _BASE64.fullmatch(value):
         raise ValueError("not base64")
-    bare = value.rstrip("=").replace("+", "-").replace("/", "_")
-    return urlsafe_b64decode(bare + "=" * (-len(bare) % 4))
+
+    unpadded = value.rstrip("=").replace("+", "-").replace("/", "_")
+    padding = "=" * (-len(unpadded) % 4)
+    return urlsafe_b64decode(unpadded + padding)
 
 
 def _add_text_fields(message: Message, encoded: dict[str, Any]) -> None:
+    """Add to `encoded` the text form of each bytes field that is valid UTF-8, also in nested messages."""
     for field in message.DESCRIPTOR.fields:
         if field.type == FieldDescriptor.TYPE_BYTES and field.json_name in encoded:
             try:

@@ -70,12 +70,11 @@ class KeyValueEndpoints:
             stale=_is_stale(request),
             shard=_parse_shard(request),
         )
-        found = pb.ListKeysResponse.FromString(
-            await self._call(Rpc.LIST_KEYS, request, rpc_request.SerializeToString())
-        )
-        return _json_response(
-            {"keys": [_encode_key(key) for key in found.keys], "more": found.more, "index": found.index}
-        )
+
+        encoded = await self._call(Rpc.LIST_KEYS, request, rpc_request.SerializeToString())
+        found = pb.ListKeysResponse.FromString(encoded)
+        keys = [_encode_key(key) for key in found.keys]
+        return _json_response({"keys": keys, "more": found.more, "index": found.index})
 
     async def _get(self, request: Request) -> Response:
         self._admit(Rpc.GET_KEY, request)
@@ -83,30 +82,43 @@ class KeyValueEndpoints:
         rpc_request = pb.GetKeyRequest(
             key=_parse_key(request), stale=_is_stale(request), shard=_parse_shard(request)
         )
-        found = pb.Key.FromString(await self._call(Rpc.GET_KEY, request, rpc_request.SerializeToString()))
+
+        encoded = await self._call(Rpc.GET_KEY, request, rpc_request.SerializeToString())
+        found = pb.Key.FromString(encoded)
+
         tag = {"etag": f'"{found.version}"'}
         if RAW in request.headers.get("accept", ""):
             return Response(found.value, headers={**_HEADERS, **tag}, media_type=RAW)
         return _json_response(_encode_key(found), tag)
 
     async def _set(self, request: Request) -> Response:
-        kind = request.headers.get("content-type", "")
-        if not (is_json(kind) or kind == RAW):
+        content_type = request.headers.get("content-type", "")
+        is_raw = content_type == RAW
+        if not (is_raw or is_json(content_type)):
             problem = invalid("content-type", f"must be {CONTENT_TYPE}, or {RAW} for a raw value")
             return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+
         self._admit(Rpc.SET_KEY, request)
-        _check_query(request, "shard", *(("ttl_ms", "lease") if kind == RAW else ()))
-        if (encoding := request.headers.get("content-encoding", "identity")) != "identity":
+
+        # A raw body holds only the value, so the other fields are query parameters.
+        if is_raw:
+            _check_query(request, "shard", "ttl_ms", "lease")
+        else:
+            _check_query(request, "shard")
+
+        encoding = request.headers.get("content-encoding", "identity")
+        if encoding != "identity":
             raise invalid(
                 "content-encoding", f"must be identity for this endpoint, got {truncate(encoding)!r}"
             )
+
         rpc_request = pb.SetKeyRequest(
             key=_parse_key(request),
             expected_version=_parse_expected_version(request),
             shard=_parse_shard(request),
         )
         async with self._bodies.read(request, _MAX_BODY_BYTES) as body:
-            if kind == RAW:
+            if is_raw:
                 rpc_request.value = body
                 rpc_request.ttl_ms = _parse_query_int(request, "ttl_ms")
                 rpc_request.lease = request.query_params.get("lease", "")
@@ -134,11 +146,12 @@ class KeyValueEndpoints:
 
     async def _write(self, rpc: Rpc, request: Request, data: bytes) -> Response:
         try:
-            written = pb.WriteKeysResponse.FromString(await self._call(rpc, request, data))
+            encoded = await self._call(rpc, request, data)
         except CallError as error:
-            return error_response(
-                error, HTTPStatus.PRECONDITION_FAILED if error.reason == KEY_CHANGED else None
-            )
+            status = HTTPStatus.PRECONDITION_FAILED if error.reason == KEY_CHANGED else None
+            return error_response(error, status)
+
+        written = pb.WriteKeysResponse.FromString(encoded)
         return _json_response(
             {"changed": written.changed, "version": written.version, "index": written.index}
         )
@@ -159,20 +172,23 @@ class _WatchEndpoint:
         request = Request(scope, receive)
         try:
             self._methods.admit(Rpc.WATCH_KEYS, *_caller(request))
-            events = _EventStream(request, send, *_parse_watch(request))
+            rpc_request, seen_version = _parse_watch(request)
+            events = _EventStream(request, send, rpc_request, seen_version)
         except CallError as error:
             await error_response(error)(scope, receive, send)
             return
+
         try:
             await while_connected(request, self._methods.stream_calls[Rpc.WATCH_KEYS](events))
         except CallError as error:
             if not events.has_started:
                 await error_response(error)(scope, receive, send)
                 return
-            # The browser reconnects automatically.
-            await events.add(
-                _format_event("error", {"code": error.code.name.lower(), "message": error.message})
-            )
+
+            # The status has been sent, so the error becomes an event. The browser reconnects automatically.
+            content = {"code": error.code.name.lower(), "message": error.message}
+            await events.add(_format_event("error", content))
+
         await send({"type": "http.response.body"})
 
 
@@ -183,17 +199,29 @@ def _parse_watch(request: Request) -> tuple[pb.WatchKeysRequest, int]:
         CallError: If a query parameter or the ``Last-Event-ID`` header is invalid.
     """
     _check_query(request, "prefix", "from", "shard")
-    last = request.headers.get("last-event-id", "")
-    index, version, store = parts if len(parts := last.split("-")) == _EVENT_ID_PARTS else ("0", "0", "0")
-    if last and len(parts) != _EVENT_ID_PARTS:
-        raise invalid("last-event-id", f"must be the ID of an earlier event, got {truncate(last)!r}")
+
+    # A browser that reconnects sends the same URL again, so the event ID takes precedence over ``from``.
+    if last_id := request.headers.get("last-event-id", ""):
+        parts = last_id.split("-")
+        if len(parts) != _EVENT_ID_PARTS:
+            raise invalid("last-event-id", f"must be the ID of an earlier event, got {truncate(last_id)!r}")
+
+        index_text, version_text, store_text = parts
+        from_index = _parse_uint64(index_text, "last-event-id")
+        store = _parse_uint64(store_text, "last-event-id")
+        seen_version = _parse_uint64(version_text, "last-event-id")
+    else:
+        from_index = _parse_query_int(request, "from")
+        store = 0
+        seen_version = 0
+
     rpc_request = pb.WatchKeysRequest(
         prefix=request.query_params.get("prefix", ""),
-        from_index=_parse_uint64(index, "last-event-id") if last else _parse_query_int(request, "from"),
+        from_index=from_index,
         shard=_parse_shard(request),
-        store=_parse_uint64(store, "last-event-id"),
+        store=store,
     )
-    return rpc_request, _parse_uint64(version, "last-event-id")
+    return rpc_request, seen_version
 
 
 class _EventStream(LocalCall):
@@ -220,41 +248,51 @@ class _EventStream(LocalCall):
     async def write(self, message: bytes) -> None:
         response = pb.WatchKeysResponse.FromString(message)
         self._watch.store = response.store
+
         events = "".join(map(self._format_change, response.changes))
-        await self.add(
-            events + f"id: {response.index + 1}-0-{response.store}\n\n" if response.index else events
-        )
+        if response.index:
+            # An ID without data dispatches no event, but moves the point from which the browser resumes.
+            events += f"id: {response.index + 1}-0-{response.store}\n\n"
+        await self.add(events)
 
     async def add(self, events: str) -> None:
         """Send formatted events to the client, starting the HTTP response on the first call."""
         if not self.has_started:
             self.has_started = True
             headers = {**_HEADERS, "content-type": "text/event-stream", "x-accel-buffering": "no"}
-            named = [(name.encode(), value.encode()) for name, value in headers.items()]
-            await self._send({"type": "http.response.start", "status": HTTPStatus.OK, "headers": named})
+            raw_headers = [(name.encode(), value.encode()) for name, value in headers.items()]
+            await self._send({"type": "http.response.start", "status": HTTPStatus.OK, "headers": raw_headers})
+
         await self._send({"type": "http.response.body", "body": events.encode(), "more_body": True})
 
     def _format_change(self, change: pb.KeyChange) -> str:
+        # "begin" and "ready" enclose a snapshot, which replaces everything that the client has seen.
         match change.kind:
             case "begin":
-                self._is_resumable, self._version = False, 0
-                return _format_event("begin", {}, "")
+                self._is_resumable = False
+                self._version = 0
+                return _format_event("begin", {}, event_id="")
             case "ready":
                 self._is_resumable = True
                 return _format_event("ready", {})
+
         if change.version <= self._version:
             return ""
+
         content: dict[str, object] = {"key": change.key, "version": change.version}
         if change.kind == "set":
             content |= _encode_value(change.value)
-        known = f"{change.index}-{change.version}-{self._watch.store}"
-        return _format_event(change.kind, content, known if self._is_resumable else None)
+
+        if not self._is_resumable:
+            return _format_event(change.kind, content)
+        event_id = f"{change.index}-{change.version}-{self._watch.store}"
+        return _format_event(change.kind, content, event_id)
 
 
 def _format_event(kind: str, content: Mapping[str, object], event_id: str | None = None) -> str:
     """Format one event (HTML Standard, "Server-sent events"). An empty ID resets the browser's last ID."""
-    named = "" if event_id is None else f"id: {event_id}\n"
-    return f"event: {kind}\n{named}data: {json.dumps(content, ensure_ascii=False)}\n\n"
+    id_line = "" if event_id is None else f"id: {event_id}\n"
+    return f"event: {kind}\n{id_line}data: {json.dumps(content, ensure_ascii=False)}\n\n"
 
 
 def _caller(request: Request) -> tuple[tuple[tuple[str, str], ...], str]:
@@ -264,7 +302,7 @@ def _caller(request: Request) -> tuple[tuple[tuple[str, str], ...], str]:
 
 def _parse_key(request: Request) -> str:
     key: str = request.path_params["key"]
-    if "\ufffd" in key:
+    if "\ufffd" in key:  # Decoding the path replaces invalid bytes with this character.
         raise invalid("key", "is not valid UTF-8")
     return key
 
@@ -307,16 +345,19 @@ def _parse_expected_version(request: Request) -> int | None:
     ``If-Match`` gives the version as an entity tag, with or without quotes. Version 0 means that the key must
     not exist, as does ``If-None-Match: *`` (RFC 9110 §13.1.2).
     """
-    if (absent := request.headers.get("if-none-match")) is not None:
-        if absent.strip() != "*":
-            raise invalid("if-none-match", f"must be *, got {truncate(absent)!r}; use if-match for a version")
+    none_match = request.headers.get("if-none-match")
+    if none_match is not None:
+        if none_match.strip() != "*":
+            raise invalid(
+                "if-none-match", f"must be *, got {truncate(none_match)!r}; use if-match for a version"
+            )
         return 0
-    provided = request.headers.get("if-match")
-    return (
-        None
-        if provided is None
-        else _parse_uint64(provided.strip().removeprefix('"').removesuffix('"'), "if-match")
-    )
+
+    tag = request.headers.get("if-match")
+    if tag is None:
+        return None
+    version_text = tag.strip().removeprefix('"').removesuffix('"')
+    return _parse_uint64(version_text, "if-match")
 
 
 def _fill(rpc_request: pb.SetKeyRequest, body: bytes) -> None:
@@ -339,19 +380,21 @@ def _fill(rpc_request: pb.SetKeyRequest, body: bytes) -> None:
         if name not in _FIELDS:
             hint = did_you_mean(name, _FIELDS)
             raise invalid(truncate(name), f"unknown field; {hint}" if hint else "unknown field")
+
     if ("value" in provided) == ("value_base64" in provided):
         raise invalid("value", "specify exactly one of value (a string) and value_base64 (binary data)")
     for name in ("value", "value_base64", "lease"):
         _check_string(name, provided.get(name, ""))
-    try:
-        rpc_request.value = (
-            b64decode(provided["value_base64"], validate=True)
-            if "value_base64" in provided
-            else provided["value"].encode()
-        )
-    except ValueError:
-        raise invalid("value_base64", "is not valid base64") from None
+
+    if "value" in provided:
+        rpc_request.value = provided["value"].encode()
+    else:
+        try:
+            rpc_request.value = b64decode(provided["value_base64"], validate=True)
+        except ValueError:
+            raise invalid("value_base64", "is not valid base64") from None
     rpc_request.lease = provided.get("lease", "")
+
     ttl_ms = provided.get("ttl_ms", 0)
     if not isinstance(ttl_ms, int | str) or isinstance(ttl_ms, bool):
         raise invalid("ttl_ms", "must be an integer")
@@ -379,8 +422,11 @@ def _encode_value(value: bytes) -> dict[str, object]:
 
 def _encode_key(key: pb.Key) -> dict[str, object]:
     encoded: dict[str, object] = {"key": key.key, **_encode_value(key.value), "version": key.version}
-    expiry = {"lease": key.lease, "ttl_ms": key.ttl_ms}
-    return encoded | {name: value for name, value in expiry.items() if value}
+    if key.lease:
+        encoded["lease"] = key.lease
+    if key.ttl_ms:
+        encoded["ttl_ms"] = key.ttl_ms
+    return encoded
 
 
 def _json_response(

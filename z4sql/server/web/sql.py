@@ -50,6 +50,7 @@ class SqlQueries:
         if not is_json(request.headers.get("content-type", "")):
             problem = invalid("content-type", f"must be {CONTENT_TYPE}")
             return error_response(problem, HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
+
         user = admitted.user_name if admitted else ANONYMOUS_USER
         host = request.client.host if request.client else ""
         async with self._bodies.read(request, _MAX_REQUEST_BYTES) as body:
@@ -68,6 +69,7 @@ class SqlQueries:
         result = json.loads(content)
         if status != HTTPStatus.OK:
             raise CallError(StatusCode.INTERNAL, f"{result['message']}: {query}")
+
         names = [column["name"] for column in result["columns"]]
         return [dict(zip(names, row, strict=True)) for row in result["rows"]]
 
@@ -79,13 +81,17 @@ class SqlQueries:
         """
         if self._socket is None:
             raise _disabled_error()
+
         try:
             with socket_name(self._socket) as name:
                 reader, writer = await asyncio.open_unix_connection(name)
             with closing(writer):
-                writer.write(json.dumps([user, host, len(body)]).encode() + b"\n" + body)
+                header = json.dumps([user, host, len(body)]).encode()
+                writer.write(header + b"\n" + body)
                 await writer.drain()
-                status, size = (await reader.readline()).split()
+
+                status_line = await reader.readline()
+                status, size = status_line.split()
                 return int(status), await reader.readexactly(int(size))
         except (OSError, ValueError, asyncio.IncompleteReadError):
             raise _starting_error() from None

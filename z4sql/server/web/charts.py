@@ -1,0 +1,365 @@
+"""Computes the overview's charts and its list of errors, with SQL queries on the recent tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from raftcore import StorageError
+from z4sql.server.diagnostics.alerts import BlockedLane, ErrorGroup
+from z4sql.server.diagnostics.checks import Workload
+from z4sql.server.diagnostics.namespaces import MAX_EXAMINED
+from z4sql.server.rpc.methods import require_open
+from z4sql.server.services.context import ServiceContext
+from z4sql.server.web.sql import SqlQueries
+from z4sql.tasks.formats.record import State
+from z4sql.tasks.reading.reader import TaskReader
+from z4sql.times import format_timestamp
+
+_MAX_CHARTED: Final = 20
+"""Maximum number of namespaces in the charts. Those with overdue tasks come first, then the largest."""
+_MAX_ERROR_ROWS: Final = 200
+"""The LIMIT of the statement `_ERRORS`."""
+_STEP_S: Final = 600
+"""Width of a chart's time slot, in seconds, unless one of `_SHORT_STEPS_S` covers all tasks."""
+_SHORT_STEPS_S: Final = (30, 60)
+_SLOTS: Final = 36
+"""The number of time slots that the charts cover on each side of the current time."""
+_WINDOW: Final = timedelta(seconds=_SLOTS * _STEP_S)
+_HOUR: Final = timedelta(hours=1)
+_EARLIEST: Final = datetime(1000, 1, 1, tzinfo=UTC)
+_RECENT: Final = timedelta(minutes=10)
+_DONE, _DUE, _FAILING, _DEAD = range(4)
+"""The positions of the counts in a bar."""
+
+_CHART: Final = (
+    "SELECT namespace, UNIX_TIMESTAMP(deliver_at) DIV {step_s} AS slot, state, attempts > 0 AS tried,"
+    " COUNT(*) AS n FROM tasks WHERE {where} GROUP BY namespace, slot, state, tried"
+)
+_LATENESS: Final = (
+    "SELECT UNIX_TIMESTAMP(deliver_at) DIV {step_s} AS slot, FLOOR(2 * LOG2(lateness_ms + 1)) AS size,"
+    " COUNT(*) AS n FROM tasks WHERE {where} AND attempts = 1 AND lateness_ms IS NOT NULL"
+    " AND last_step IS NULL GROUP BY slot, size"
+)
+"""The SQL query for a histogram of delivery lateness in each time slot.
+
+The buckets grow by a factor of the square root of 2, which suits a logarithmic chart and produces few rows.
+Tasks that have steps are omitted, because their `lateness_ms` includes their sleeps.
+"""
+_LAST_HOUR: Final = (
+    "SELECT namespace, SUM(state = 'done') AS done, SUM(last_attempt_at >= ?) AS tried"
+    " FROM tasks WHERE {where} GROUP BY namespace"
+)
+_SELECT_ERRORS: Final = (
+    "SELECT error_fingerprint AS error, namespace, MIN(last_error COLLATE utf8mb4_0900_bin) AS example,"
+    " COUNT(*) AS n, SUM(state = 'dead') AS dead, SUM(state = 'dead' AND finished_at >= ?) AS died,"
+    " MAX(last_attempt_at) AS last"
+)
+_ERRORS: Final = (
+    f"{_SELECT_ERRORS}, MIN(deliver_at) AS since FROM tasks WHERE {{where}}"
+    " AND state IN ('scheduled', 'dead') AND last_error <> ''"
+    " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
+)
+_ERRORS_OF_OLD_TASKS: Final = tuple(
+    f"{_SELECT_ERRORS}, MIN(last_attempt_at) AS since, MIN(deliver_at) AS first_due"
+    f" FROM {view} WHERE {{where}} AND last_attempt_at >= ? AND last_error <> ''"
+    " GROUP BY error, namespace ORDER BY n DESC LIMIT 200"
+    for view in ("failing", "dead")
+)
+"""The SQL queries for tasks that have failed recently, but were due before the charts begin.
+
+Sleeps, backlogs and redrives cause such failures. The views find them without a scan of all older tasks.
+"""
+_BLOCKED: Final = (
+    "SELECT namespace, group_name, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
+    " MIN(IF(state = 'scheduled', deliver_at, NULL)) AS since, MAX(last_attempt_at) AS last FROM tasks"
+    " WHERE {where} AND (group_name IS NOT NULL OR limit_key IS NOT NULL)"
+    " GROUP BY namespace, group_name, limit_key HAVING last IS NULL OR last < ?"
+    " ORDER BY n DESC LIMIT 20"
+)
+
+Row = Mapping[str, Any]
+
+
+@dataclass(slots=True, frozen=True)
+class Charts:
+    """The data for the overview's charts, which covers the hours around the time `at` and comes from SQL."""
+
+    at: datetime
+    bars: Mapping[str, Mapping[int, Sequence[int]]] = field(default_factory=dict)
+    """The bar chart data, keyed by namespace and then by time slot. A slot is `step_s` seconds wide.
+
+    Each bar holds the numbers of done, due, failing and dead tasks.
+    """
+    lateness: Sequence[Row] = ()
+    errors: Sequence[ErrorGroup] = ()
+    done: int = 0
+    """The number of tasks that were due within the last hour and are done."""
+    attempted: Mapping[str, int] = field(default_factory=dict)
+    """The number of recently attempted tasks, by namespace."""
+    blocked_lanes: Sequence[BlockedLane] = ()
+    has_more_errors: bool = False
+    step_s: int = _STEP_S
+    counted: tuple[int, int] = (0, 0)
+    """The total number of tasks and the number of finished tasks at the time these charts were computed."""
+    is_complete: bool = False
+    """Whether the charts are current, so that the console need not repeat its request early."""
+    problem: str = ""
+    """The error message from the last computation, or an empty string."""
+
+    @property
+    def window(self) -> timedelta:
+        """The time that the bars cover on each side of `at`."""
+        return timedelta(seconds=_SLOTS * self.step_s)
+
+    def is_outdated(self, counted: tuple[int, int]) -> bool:
+        """Return True if the number of tasks has grown so much that these charts should be recomputed early.
+
+        `counted` holds the current total and finished task counts. The charts are outdated if either count
+        has more than doubled.
+        """
+        return any(now > 2 * then for now, then in zip(counted, self.counted, strict=True))
+
+
+class ChartScope(NamedTuple):
+    """The namespaces that the overview queries for its charts, its error list and its counts of the last
+    hour.
+    """
+
+    charted: Sequence[str]
+    for_errors: Sequence[str]
+    counted: Sequence[str]
+
+
+def choose_scope(workload: Workload) -> ChartScope:
+    """Choose the namespaces to query. Paused namespaces are omitted."""
+    active = [entry for entry in workload.namespaces if not entry.paused]
+    largest_first = [entry.name for entry in active]
+    overdue = [entry.namespace for entry in workload.overdue]
+    charted = list(dict.fromkeys(overdue + largest_first))
+
+    # Search for errors in the namespaces with the most dead tasks and then the largest, even if others are
+    # overdue.
+    most_dead_first = sorted(active, key=lambda entry: -entry.tasks[State.DEAD])
+    return ChartScope(
+        charted=charted[:_MAX_CHARTED],
+        for_errors=[entry.name for entry in most_dead_first[:MAX_EXAMINED]],
+        counted=largest_first[:MAX_EXAMINED],
+    )
+
+
+class ChartQueries:
+    """Runs the SQL queries for the charts."""
+
+    def __init__(self, context: ServiceContext, queries: SqlQueries) -> None:
+        self._state = context.state
+        self._queries = queries
+
+    async def run(self, user: str, scope: ChartScope, now: datetime) -> Charts:
+        """Compute the charts around the time `now`, with the permissions of `user`.
+
+        Raises:
+            CallError: If this peer has no task data, or a query fails.
+        """
+        if not scope.charted:
+            return Charts(now)
+
+        begin, end = now - _WINDOW, now + _WINDOW
+        recent = _to_sql(now - _RECENT)
+        hour_ago = _to_sql(now - _HOUR)
+        reader = require_open(self._state.reader())
+        with_lanes = await asyncio.to_thread(_filter_with_lanes, reader, scope.charted)
+
+        bar_rows, lateness_rows, error_rows, hour_rows, blocked_rows = await asyncio.gather(
+            self._select(user, _CHART, scope.charted, begin, end),
+            self._select(user, _LATENESS, scope.charted, begin, now),
+            self._select(user, _ERRORS, scope.for_errors, begin, end, before=hour_ago),
+            self._select(user, _LAST_HOUR, scope.counted, now - _HOUR, now, before=recent),
+            self._select(user, _BLOCKED, with_lanes, begin, now, before=recent, after=recent),
+        )
+
+        # If all tasks are close to the current time, query them again with narrower slots.
+        step_s = _choose_step_s(bar_rows, now)
+        if step_s != _STEP_S:
+            bar_rows, lateness_rows = await asyncio.gather(
+                self._select(user, _CHART, scope.charted, begin, end, step_s=step_s),
+                self._select(user, _LATENESS, scope.charted, begin, now, step_s=step_s),
+            )
+
+        for query in _ERRORS_OF_OLD_TASKS:
+            error_rows += await self._select(
+                user, query, scope.for_errors, _EARLIEST, begin, before=hour_ago, after=_to_sql(begin)
+            )
+        fingerprints = {row["error"] for row in error_rows}
+
+        return Charts(
+            at=now,
+            bars=_build_bars(bar_rows),
+            lateness=_summarize_lateness(lateness_rows, step_s),
+            errors=_group_errors(error_rows),
+            done=sum(row["done"] or 0 for row in hour_rows),
+            attempted={row["namespace"]: row["tried"] or 0 for row in hour_rows},
+            blocked_lanes=[_to_blocked_lane(row) for row in blocked_rows],
+            has_more_errors=len(error_rows) >= _MAX_ERROR_ROWS or len(fingerprints) > _MAX_CHARTED,
+            step_s=step_s,
+        )
+
+    async def _select(
+        self,
+        user: str,
+        query: str,
+        names: Sequence[str],
+        begin: datetime,
+        end: datetime,
+        *,
+        before: str = "",
+        after: str = "",
+        step_s: int = _STEP_S,
+    ) -> list[Row]:
+        """Run the SQL `query` as `user`, with a filter on namespace and due time.
+
+        The filter replaces ``{where}`` in `query`. It selects tasks in the namespaces `names` with a due time
+        in ``[begin, end)``. `before` is the value for an optional ``?`` placeholder that precedes the filter.
+        `after` is the value for one that follows the filter. `step_s` replaces ``{step_s}``.
+        """
+        if not names:
+            return []
+
+        placeholders = ", ".join("?" * len(names))
+        where = f"namespace IN ({placeholders}) AND deliver_at >= ? AND deliver_at < ?"
+        statement = query.format(where=where, step_s=step_s)
+
+        # An empty `before` or `after` has no placeholder.
+        values = [before, *names, _to_sql(begin), _to_sql(end), after]
+        params = [value for value in values if value]
+        return await self._queries.rows(user, statement, params)
+
+
+def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
+    """Return the namespaces in `names` that use groups or limit keys."""
+    try:
+        return [name for name in names if reader.has_lanes(name)]
+    except StorageError:
+        return []  # The state is being replaced. The next charts will include them.
+
+
+def _to_blocked_lane(row: Row) -> BlockedLane:
+    if row["group_name"]:
+        kind = "group"
+        name = row["group_name"]
+    else:
+        kind = "limit key"
+        name = row["limit_key"]
+    return BlockedLane(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
+
+
+def _choose_step_s(rows: Sequence[Row], now: datetime) -> int:
+    """Return the shortest slot width at which the charts cover `rows`, whose slots are `_STEP_S` wide."""
+    if not rows:
+        return _STEP_S
+
+    # Find how far the tasks extend from the current time, in either direction.
+    now_s = now.timestamp()
+    first_s = min(row["slot"] for row in rows) * _STEP_S
+    end_s = (max(row["slot"] for row in rows) + 1) * _STEP_S
+    reach_s = max(now_s - first_s, end_s - now_s)
+
+    for step_s in _SHORT_STEPS_S:
+        if reach_s <= _SLOTS * step_s:
+            return step_s
+    return _STEP_S
+
+
+def _build_bars(rows: Sequence[Row]) -> dict[str, dict[int, list[int]]]:
+    bars: dict[str, dict[int, list[int]]] = defaultdict(lambda: defaultdict(lambda: [0, 0, 0, 0]))
+    for row in rows:
+        match row["state"]:
+            case "done":
+                kind = _DONE
+            case "dead" | "expired":
+                kind = _DEAD
+            case "canceled":
+                continue
+            case "scheduled" if row["tried"]:
+                kind = _FAILING
+            case _:
+                kind = _DUE
+        bars[row["namespace"]][row["slot"]][kind] += row["n"]
+    return bars
+
+
+def sum_bars(bars_by_namespace: Iterable[Mapping[int, Sequence[int]]]) -> dict[int, list[int]]:
+    """Add up the bars of several namespaces, for each time slot."""
+    totals: dict[int, list[int]] = {}
+    for bars in bars_by_namespace:
+        for slot, bar in bars.items():
+            total = totals.setdefault(slot, [0, 0, 0, 0])
+            for kind, count in enumerate(bar):
+                total[kind] += count
+    return totals
+
+
+def _summarize_lateness(rows: Sequence[Row], step_s: int) -> list[Row]:
+    """Return the median and 99th percentile of lateness for each time slot, from histogram rows."""
+    histograms: dict[int, list[tuple[int, int]]] = defaultdict(list)
+    for row in rows:
+        histograms[row["slot"]].append((row["size"], row["n"]))
+
+    points: list[Row] = []
+    for slot, histogram in sorted(histograms.items()):
+        histogram.sort()
+        middle = datetime.fromtimestamp((slot + 0.5) * step_s, UTC)
+        p50_ms = _estimate_quantile_ms(histogram, 0.5)
+        p99_ms = _estimate_quantile_ms(histogram, 0.99)
+        points.append({"at": format_timestamp(middle), "p50_ms": p50_ms, "p99_ms": p99_ms})
+    return points
+
+
+def _estimate_quantile_ms(histogram: Sequence[tuple[int, int]], fraction: float) -> int:
+    """Return the upper bound of the bucket with a quantile. `histogram` has sorted (bucket, count) pairs."""
+    rank = fraction * sum(count for _, count in histogram)
+    seen = 0
+    for bucket, count in histogram:
+        seen += count
+        if seen >= rank:
+            # Invert the formula of `_LATENESS`, which is FLOOR(2 * LOG2(lateness_ms + 1)).
+            return round(2 ** ((bucket + 1) / 2) - 1)
+    return 0
+
+
+def _group_errors(rows: Sequence[Row]) -> list[ErrorGroup]:
+    """Group SQL result rows by error, and return the groups with the most frequent error first.
+
+    Each input row describes one error in one namespace.
+    """
+    errors: dict[str, list[Row]] = defaultdict(list)
+    for row in rows:
+        errors[row["error"]].append(row)
+
+    groups = [
+        ErrorGroup(
+            fingerprint=items[0]["error"],
+            example=items[0]["example"],
+            namespaces=list(dict.fromkeys(row["namespace"] for row in items)),
+            tasks=sum(row["n"] for row in items),
+            dead=sum(row["dead"] for row in items),
+            recently_dead=sum(row["died"] or 0 for row in items),
+            since=min(_from_sql(row["since"]) for row in items),
+            last=max(_from_sql(row["last"] or row["since"]) for row in items),
+            first_due=min((_from_sql(row["first_due"]) for row in items if "first_due" in row), default=None),
+        )
+        for items in errors.values()
+    ]
+    return sorted(groups, key=lambda group: -group.tasks)[:_MAX_CHARTED]
+
+
+def _to_sql(at: datetime) -> str:
+    return at.strftime("%Y-%m-%d %H:%M:%S.%f")
+
+
+def _from_sql(text: str) -> datetime:
+    return datetime.fromisoformat(text).replace(tzinfo=UTC)

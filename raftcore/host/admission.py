@@ -57,19 +57,23 @@ class HostAdmission:
         proofs = [request.signed(secret).proof for secret in self._context.config.secrets()]
         if not any(hmac.compare_digest(proof, request.proof) for proof in proofs):
             raise PeerRejected(f"cannot admit {request.name}: its cluster secret does not match")
+
         task = self._tasks.get(request.process)
         if task is None:
             if len(self._tasks) >= _MAX_CONCURRENT_ADMISSIONS:
                 raise PeerRejected(
                     f"too many peers are joining (limit: {_MAX_CONCURRENT_ADMISSIONS}); retry later"
                 )
-            task = self._tasks[request.process] = asyncio.create_task(
-                self._admit(request), name=f"admit {request.name}"
-            )
+            task = asyncio.create_task(self._admit(request), name=f"admit {request.name}")
+            self._tasks[request.process] = task
             task.add_done_callback(self._on_task_done)
+
+        # A timeout of `wait` does not cancel the task.
         await asyncio.wait([task], timeout=_RESPONSE_TIMEOUT_S)
-        if task.done() and not task.cancelled() and (error := task.exception()) is not None:
-            raise PeerRejected(str(error)) from error
+        if task.done() and not task.cancelled():
+            error = task.exception()
+            if error is not None:
+                raise PeerRejected(str(error)) from error
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
@@ -92,7 +96,8 @@ class HostAdmission:
         Raises:
             RaftError: If the host was not admitted.
         """
-        members, name = self._members, request.name
+        members = self._members
+        name = request.name
         try:
             previous = self._member(name)
             found = await self._check_reachable(request)
@@ -101,6 +106,7 @@ class HostAdmission:
                 # The host has lost that replica's votes and log, so it must never vote with that ID again.
                 await members.remove(name, _NO_PROGRESS_TIMEOUT_S)
                 previous = None
+
             has_enough_voters = self._context.policy.has_enough_voters()
             if previous is None:
                 await members.add(name, request.address, _NO_PROGRESS_TIMEOUT_S, voter=not has_enough_voters)
@@ -148,6 +154,7 @@ class HostAdmission:
         """
         if previous.address == request.address:
             return
+
         is_reachable = self._members.is_reachable(previous.id)
         # If that member was the leader then, only the requesting host knows of the earlier name conflict.
         had_conflict = found.has_namesake or request.process in self._name_conflicts
@@ -155,12 +162,17 @@ class HostAdmission:
             if len(self._name_conflicts) >= _MAX_NAME_CONFLICTS:
                 self._name_conflicts.clear()
             self._name_conflicts.add(request.process)
-        if is_reachable or (had_conflict and self._members.contact_gap_us(previous.id) < NAME_RESERVATION_US):
-            state = "is running" if is_reachable else "was running less than 10 minutes ago"
-            raise MembershipError(
-                f"duplicate peer name: member {previous.name} {state} at {previous.address}. "
-                f"Give the peer at {request.address} a unique name"
-            )
+
+        if is_reachable:
+            state = "is running"
+        elif had_conflict and self._members.contact_gap_us(previous.id) < NAME_RESERVATION_US:
+            state = "was running less than 10 minutes ago"
+        else:
+            return
+        raise MembershipError(
+            f"duplicate peer name: member {previous.name} {state} at {previous.address}. "
+            f"Give the peer at {request.address} a unique name"
+        )
 
     async def _is_responding(self, member: Member, request: JoinRequest) -> bool:
         """Return True if ``member`` responds at its address now.

@@ -76,13 +76,18 @@ class HostClocks:
 
     def wall_ahead_us(self) -> int:
         """Return the wall clock minus the uptime clock, in microseconds."""
-        readings = []
+        samples = []
         for _ in range(_MAX_ATTEMPTS):
-            before_us, wall_us, after_us = self.uptime_us(), self.wall_us(), self.uptime_us()
-            readings.append((after_us - before_us, wall_us - before_us))
-            if after_us - before_us <= _MAX_SAMPLE_US:
+            before_us = self.uptime_us()
+            wall_us = self.wall_us()
+            duration_us = self.uptime_us() - before_us
+            samples.append((duration_us, wall_us - before_us))
+            if duration_us <= _MAX_SAMPLE_US:
                 break
-        return min(readings)[1]
+
+        # The fastest sample is the most accurate one.
+        _, ahead_us = min(samples)
+        return ahead_us
 
 
 class Bounds(NamedTuple):
@@ -101,7 +106,9 @@ class Bounds(NamedTuple):
 
     def measure_gap_us(self, other: Bounds) -> int:
         """Return how far these bounds are above ``other``: negative if below, and 0 if they overlap."""
-        return max(self.low_us - other.high_us, 0) + min(self.high_us - other.low_us, 0)
+        above_us = max(self.low_us - other.high_us, 0)
+        below_us = max(other.low_us - self.high_us, 0)
+        return above_us - below_us
 
 
 class ClockReading(NamedTuple):
@@ -203,43 +210,61 @@ class ClusterTime:
         Returns:
             The error of this host's time, and the step that the offset must follow.
         """
-        own, previous_us, is_new = self._read_clocks(self._read_at_us), self._base_us, not self._voter_bases
+        own = self._read_clocks(self._read_at_us)
+        previous_base_us = self._base_us
+        is_new_leader = not self._voter_bases
+
+        # Express each clock as the base that this host should have, and find what a majority supports.
         readings = {own_name: own, **responses}
         walls = {name: reading.to_base(reading.wall_us - offset_us) for name, reading in readings.items()}
         votes = self._collect_votes(own_name, readings)
-        if is_new:
+        if is_new_leader:
             self._reached_us = max(self._reached_us, last_write_us)
-        agreed = _agree(votes.values(), walls.values(), len(voters), self._reached_us - own.uptime_us)
-        if is_new:
+        min_base_us = self._reached_us - own.uptime_us
+        agreed = _agree(votes.values(), walls.values(), len(voters), min_base_us)
+
+        if is_new_leader:
+            # Rule 1: keep this host's own estimate only if it is within the majority's bounds.
             guess_us = self._base_us if self.is_synchronized else walls[own_name].low_us
-            self._base_us = guess_us if agreed.clamp(guess_us) == guess_us else agreed.low_us
-            behind_us = self._base_us - previous_us
+            is_plausible = agreed.clamp(guess_us) == guess_us
+            self._base_us = guess_us if is_plausible else agreed.low_us
+            behind_us = self._base_us - previous_base_us
         else:
-            behind_us = agreed.clamp(previous_us) - previous_us
-            # The delays that started during a lag become shorter by the correction. Beyond normal skew, the
-            # time is therefore given up, which only makes older delays longer.
-            self._base_us += min(behind_us, STEP_US)
-            agreed = agreed.shift(min(STEP_US - behind_us, 0))
+            # Rule 2: the delays that started during a lag become shorter by the correction. Beyond normal
+            # skew, the time is therefore given up, which only makes older delays longer.
+            behind_us = agreed.clamp(previous_base_us) - previous_base_us
+            given_up_us = max(behind_us - STEP_US, 0)
+            self._base_us += behind_us - given_up_us
+            agreed = agreed.shift(-given_up_us)
+
         self._reached_us = agreed.low_us + own.uptime_us
         self._update_voter_bases(readings, votes, agreed)
         self.is_synchronized = True
+
+        # Rule 4: the offset follows the median wall clock.
         step_us = self._follow_wall_clocks(walls.values(), len(voters))
+
         # Cluster time can lag by the network delay, which is not skew of this host's own clock.
         delay_us = min((reading.received_us - reading.sent_us for reading in responses.values()), default=0)
-        walls[own_name] = Bounds(walls[own_name].low_us - delay_us, walls[own_name].high_us + delay_us)
+        own_wall = walls[own_name]
+        walls[own_name] = Bounds(own_wall.low_us - delay_us, own_wall.high_us + delay_us)
         self._record_skew(walls, voters, self._base_us + step_us)
         return ClockCorrection(behind_us, step_us)
 
     def _collect_votes(self, own_name: str, readings: Mapping[str, ClockReading]) -> dict[str, Bounds]:
         """Return the base that this host should have according to each voter that has measured the time."""
+        is_new_leader = not self._voter_bases
         votes = {}
         for name, reading in readings.items():
-            if not self._voter_bases or name == own_name:
+            if is_new_leader or name == own_name:
+                # The vote is the voter's own cluster time, if it has one.
                 if reading.cluster_us is not None:
                     votes[name] = reading.to_base(reading.cluster_us)
-            elif (base := self._voter_bases.get(name)) is not None:
-                apart = reading.to_base(reading.uptime_us)
-                votes[name] = Bounds(base.low_us + apart.low_us, base.high_us + apart.high_us)
+            elif name in self._voter_bases:
+                # The vote is the cluster time that follows from the voter's uptime clock.
+                base = self._voter_bases[name]
+                uptime_gap = reading.to_base(reading.uptime_us)
+                votes[name] = Bounds(base.low_us + uptime_gap.low_us, base.high_us + uptime_gap.high_us)
         return votes
 
     def _update_voter_bases(
@@ -252,10 +277,17 @@ class ClusterTime:
         leader's error to the voter in each comparison, and these errors would add up.
         """
         for name, reading in readings.items():
-            apart = reading.to_base(reading.uptime_us)
-            measured = Bounds(self._base_us - apart.high_us, self._base_us - apart.low_us)
-            base, vote = self._voter_bases.get(name), votes.get(name)
-            if base is None or vote is None or abs(drift_us := vote.measure_gap_us(agreed)) > _MAX_DRIFT_US:
+            uptime_gap = reading.to_base(reading.uptime_us)
+            measured = Bounds(self._base_us - uptime_gap.high_us, self._base_us - uptime_gap.low_us)
+
+            base = self._voter_bases.get(name)
+            vote = votes.get(name)
+            if base is None or vote is None:
+                self._voter_bases[name] = measured
+                continue
+
+            drift_us = vote.measure_gap_us(agreed)
+            if abs(drift_us) > _MAX_DRIFT_US:
                 self._voter_bases[name] = measured
             else:
                 base = base.shift(-drift_us)
@@ -266,11 +298,17 @@ class ClusterTime:
         # Unreachable voters count as agreeing. Otherwise two wrong clocks of five would prevail while two
         # correct ones are unreachable.
         differences = [wall.clamp(self._base_us) - self._base_us for wall in walls]
-        differences = sorted(differences + [0] * (voter_count - len(walls)))
-        ahead_us = Bounds(differences[(voter_count - 1) // 2], differences[voter_count // 2]).clamp(0)
+        differences += [0] * (voter_count - len(walls))
+        differences.sort()
+
+        # An even number of voters has two medians. Choose the smallest correction between them.
+        medians = Bounds(differences[(voter_count - 1) // 2], differences[voter_count // 2])
+        ahead_us = medians.clamp(0)
         if abs(ahead_us) > STEP_US:
             return ahead_us
-        if (slew_us := min(ahead_us, _MAX_SLEW_US)) > 0:
+
+        slew_us = min(ahead_us, _MAX_SLEW_US)
+        if slew_us > 0:
             self._base_us += slew_us
             self._voter_bases = {name: base.shift(slew_us) for name, base in self._voter_bases.items()}
         return 0
@@ -312,6 +350,8 @@ class ClusterTime:
             skewed_clocks = {str(name): int(us) for name, us in fields.get("differing", {}).items()}
         except (AttributeError, TypeError) as error:
             raise ValueError(f"malformed field: {error}") from None
+
+        # The response describes the clocks as they were before this request.
         own = self._read_clocks(self.clocks.uptime_us())
         response = {
             "count_us": self._base_us + own.uptime_us,
@@ -319,11 +359,19 @@ class ClusterTime:
             "uptime_us": own.uptime_us,
             "told": self.is_synchronized,
         }
-        if sent_us is not None and not self._voter_bases:
+
+        is_leader = bool(self._voter_bases)
+        if sent_us is not None and not is_leader:
+            # Keep the base if it is within the sender's bounds, and otherwise move it to the nearest bound.
             earliest_us = sent_us - own.uptime_us
-            latest_us = min(self._base_us, max_base_us) if self.is_synchronized else earliest_us
-            self._base_us, self._reached_us = max(earliest_us, latest_us), sent_us
-            self.is_synchronized, self.skewed_clocks = True, skewed_clocks
+            if self.is_synchronized:
+                self._base_us = max(earliest_us, min(self._base_us, max_base_us))
+            else:
+                self._base_us = earliest_us
+            self._reached_us = sent_us
+            self.is_synchronized = True
+            self.skewed_clocks = skewed_clocks
+
         return json.dumps(response).encode()
 
     def decode_response(self, response: bytes, sent_us: int) -> ClockReading:
@@ -332,13 +380,14 @@ class ClusterTime:
         Raises:
             ValueError: If the response is malformed.
         """
-        fields, received_us = json.loads(response), self.clocks.uptime_us()
+        fields = json.loads(response)
+        received_us = self.clocks.uptime_us()
         try:
-            wall_us, cluster_us = int(fields["clock_us"]), int(fields["count_us"])
+            wall_us = int(fields["clock_us"])
+            cluster_us = int(fields["count_us"])
             uptime_us = int(fields["uptime_us"])
-            return ClockReading(
-                sent_us, received_us, uptime_us, wall_us, cluster_us if fields["told"] else None
-            )
+            synchronized_us = cluster_us if fields["told"] else None
+            return ClockReading(sent_us, received_us, uptime_us, wall_us, synchronized_us)
         except (KeyError, TypeError) as error:
             raise ValueError(f"invalid clock response: missing or malformed field {error}") from None
 
@@ -359,15 +408,17 @@ def _agree(votes: Collection[Bounds], walls: Collection[Bounds], voter_count: in
     """
 
     def find_majority(values: Iterable[int]) -> int:
+        """Return the highest value that a majority of the voters has reached."""
         return sorted(values, reverse=True)[voter_count // 2]
 
     def decide(votes_us: list[int], walls_us: list[int]) -> int:
+        # Rule 3: a voter without a measurement votes for the time of the wall clocks. They may have been
+        # set, so they cannot add time that no running voter has measured.
         wall_us = find_majority(walls_us)
-        # The wall clocks may have been set, so they cannot add time that no running voter has measured.
         substitute_us = min(wall_us, max(votes_us, default=wall_us))
-        return max(min_us, find_majority(votes_us + [substitute_us] * (voter_count - len(votes_us))))
+        substitutes_us = [substitute_us] * (voter_count - len(votes_us))
+        return max(min_us, find_majority(votes_us + substitutes_us))
 
-    return Bounds(
-        decide([vote.low_us for vote in votes], [wall.low_us for wall in walls]),
-        decide([vote.high_us for vote in votes], [wall.high_us for wall in walls]),
-    )
+    low_us = decide([vote.low_us for vote in votes], [wall.low_us for wall in walls])
+    high_us = decide([vote.high_us for vote in votes], [wall.high_us for wall in walls])
+    return Bounds(low_us, high_us)

@@ -42,9 +42,7 @@ _PRESENT_ELECTION_TIMEOUTS = 10
 
 
 class Compactor:
-    """A background task that syncs state machines, compacts logs, frees disk space and deletes old
-    snapshots.
-    """
+    """A background task that syncs states, compacts logs, frees disk space and deletes old snapshots."""
 
     def __init__(self, context: HostContext, loop: HostLoop, snapshots: Snapshots) -> None:
         self._context = context
@@ -80,13 +78,15 @@ class Compactor:
 
     def start(self) -> None:
         """Start the background task, and schedule the next periodic purge of deleted data from disk."""
-        if interval_s := self._context.config.rewrite_interval_s:
+        interval_s = self._context.config.rewrite_interval_s
+        if interval_s:
             try:
                 age_s = abs(time.time() - self._rewrite_marker.stat().st_mtime)
             except OSError:
                 self._schedule_rewrite()
             else:
                 self._rewrite_due_s = time.monotonic() + interval_s - age_s
+
         self._task = asyncio.create_task(self._run(), name="raft compaction")
 
     async def stop(self) -> None:
@@ -100,26 +100,29 @@ class Compactor:
         sync_due_s = time.monotonic() + config.state_sync_interval_s
         while True:
             await asyncio.sleep(min(config.state_sync_interval_s, _TICK_S))
-            due = self.is_saving or time.monotonic() >= sync_due_s
+            is_turn = self.is_saving or time.monotonic() >= sync_due_s
             try:
                 for runner in list(self._context.runners.values()):
                     is_large = runner.applied_bytes >= config.state_sync_bytes
-                    if runner.applied_bytes and (due or is_large or self._is_slow_to_replay(runner)):
+                    if runner.applied_bytes and (is_turn or is_large or self._is_slow_to_replay(runner)):
                         await self._sync(runner)
                     self._compact(runner)
-                if self._should_reclaim(is_turn=due):
+
+                if self._should_reclaim(is_turn=is_turn):
                     await self._reclaim()
                 elif self.is_saving and time.monotonic() - self._reclaimed_s > _SAVING_RECLAIM_S:
                     await self._reclaim()
                     await self._reclaim_states()
                     self._reclaimed_s = time.monotonic()
+
                 if config.rewrite_interval_s and time.monotonic() >= self._rewrite_due_s:
                     await self._rewrite()
                 await self._snapshots.expire()
             except Exception as error:
                 self._context.fail(error)
                 return
-            if due:
+
+            if is_turn:
                 sync_due_s = time.monotonic() + self._choose_sync_delay_s()
 
     def _choose_sync_delay_s(self) -> float:
@@ -129,12 +132,17 @@ class Compactor:
         started together would always do that work simultaneously, which leaves no fast majority. They
         therefore divide each interval of the wall clock among themselves, in the order of their names.
         """
-        config, runners = self._context.config, self._context.runners.values()
-        members = (member for runner in runners for member in runner.replica.state.membership.members)
-        names = sorted({config.name, *(member.name for member in members)})
+        config = self._context.config
+        names = {config.name}
+        for runner in self._context.runners.values():
+            names.update(member.name for member in runner.replica.state.membership.members)
+
+        # For example, three hosts with an interval of 60 s sync at seconds 0, 20 and 40 of each minute.
         interval_s = config.state_sync_interval_s
+        turn_s = interval_s * sorted(names).index(config.name) / len(names)
+
+        # Choose the first such time that is at least half an interval away.
         earliest_s = interval_s / 2
-        turn_s = interval_s * names.index(config.name) / len(names)
         return earliest_s + (turn_s - time.time() - earliest_s) % interval_s
 
     def _should_reclaim(self, *, is_turn: bool) -> bool:
@@ -145,9 +153,14 @@ class Compactor:
         config = self._context.config
         if self._dropped_bytes >= config.reclaim_bytes:
             return True
-        if not is_turn or (now_s := time.monotonic()) < self._reclaim_due_s:
+        if not is_turn:
+            return False
+
+        now_s = time.monotonic()
+        if now_s < self._reclaim_due_s:
             return False
         self._reclaim_due_s = now_s + config.reclaim_interval_s
+
         retained_bytes = sum(runner.log_sizes.above(Index(0)) for runner in self._context.runners.values())
         return self._dropped_bytes >= _MIN_RECLAIM_BYTES and retained_bytes <= _MAX_RETAINED_BYTES
 
@@ -177,22 +190,28 @@ class Compactor:
         """
         if not runner.durable or runner.stopped or runner.suspended or runner.is_halted:
             return
-        replica, sizes = runner.replica, runner.log_sizes
+
+        replica = runner.replica
+        sizes = runner.log_sizes
         previous = replica.state.first_index
         first = self._first_needed(runner)
         dropped_bytes = sizes.above(Index(previous - 1)) - sizes.above(Index(first - 1))
-        is_wanted = runner.shard in self._rewrite_targets or self._should_compact(
-            first - previous, dropped_bytes
-        )
+
+        is_purging = runner.shard in self._rewrite_targets
+        is_wanted = is_purging or self._should_compact(first - previous, dropped_bytes)
         if self._is_slow_to_replay(runner):
-            first, is_wanted = max(first, Index(2)), True
+            # Without the first entry, a new member receives a snapshot instead of the whole log.
+            first = max(first, Index(2))
+            is_wanted = True
         if first <= previous or not is_wanted:
             return
+
         try:
             self._context.store.compact(runner.shard, runner.node, first)
         except Stalled as error:
             self._log_stall("compaction_postponed", error, shard=runner.shard)
             return
+
         replica.compacted(first)
         sizes.discard_before(first)
         self._dropped_bytes += dropped_bytes
@@ -218,24 +237,52 @@ class Compactor:
         )
 
     def _first_needed(self, runner: ReplicaRunner) -> Index:
-        config, raft, sizes = self._context.config, runner.replica.state, runner.log_sizes
-        trailing = max(runner.durable - config.trailing_entries, sizes.reaching(config.trailing_bytes))
-        trailing = max(trailing, self._rewrite_targets.get(runner.shard, 0))
-        first = (runner.durable if self.is_saving else min(runner.durable, trailing)) + 1
-        present_us = _PRESENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
-        names = self._context.policy.readers()
-        readers = {member.id for member in raft.membership.members if member.name in names}
+        """Return the index of the first entry that a replica's log must retain."""
+        config = self._context.config
+        raft = runner.replica.state
+        sizes = runner.log_sizes
+
+        # Only entries whose effects are durable may be dropped. The newest of them are retained too, within
+        # the limits of both count and size, unless disk space is short or a purge has to drop them.
+        last_dropped: int = runner.durable
+        if not self.is_saving:
+            before_trailing = max(
+                runner.durable - config.trailing_entries,
+                sizes.reaching(config.trailing_bytes),
+                self._rewrite_targets.get(runner.shard, 0),
+            )
+            last_dropped = min(last_dropped, before_trailing)
+
+        # Other members delay the compaction, but only up to a size limit.
+        for index, worth_bytes in self._find_log_in_use(runner):
+            allowed_bytes = config.trailing_bytes + max(config.max_held_bytes, worth_bytes)
+            last_unneeded = max(index, sizes.reaching(allowed_bytes))
+            last_dropped = min(last_dropped, last_unneeded)
+
+        # During a log repair the state can be ahead of the log.
+        last_dropped = min(last_dropped, raft.applied)
+        return Index(max(last_dropped + 1, 1))
+
+    def _find_log_in_use(self, runner: ReplicaRunner) -> list[tuple[Index, int]]:
+        """Return the indexes after which other members still need the log.
+
+        Each index comes with the number of bytes that are worth retaining for a snapshot, or with 0 for a
+        follower that replicates the log.
+        """
+        raft = runner.replica.state
+        reader_names = self._context.policy.readers()
+        readers = {member.id for member in raft.membership.members if member.name in reader_names}
+
         # The log after a snapshot is retained even if only readers pull it, unless disk space is short.
-        held = self._snapshots.outgoing.log_in_use(runner.shard, readers if self.is_saving else ())
+        ignored = readers if self.is_saving else set()
+        in_use = self._snapshots.outgoing.log_in_use(runner.shard, ignored)
+
+        present_us = _PRESENT_ELECTION_TIMEOUTS * raft.config.election_timeout_us
         for node, progress in raft.progress.items():
             is_present = raft.now - progress.contact < present_us
             if is_present and progress.state is not ProgressState.SNAPSHOT and node not in readers:
-                held.append((progress.match, 0))
-        for index, worth_bytes in held:
-            allowed_bytes = config.trailing_bytes + max(config.max_held_bytes, worth_bytes)
-            first = min(first, max(index, sizes.reaching(allowed_bytes)) + 1)
-        # During a log repair the state can be ahead of the log.
-        return Index(max(min(first, raft.applied + 1), 1))
+                in_use.append((progress.match, 0))
+        return in_use
 
     async def _rewrite(self) -> None:
         """Purge deleted data from disk by compacting the logs and rewriting the log and state files.
@@ -247,21 +294,28 @@ class Compactor:
         if self._context.config.scrub_interval_s and any(math.isinf(each.scrubbed_s) for each in runners):
             # Rewriting a damaged state halts it. Wait for the first scrub, or every restart would do so.
             return
+
         targets = self._rewrite_targets
         try:
+            # Wait until the states have no trace of the data that was deleted before this purge became due.
             for runner in runners:
-                is_first = runner.shard not in self._erasure_targets
+                is_first_attempt = runner.shard not in self._erasure_targets
                 index = self._erasure_targets.setdefault(runner.shard, runner.applied)
                 if not await runner.has_erased(index):
-                    if is_first:
+                    if is_first_attempt:
                         log.info("rewrite_waits_for_leader", shard=runner.shard)
                     return
+
+            # Drop the applied entries from the logs. The first sync of each shard fixes its target.
             for runner in runners:
                 if not runner.stopped and runner.durable < targets.get(runner.shard, math.inf):
-                    targets.setdefault(runner.shard, await runner.sync())
+                    durable = await runner.sync()
+                    targets.setdefault(runner.shard, durable)
                 self._compact(runner)
             if any(each.replica.state.first_index <= targets.get(each.shard, 0) for each in runners):
                 return
+
+            # The deleted data now remains only in obsolete parts of the files.
             if not await self._reclaim():
                 raise Stalled("the log cannot be rewritten now")
             for runner in runners:
@@ -276,6 +330,7 @@ class Compactor:
             self._schedule_rewrite()
         finally:
             self._loop.wake_applier()
+
         targets.clear()
         self._erasure_targets.clear()
 
@@ -289,9 +344,7 @@ class Compactor:
             listener()
 
     async def _reclaim(self) -> bool:
-        """Compact the log's files to free the space of dropped entries. Return False if the disk is too
-        full.
-        """
+        """Free the space of dropped entries in the log's files. Return False if the disk is too full."""
         self._dropped_bytes = 0
         started_s = time.monotonic()
         reclaiming = asyncio.ensure_future(asyncio.to_thread(self._context.store.reclaim))
@@ -301,8 +354,10 @@ class Compactor:
             self._log_stall("log_reclaim_postponed", error)
             return False
         except asyncio.CancelledError:
+            # Cancellation does not stop the thread, which must finish before the store is closed.
             await asyncio.wait([reclaiming])
             raise
+
         log.info("log_space_reclaimed", duration_ms=int(1000 * (time.monotonic() - started_s)))
         return True
 

@@ -251,25 +251,34 @@ class HostConfig:
 
     def __post_init__(self) -> None:
         positive = (
-            *("apply_slice_ms", "apply_chunk_bytes", "state_sync_interval_s", "state_sync_bytes"),
-            *("write_retry_ms", "reclaim_bytes", "snapshot_bytes_per_s", "snapshot_idle_s"),
+            "apply_slice_ms",
+            "apply_chunk_bytes",
+            "state_sync_interval_s",
+            "state_sync_bytes",
+            "write_retry_ms",
+            "reclaim_bytes",
+            "snapshot_bytes_per_s",
+            "snapshot_idle_s",
         )
-        problems = [
-            f"{name} must be positive, got {getattr(self, name)}"
-            for name in positive
-            if getattr(self, name) <= 0
-        ] + [
-            f"{name} must not be negative, got {getattr(self, name)}"
-            for name in (
-                "trailing_entries",
-                "trailing_bytes",
-                "max_replay_bytes",
-                "max_held_bytes",
-                "formation_wait_s",
-                "scrub_interval_s",
-                "rewrite_interval_s",
-            )
-            if getattr(self, name) < 0
-        ]
+        non_negative = (
+            "trailing_entries",
+            "trailing_bytes",
+            "max_replay_bytes",
+            "max_held_bytes",
+            "formation_wait_s",
+            "scrub_interval_s",
+            "rewrite_interval_s",
+        )
+
+        problems = []
+        for name in positive:
+            value = getattr(self, name)
+            if value <= 0:
+                problems.append(f"{name} must be positive, got {value}")
+        for name in non_negative:
+            value = getattr(self, name)
+            if value < 0:
+                problems.append(f"{name} must not be negative, got {value}")
+
         if problems:
             raise ValueError("; ".join(problems))

@@ -65,7 +65,10 @@ class Contacts:
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self._context.fail(error)
 
     async def stop(self) -> None:
@@ -77,9 +80,11 @@ class Contacts:
         while True:
             await asyncio.sleep(_POLL_S)
             await self._leave_shards()
+
             runner = self._context.runners.get(FIRST_SHARD)
             if runner is None or runner.suspended or not self._context.is_live:
                 continue
+
             try:
                 if runner.replica.state.role is Role.LEADER:
                     await self._search(runner, self._unreachable_members(runner))
@@ -102,7 +107,9 @@ class Contacts:
     def _unreachable_members(self, runner: ReplicaRunner) -> list[Member]:
         """Return the unreachable members that may have moved to a new address."""
         members = runner.replica.state.membership.members
-        unknown_addresses = set(self._context.config.join) - {runner.locate(each).address for each in members}
+        # A member may have moved to any address of the join list at which no other member is known.
+        known_addresses = {runner.locate(member).address for member in members}
+        unknown_addresses = set(self._context.config.join) - known_addresses
         return [
             member
             for member in members
@@ -128,6 +135,7 @@ class Contacts:
         # The two addresses differ permanently if the leader was added under an alias.
         if self._verified_leader == (status.term, runner.locate(leader)):
             return
+
         found = await self._search(runner, [leader])
         located = runner.locate(leader)
         if located.address in found and found[located.address].replica == leader.id:
@@ -140,15 +148,19 @@ class Contacts:
         from the cluster, its replicas are stopped.
         """
         raft = runner.replica.state
-        found = await self._search(
-            runner, [member for member in raft.membership.members if member.id != runner.node]
-        )
+        others = [member for member in raft.membership.members if member.id != runner.node]
+        found = await self._search(runner, others)
+
         hosts = (self._context.hello(), *found.values())
-        if raft.is_removed or any(host.proves_removal(runner.node) for host in hosts):
-            if raft.node not in raft.membership.voters and self._context.is_joining:
-                return
-            if not runner.replica.has_pending_entries():
-                await self._replicas.leave(runner)
+        is_removed = raft.is_removed or any(host.proves_removal(runner.node) for host in hosts)
+        if not is_removed:
+            return
+
+        # A host that has not finished joining keeps sending join requests, so it can be added again.
+        if raft.node not in raft.membership.voters and self._context.is_joining:
+            return
+        if not runner.replica.has_pending_entries():
+            await self._replicas.leave(runner)
 
     async def _search(self, runner: ReplicaRunner, missing: Sequence[Member]) -> dict[str, HostInfo]:
         """Probe every possible address of the ``missing`` members, and update the routes to them.
@@ -158,11 +170,18 @@ class Contacts:
         """
         if not missing:
             return {}
-        addresses = {runner.locate(member).address for member in missing}
-        addresses |= {member.address for member in missing} | set(self._context.config.join)
-        addresses |= {self._advertised_address(member) for member in missing} - {""}
+
+        addresses = set(self._context.config.join)
+        for member in missing:
+            addresses.add(runner.locate(member).address)
+            addresses.add(member.address)
+            advertised = self._advertised_address(member)
+            if advertised:
+                addresses.add(advertised)
         addresses.discard(self._context.config.address)
         found = await self._probe_hosts(sorted(addresses))
+
+        # A member may respond at several addresses. Its route changes only if it is none of them.
         for member in missing:
             reached = [address for address, host in found.items() if host.replica == member.id]
             if reached and runner.routes.get(member.id) not in reached:
@@ -197,19 +216,25 @@ class Contacts:
         The result differs from the address in the membership if this host has moved. The configured address
         may be unreachable for the other members, so it is used only in a single-host cluster.
         """
-        raft, address = runner.replica.state, self._context.config.address
-        if own.address == address:
-            return address
-        if len(raft.membership.members) == 1:
-            return address
+        raft = runner.replica.state
+        configured = self._context.config.address
+        if own.address == configured or len(raft.membership.members) == 1:
+            return configured
+
+        # The addresses may differ permanently, so the number of attempts in each term is limited.
         if raft.term != self._led_term:
-            self._led_term, self._probes_left = raft.term, _MAX_ADDRESS_PROBES
+            self._led_term = raft.term
+            self._probes_left = _MAX_ADDRESS_PROBES
         if not self._probes_left:
             return own.address
         self._probes_left -= 1
+
         hosts = await self._probe_hosts(runner.routes.values())
-        addresses = [candidate for host in hosts.values() for node, candidate in host.found if node == own.id]
-        return addresses[0] if addresses else own.address
+        for host in hosts.values():
+            for node, address in host.found:
+                if node == own.id:
+                    return address
+        return own.address
 
 
 def is_removed_from_shard(raft: RaftState) -> bool:

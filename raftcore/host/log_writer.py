@@ -34,7 +34,7 @@ _WATERMARK_SYNC_INTERVAL_S: Final = 1.0
 
 
 @dataclass(slots=True)
-class _Round:
+class _Batch:
     """One write batch: each replica's changes, and the messages to send once they are durable."""
 
     parts: list[tuple[ReplicaRunner, WriteSet | None, list[Message]]] = field(default_factory=list)
@@ -89,11 +89,13 @@ class LogWriter:
         self._listener = listener
         self._retry_s = retry_s
         self._flusher = Flusher(store.sync, self._synced, name)
-        self._gathered = _Round()
+        self._gathered = _Batch()
         self.has_gathered = False
         """Whether changes have been added that are not yet written to the store."""
-        self._rounds: deque[_Round] = deque()
+        self._batches: deque[_Batch] = deque()
+        """The batches that are written to the store but not yet complete, oldest first."""
         self._syncing = 0
+        """How many of the oldest batches the fsync in progress covers, or 0 if none is in progress."""
         self._retry: asyncio.TimerHandle | None = None
         self._is_stalled = False
         self._is_paused = False
@@ -120,8 +122,10 @@ class LogWriter:
         """
         if self._failure is not None:
             raise self._failure
+
+        # An empty batch completes after all earlier ones.
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._rounds.append(_Round(must_sync=True, waiter=waiter))
+        self._batches.append(_Batch(must_sync=True, waiter=waiter))
         self._advance()
         await waiter
 
@@ -134,14 +138,13 @@ class LogWriter:
         self._recorder.record(self._store.watermarks())
 
     def has_unwritten(self, runner: ReplicaRunner) -> bool:
-        """Return True if the replica ``runner`` has queued log changes that are not yet written to the
-        store.
-        """
+        """Return True if ``runner`` has queued log changes that are not yet written to the store."""
         return any(each is runner for each, _, _ in self._gathered.parts)
 
     def add(self, runner: ReplicaRunner, write: WriteSet | None, after_persist: list[Message]) -> None:
         """Add one replica's changes to the next batch, with the messages to send once they are durable."""
-        gathered, self.has_gathered = self._gathered, True
+        gathered = self._gathered
+        self.has_gathered = True
         gathered.parts.append((runner, write, after_persist))
         if write is not None:
             gathered.writes.append((runner.shard, runner.node, write))
@@ -163,20 +166,27 @@ class LogWriter:
             StorageError: If the write fails. The process must stop.
         """
         gathered = self._gathered
-        if not gathered.parts or (self._is_paused and any(write.entries for _, _, write in gathered.writes)):
+        if not gathered.parts:
             return
+        # A pause blocks only batches with entries, so that a vote alone can still be written.
+        if self._is_paused and any(write.entries for _, _, write in gathered.writes):
+            return
+
         try:
             if gathered.writes:
                 self._store.write(gathered.writes)
         except Stalled as error:
             self._postpone(error)
             return
+
         self.is_disk_full = False
         if self._is_stalled:
             self._is_stalled = False
             log.info("log_write_resumed")
-        self._gathered, self.has_gathered = _Round(), False
-        self._rounds.append(gathered)
+
+        self._gathered = _Batch()
+        self.has_gathered = False
+        self._batches.append(gathered)
         self._advance()
 
     def _postpone(self, error: Stalled) -> None:
@@ -191,6 +201,7 @@ class LogWriter:
         self._retry = None
         if self._failure is not None:
             return
+
         try:
             self._store.resume_writes()
         except Stalled as error:
@@ -199,6 +210,7 @@ class LogWriter:
         except Exception as failure:
             self._listener.on_log_failed(failure)
             return
+
         self.is_disk_full = False
         self._advance()
         self._listener.on_log_advanced()
@@ -215,17 +227,21 @@ class LogWriter:
         """
         if self._syncing:
             return
-        rounds = self._rounds
-        while rounds and not rounds[0].must_sync:
-            self._finish(rounds.popleft())
-        if rounds:
-            try:
-                self._syncing_watermarks = self._store.watermarks()
-            except Stalled as error:
-                self._postpone(error)
-                return
-            self._syncing = len(rounds)
-            self._flusher.request()
+
+        batches = self._batches
+        while batches and not batches[0].must_sync:
+            self._finish(batches.popleft())
+        if not batches:
+            return
+
+        # Read the positions before the fsync starts, because it may not cover later writes.
+        try:
+            self._syncing_watermarks = self._store.watermarks()
+        except Stalled as error:
+            self._postpone(error)
+            return
+        self._syncing = len(batches)
+        self._flusher.request()
 
     def _synced(self, error: BaseException | None) -> None:
         """Handle the result of an fsync on the event loop.
@@ -242,29 +258,36 @@ class LogWriter:
             self._listener.on_log_failed(error)
             self._fail_waiters(StorageError(f"the log could not be synced: {error}"))
             return
+
         try:
             assert self._syncing_watermarks is not None
             self._recorder.record(self._syncing_watermarks)
-            finished, self._syncing = self._syncing, 0
-            for _ in range(finished):
-                self._finish(self._rounds.popleft())
-            if self._rounds:
+
+            synced_count = self._syncing
+            self._syncing = 0
+            for _ in range(synced_count):
+                self._finish(self._batches.popleft())
+
+            # The remaining batches were written during the fsync.
+            if self._batches:
                 self._advance()
         except Exception as failure:
             self._listener.on_log_failed(failure)
             return
+
         self._listener.on_log_advanced()
 
     def _fail_waiters(self, failure: StorageError) -> None:
-        self._failure = self._failure or failure
-        for round_ in self._rounds:
-            if round_.waiter is not None and not round_.waiter.done():
-                round_.waiter.set_exception(failure)
+        if self._failure is None:
+            self._failure = failure
+        for batch in self._batches:
+            if batch.waiter is not None and not batch.waiter.done():
+                batch.waiter.set_exception(failure)
 
-    def _finish(self, round_: _Round) -> None:
-        if round_.waiter is not None and not round_.waiter.done():
-            round_.waiter.set_result(None)
-        for runner, write, messages in round_.parts:
+    def _finish(self, batch: _Batch) -> None:
+        if batch.waiter is not None and not batch.waiter.done():
+            batch.waiter.set_result(None)
+        for runner, write, messages in batch.parts:
             if not runner.stopped:
                 self._listener.on_durable(runner, write, messages)
 
@@ -290,11 +313,13 @@ class WatermarkRecorder:
         """Record the position up to which the log is synced."""
         if self._stopping.is_set():
             return
+
         try:
             self._file.write(watermarks)
         except OSError as error:
             self._report(error)
             return
+
         self._is_dirty = True
         if self._syncing is None:
             self._syncing = asyncio.create_task(self._sync_while_dirty(), name="watermark sync")
@@ -316,6 +341,8 @@ class WatermarkRecorder:
                 self._report(error)
             except Exception as error:
                 self._guard.report(error)
+
+            # Pause before the next sync, unless the host is stopping.
             with suppress(TimeoutError):
                 async with asyncio.timeout(_WATERMARK_SYNC_INTERVAL_S):
                     await self._stopping.wait()
@@ -344,6 +371,7 @@ class Flusher:
         self._sync = sync
         self._done = done
         self._requests: SimpleQueue[bool] = SimpleQueue()
+        """Each True requests one sync, and False stops the thread."""
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._loop: asyncio.AbstractEventLoop
         self.durations_s: deque[float] = deque(maxlen=_MAX_SYNC_SAMPLES)
@@ -374,6 +402,7 @@ class Flusher:
             except BaseException as failure:
                 error = failure
             self.durations_s.append(time.perf_counter() - started_s)
+
             try:
                 self._loop.call_soon_threadsafe(self._done, error)
             except RuntimeError:

@@ -65,7 +65,7 @@ class HostLoop:
         self._listeners: dict[ShardId, Listeners] = {}
         self._context = context
         self._inbox: list[Message] = []
-        self._lost: set[str] = set()
+        self._unreachable_addresses: set[str] = set()
         self._iteration_pending = False
         self._apply_pending = False
         self._timer: asyncio.TimerHandle | None = None
@@ -101,6 +101,7 @@ class HostLoop:
                 each.is_awake = True
         else:
             runner.is_awake = True
+
         if not self._iteration_pending:
             self._iteration_pending = True
             self._asyncio_loop.call_soon(self._run_iteration)
@@ -129,6 +130,7 @@ class HostLoop:
                 continue
             if message.src not in runner.routes:
                 runner.learn(message.src, source)
+
             replica = runner.replica
             # Only a turn may change the role or the log, and a reply in the current term changes neither.
             if type(message) is AppendReply and message.term == replica.state.term and not runner.suspended:
@@ -138,14 +140,14 @@ class HostLoop:
                 except Exception as error:
                     self._context.fail(error)
                 if replica.is_idle():
-                    continue
+                    continue  # The reply has left the replica with nothing to do, so it needs no turn.
             else:
                 self._inbox.append(message)
             self.wake(runner)
 
     def unreachable(self, address: str) -> None:
         """Record that a message to ``address`` was lost. The next loop iteration notifies the replicas."""
-        self._lost.add(address)
+        self._unreachable_addresses.add(address)
         self.wake()
 
     # -- suspending a replica
@@ -159,17 +161,21 @@ class HostLoop:
             True if the replica is suspended, or False if the host stopped first.
         """
         while self._context.is_live:
+            # Run a turn now, which passes the replica's pending changes to the log writer.
             runner.is_awake = True
             self._run_iteration()
             if not self.writer.has_unwritten(runner):
                 runner.suspended = True
                 return True
+
+            # The log is stalled or paused.
             await asyncio.sleep(self._context.config.write_retry_ms / 1000)
         return False
 
     def resume(self, runner: ReplicaRunner) -> None:
         """Resume a suspended replica, and deliver the messages that were deferred for it."""
         runner.suspended = False
+        # The deferred messages arrived earlier than those in the inbox, so they go first.
         self._inbox[:0] = runner.deferred
         runner.deferred.clear()
         self.wake()
@@ -187,6 +193,7 @@ class HostLoop:
         self._iteration_pending = False
         if not self._context.is_live:
             return
+
         started_s = time.perf_counter()
         try:
             self._run_replicas()
@@ -195,8 +202,12 @@ class HostLoop:
         self._context.utilization.raft_loop_s += time.perf_counter() - started_s
 
     def _run_replicas(self) -> None:
+        """Run one turn. See the module's docstring for the order of its steps."""
         time_us = now()
-        context, writer = self._context, self.writer
+        context = self._context
+        writer = self.writer
+
+        # Select the replicas that have new input or an expired timer, and update their clocks.
         runners = []
         for runner in context.runners.values():
             if runner.is_awake or runner.due_at <= time_us:
@@ -206,45 +217,58 @@ class HostLoop:
                 if runner.shard == FIRST_SHARD and not runner.suspended:
                     # Measure only one shard, because an unreachable host is unreachable in all of them.
                     context.utilization.record_contact_gap(runner.replica.state)
+
+        # Deliver the input before any timer fires, so that a waiting heartbeat prevents an election.
         if self._inbox:
             self._step_inbox()
-        if self._lost:
+        if self._unreachable_addresses:
             self._report_unreachable()
-        is_timer_late = self._timer is None
+
+        # Fire the expired timers, and execute the actions that the replicas request.
+        must_arm_timer = self._timer is None
         for runner in runners:
             if runner.suspended:
                 continue
+
             replica = runner.replica
             if runner.due_at <= time_us:
                 replica.expire()
             actions = replica.take_actions()
+
             runner.due_at = replica.deadline()
-            is_timer_late |= runner.due_at < self._timer_at
+            must_arm_timer |= runner.due_at < self._timer_at
+
             if runner.is_repairing != replica.state.is_repairing:
                 self._log_repair_change(runner)
             if actions is not None:
                 self._execute(runner, actions)
             if runner.can_apply:
                 self._schedule_apply()
+
+        # Send before writing, so that the followers write their logs concurrently with this host.
         context.transport.flush()
         if writer.has_gathered:
             writer.write()
             # A write that needs no sync releases its messages immediately.
             context.transport.flush()
-        if is_timer_late:
+
+        if must_arm_timer:
             self._arm_timer(time_us)
 
     def _execute(self, runner: ReplicaRunner, actions: Actions) -> None:
+        # The routes come first, because the messages may be addressed to a new member.
         if actions.membership_changed:
             self._context.update_routes()
         if actions.messages:
             self._send(runner, actions.messages)
+
         if actions.write is not None or actions.after_persist:
             self.writer.add(runner, actions.write, actions.after_persist)
         if actions.apply:
             runner.enqueue(actions.apply)
         for request in actions.loads:
             self._load(runner, request)
+
         if actions.snapshot is not None:
             self.on_snapshot_request(runner, actions.snapshot)
             # A turn carries only one snapshot request, and there may be more.
@@ -255,18 +279,23 @@ class HostLoop:
             self.wake(runner)
 
     def _step_inbox(self) -> None:
-        inbox, self._inbox = self._inbox, []
+        inbox = self._inbox
+        self._inbox = []
         counts = self._context.transport.counts
         for message in inbox:
             runner = self._context.runners.get(message.shard)
             if runner is None or message.dst != runner.node:
-                continue
+                continue  # The replica was stopped or replaced after the message arrived.
+
+            # A suspended replica must not change. It still replies to heartbeats, and defers other messages.
             if runner.suspended:
-                if (reply := runner.replica.core.reply_while_installing(message)) is not None:
+                reply = runner.replica.core.reply_while_installing(message)
+                if reply is not None:
                     self._send(runner, [reply])
                 elif not runner.defer(message):
                     counts.messages_dropped += 1
                 continue
+
             try:
                 runner.replica.step(message)
             except RemoteError as error:
@@ -274,10 +303,11 @@ class HostLoop:
                 log.debug("message_rejected", kind=type(message).__name__, src=message.src, error=str(error))
 
     def _report_unreachable(self) -> None:
-        lost, self._lost = self._lost, set()
+        addresses = self._unreachable_addresses
+        self._unreachable_addresses = set()
         for runner in self._context.runners.values():
             for node, address in runner.routes.items():
-                if address in lost:
+                if address in addresses:
                     runner.replica.unreachable(node)
 
     def _send(self, runner: ReplicaRunner, messages: Sequence[Message]) -> None:
@@ -297,6 +327,7 @@ class HostLoop:
             retry_s = self._context.config.write_retry_ms / 1000
             self._asyncio_loop.call_later(retry_s, self._retry_load, runner, request)
             return
+
         runner.replica.loaded(request, entries)
         self.wake()
 
@@ -342,24 +373,32 @@ class HostLoop:
     # -- the timer
 
     def _arm_timer(self, time_us: Instant) -> None:
-        live = (runner for runner in self._context.runners.values() if not runner.suspended)
-        deadline = min((runner.due_at for runner in live), default=None)
-        if deadline is None or (self._timer is not None and self._timer_at <= deadline):
+        """Make the shared timer fire no later than the earliest deadline of any replica."""
+        active = (runner for runner in self._context.runners.values() if not runner.suspended)
+        deadline = min((runner.due_at for runner in active), default=None)
+        if deadline is None:
             return
+
         if self._timer is not None:
+            if self._timer_at <= deadline:
+                return
             self._timer.cancel()
-        self._timer_at = deadline
+
         # Wait at least 1 ms, because some event loops round timers down and an early turn does nothing.
-        self._timer = self._asyncio_loop.call_later(max((deadline - time_us) / 1e6, 0.001), self._on_timer)
+        delay_s = max((deadline - time_us) / 1e6, 0.001)
+        self._timer_at = deadline
+        self._timer = self._asyncio_loop.call_later(delay_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
         time_us = now()
+
         late_us = time_us - self._timer_at
         config = self._context.config
         if late_us > config.core.heartbeat_interval_us:
             self._context.utilization.stalls += 1
             log.warning("loop_stalled", name=config.name, late_ms=late_us // 1000)
+
         self._align_heartbeats(time_us)
         if not self._iteration_pending:
             self._run_iteration()
@@ -398,30 +437,36 @@ class HostLoop:
     # -- applying
 
     def _apply(self) -> None:
+        """Apply committed entries for one time slice, which all replicas share."""
         self._apply_pending = False
         context = self._context
         if not context.is_live:
             return
+
         started_s = time.perf_counter()
         until_s = started_s + context.config.apply_slice_ms / 1000
         try:
             for runner in context.runners.values():
+                if not runner.can_apply:
+                    continue
+
+                entries = runner.apply(until_s, context.config.apply_chunk_bytes)
+                if runner.stalled:
+                    retry_s = context.config.write_retry_ms / 1000
+                    self._asyncio_loop.call_later(retry_s, self._retry_apply, runner)
+                if entries:
+                    self._check_created_shards(runner)
+                    self._notify_applied(runner, entries)
+
+                if not runner.replica.is_idle():
+                    self.wake(runner)
+                # If the time slice was too short, continue after the event loop has run its other callbacks.
                 if runner.can_apply:
-                    entries = runner.apply(until_s, context.config.apply_chunk_bytes)
-                    if runner.stalled:
-                        self._asyncio_loop.call_later(
-                            context.config.write_retry_ms / 1000, self._retry_apply, runner
-                        )
-                    if entries:
-                        self._check_created_shards(runner)
-                        self._notify_applied(runner, entries)
-                    if not runner.replica.is_idle():
-                        self.wake(runner)
-                    if runner.can_apply:
-                        self._schedule_apply()
+                    self._schedule_apply()
         except Exception as error:
             context.fail(error)
             return
+
         context.utilization.applying_s += time.perf_counter() - started_s
 
     def _notify_applied(self, runner: ReplicaRunner, entries: Sequence[Entry]) -> None:
@@ -429,6 +474,7 @@ class HostLoop:
             for listener in self.listeners(runner.shard).apply:
                 listener(entries)
         except (Corrupt, DataLost) as error:
+            # Only damage to this replica's own store can be repaired. Any other damage is fatal.
             if runner.store is None or runner.store.damage is None:
                 raise
             runner.record_damage(error, halt=True)

@@ -303,15 +303,19 @@ class TableMachine(ABC):
         Raises:
             Stalled: If the store accepts no writes for now. None of the entries has been applied.
         """
-        previous, results = self.applied, []
+        previous = self.applied
+        results = []
         for entry in entries:
             self.applied = entry.index
             commands = decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ()
             results.append([self.command(bytes(each)) for each in commands])
+
+        # Entries without commands need no write, because the log can replay them.
         if any(results):
             try:
                 self._commit()
             except Stalled:
+                # Undo the changes in memory. The saved index can be older than the previous applied index.
                 self._reload()
                 self.applied = previous
                 raise
@@ -338,6 +342,7 @@ class TableMachine(ABC):
 
     def checkpoint(self, path: Path) -> Index:
         """Copy the table to the new directory ``path``, and return the applied index of the copy."""
+        # Entries without commands have advanced the applied index only in memory.
         if self._saved != self.applied:
             self._commit()
             self.table.sync()
@@ -358,5 +363,6 @@ class TableMachine(ABC):
         self.table.discard()
 
     def _reload(self) -> Index:
-        self.applied = self._saved = self.load()
+        self.applied = self.load()
+        self._saved = self.applied
         return self.applied

@@ -19,7 +19,6 @@ from raftcore.core.errors import (
     StaleMembership,
     UnknownMember,
 )
-from raftcore.core.progress import Progress
 from raftcore.core.types import (
     AddLearner,
     ConfigChange,
@@ -88,6 +87,8 @@ class Members:
         deadline_s = loop.time() + timeout_s
         found = await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))
         voter = voter and not found.is_reader
+
+        # Commit the learner. The index of that entry becomes its replica ID.
         try:
             async with asyncio.timeout_at(deadline_s):
                 node = NodeId(await self._change(AddLearner(name, address)))
@@ -95,6 +96,8 @@ class Members:
             raise OutcomeUnknown(
                 f"adding {name} timed out after {timeout_s} s; the change may still be committed"
             ) from None
+
+        # Start its replica, and promote it. After a failure, remove it again.
         try:
             async with asyncio.timeout_at(deadline_s) as timeout:
                 await self._invite(name, address, node)
@@ -109,6 +112,7 @@ class Members:
             if isinstance(error, (Unreachable, PeerRejected)):
                 raise MembershipError(str(error)) from error
             raise
+
         log.info("member_added", member=name, address=address, node=node, voter=voter)
         return Member(node, name, address)
 
@@ -125,6 +129,7 @@ class Members:
         member = _find_member(status, name)
         if member.id in status.membership.voters:
             return
+
         address = self._context.runner(self._shard).locate(member).address
         has_replicated = status.match.get(member.id, 0) > 0
         found = await self._probe(name, address, min(timeout_s, _PROBE_TIMEOUT_S))
@@ -136,6 +141,7 @@ class Members:
                 f"cannot promote {name}: it has lost its replica of shard {self._shard}. Remove it, and add "
                 "it again"
             )
+
         async with _within(timeout_s, f"promoting {name}"):
             await self._promote(member.id)
         log.info("member_promoted", member=name, node=member.id)
@@ -195,24 +201,25 @@ class Members:
             leaving = _find_member(status, name)
             if leaving.id not in status.membership.voters:
                 return
+
             raft = self._context.runner(self._shard).replica.state
             remaining = status.membership.voters - {leaving.id}
-            unreachable = {
-                node
-                for node in remaining & raft.progress.keys()
-                if raft.progress[node].contact <= requested_at
-            }
-            if not unreachable or 2 * (len(remaining) - len(unreachable)) > len(remaining):
+            # The leader tracks no progress for itself, so it counts as reachable.
+            followers = remaining & raft.progress.keys()
+            unreachable = {node for node in followers if raft.progress[node].contact <= requested_at}
+            reachable_count = len(remaining) - len(unreachable)
+            if not unreachable or 2 * reachable_count > len(remaining):
                 return
+
             if now() - requested_at > _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us:
                 names = sorted(
                     member.name for member in status.membership.members if member.id in unreachable
                 )
+                listed = " and ".join(names)
                 verb = "is" if len(names) == 1 else "are"
                 raise MembershipError(
                     f"cannot remove or demote {name}: the cluster would lose quorum because "
-                    f"{' and '.join(names)} {verb} unreachable. Restart or remove {' and '.join(names)} "
-                    "first"
+                    f"{listed} {verb} unreachable. Restart or remove {listed} first"
                 )
             await asyncio.sleep(_RETRY_S)
 
@@ -225,11 +232,18 @@ class Members:
                 other than ``name`` becomes the leader.
         """
         status = self._leader_status()
-        if self._choose_target(status, name) == status.node and (own := status.leader_member) is not None:
-            return own
+        if self._choose_target(status, name) == status.node:
+            own = status.leader_member
+            if own is not None:
+                return own
+
         async with self._prepare_departure(status.node):
             # The preparation can take a while, so the choice is repeated.
-            self._replica().transfer_leadership(self._choose_target(self._leader_status(), name))
+            replica = self._replica()
+            target = self._choose_target(self._leader_status(), name)
+            replica.transfer_leadership(target)
+
+            # Wait until this host knows of another leader, which need not be the target.
             try:
                 async with asyncio.timeout(timeout_s):
                     leader = self._context.leader(self._shard)
@@ -238,7 +252,8 @@ class Members:
                         leader = self._context.leader(self._shard)
             except TimeoutError:
                 raise MembershipError(f"the leadership transfer timed out after {timeout_s} s") from None
-        if name not in (None, leader.name):
+
+        if name is not None and leader.name != name:
             raise MembershipError(
                 f"the leadership transfer to {name} failed: {leader.name} became the leader"
             )
@@ -251,6 +266,7 @@ class Members:
             if best is None:
                 raise MembershipError("cannot transfer leadership: there is no other voter")
             return best
+
         target = _find_member(status, name).id
         if target not in status.membership.voters:
             raise MembershipError(f"cannot transfer leadership to {name}: it is not a voter")
@@ -282,26 +298,28 @@ class Members:
             OutcomeUnknown: If the command may have been applied, or may be applied later.
         """
         async with self._context.runner(self._shard).changing_members:
+            # Wait until the latest membership is committed.
             status = self._leader_status()
             while status.membership_index > status.commit:
                 await asyncio.sleep(_RETRY_S)
                 status = self._leader_status()
+
             applied: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
             self._replica().propose(command(status.membership), resolver(applied))
             return await applied
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Try to transfer leadership to any other voter before a shutdown, for up to ``timeout_s``
-        seconds.
-        """
+        """Try for ``timeout_s`` seconds to transfer leadership to any other voter before a shutdown."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         # Raft aborts a transfer after one election timeout, and time must remain to try another voter.
         attempt_s = 1.2 * self._context.config.core.election_timeout_us / 1e6
+
         while (left_s := deadline_s - loop.time()) > 0:
             status = self._context.status(self._shard)
             if status is None or status.role is not Role.LEADER or len(status.membership.voters) < 2:
                 return
+
             try:
                 await self.transfer(None, min(left_s, attempt_s))
             except RaftError as error:
@@ -324,9 +342,7 @@ class Members:
         return 0 if progress is None else max(0, raft.now - progress.contact)
 
     def _replica(self) -> Replica:
-        """Return the local replica. Also wake the host's loop, which will process any change to the
-        replica.
-        """
+        """Return the local replica, and wake the host's loop so that it processes any change to it."""
         self._loop.wake()
         return self._context.runner(self._shard).replica
 
@@ -344,19 +360,20 @@ class Members:
         Voters that have responded recently and are not stalled are preferred, then voters that are not being
         drained, and then those with the longest log.
         """
-        raft, avoided = self._replica().state, self._context.policy.draining()
-        unwanted = {member.id for member in status.membership.members if member.name in avoided}
-        names = self._context.handover.stalled()
-        stalled = {member.id for member in status.membership.members if member.name in names}
-        voters = [(node, each) for node, each in raft.progress.items() if node in status.membership.voters]
+        raft = self._replica().state
+        draining_names = self._context.policy.draining()
+        draining = {member.id for member in status.membership.members if member.name in draining_names}
+        stalled_names = self._context.handover.stalled()
+        stalled = {member.id for member in status.membership.members if member.name in stalled_names}
         contact_timeout_us = raft.config.election_timeout_us // 2
 
-        def fitness(voter: tuple[NodeId, Progress]) -> tuple[bool, bool, Index]:
-            node, progress = voter
+        def fitness(node: NodeId) -> tuple[bool, bool, Index]:
+            progress = raft.progress[node]
             is_healthy = raft.now - progress.contact < contact_timeout_us and node not in stalled
-            return is_healthy, node not in unwanted, progress.match
+            return is_healthy, node not in draining, progress.match
 
-        return max(voters, key=fitness)[0] if voters else None
+        other_voters = [node for node in raft.progress if node in status.membership.voters]
+        return max(other_voters, key=fitness, default=None)
 
     def _check_unused(self, name: str, address: str) -> None:
         """Raise `MembershipError` if a member has the name or the address of a host that is being added."""
@@ -379,6 +396,7 @@ class Members:
             hello = await self._context.transport.hello(address, timeout_s)
         except (Unreachable, PeerRejected) as error:
             raise MembershipError(f"{error}; the membership is unchanged") from error
+
         if hello.name != name:
             raise MembershipError(f"the peer at {address} is named {hello.name}, not {name}")
         needed = self._context.config.version_needed()
@@ -402,12 +420,14 @@ class Members:
                 if isinstance(change, AddLearner):
                     # Another call may have added the host while this one was waiting.
                     self._check_unused(change.name, change.address)
+
                 changed: asyncio.Future[Index] = asyncio.get_running_loop().create_future()
                 try:
                     self._replica().change_membership(change, status.membership_index, resolver(changed))
                     return await changed
                 except (ChangePending, StaleMembership, NotCaughtUp):
                     pass
+
             await asyncio.sleep(_RETRY_S)
 
     async def _invite(self, name: str, address: str, node: NodeId) -> None:
@@ -436,6 +456,7 @@ class Members:
                 break
             waiting()
             await asyncio.sleep(_RETRY_S)
+
         try:
             await self._change(Promote(node))
         except UnknownMember:
@@ -473,7 +494,8 @@ class _CatchUpTracker:
         self._snapshots = snapshots
         self._shard = shard
         self._node = node
-        self._match = self._round_end = Index(0)
+        self._match = Index(0)
+        self._round_end = Index(0)
         self._sent_bytes = 0
         self._rounds = 0
         self._first_creation_id = 0
@@ -490,17 +512,20 @@ class _CatchUpTracker:
         if match >= self._round_end:
             self._round_end = raft.last_index
             self._rounds += 1
+
+        # Only the creation of the first snapshot counts, or repeated failures would extend the wait forever.
         pending_creation_id = self._snapshots.pending_creation_id(self._shard)
-        self._first_creation_id = self._first_creation_id or pending_creation_id
+        if not self._first_creation_id:
+            self._first_creation_id = pending_creation_id
+        awaits_first_snapshot = pending_creation_id > 0 and pending_creation_id == self._first_creation_id
+
         sent_bytes = self._snapshots.sent_bytes(self._shard, self._node)
-        has_progressed = (
-            sent_bytes > self._sent_bytes
-            or (match > self._match and self._rounds <= _MAX_ROUNDS)
-            or (pending_creation_id > 0 and pending_creation_id == self._first_creation_id)
-        )
+        has_received_data = sent_bytes > self._sent_bytes
+        has_replicated = match > self._match and self._rounds <= _MAX_ROUNDS
+
         self._match = max(self._match, match)
         self._sent_bytes = max(self._sent_bytes, sent_bytes)
-        return has_progressed
+        return has_received_data or has_replicated or awaits_first_snapshot
 
 
 def resolver(future: asyncio.Future[T]) -> Callable[[T | RaftError], None]:

@@ -80,11 +80,12 @@ class HostUtilization:
         """
         if raft.role is not Role.FOLLOWER or raft.leader == NO_NODE:
             return
+
         contact_gap_us = raft.now - raft.leader_contact
         self.contact_gap_us = max(self.contact_gap_us, contact_gap_us)
-        if contact_gap_us > 2 * raft.config.heartbeat_interval_us and (
-            self._missed_since != raft.leader_contact
-        ):
+
+        is_long = contact_gap_us > 2 * raft.config.heartbeat_interval_us
+        if is_long and self._missed_since != raft.leader_contact:
             self._missed_since = raft.leader_contact
             self.contact_gaps += 1
 

@@ -67,13 +67,15 @@ class Scrubber:
                     await self._scrub(runner)
 
     async def _scrub(self, runner: ReplicaRunner) -> None:
-        started_s, interval_s = time.monotonic(), self._context.config.scrub_interval_s
+        started_s = time.monotonic()
+        interval_s = self._context.config.scrub_interval_s
         try:
             await runner.scrub(self._path)
         except StateDamaged:
             runner.scrubbed_s = started_s
         except (Stalled, OSError) as error:
             log.warning("scrub_postponed", shard=runner.shard, error=str(error))
+            # Backdate the scrub, so that the next one is due after at most `_SCRUB_RETRY_S`.
             runner.scrubbed_s = started_s - max(0.0, interval_s - _SCRUB_RETRY_S)
         else:
             runner.scrubbed_s = started_s
@@ -115,10 +117,12 @@ class Repairer:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(Scrubber(self._context, self._loop).run())
                 while True:
+                    # Each damaged replica has one repair in progress.
                     repairs = {runner: task for runner, task in repairs.items() if not task.done()}
                     for runner in self._context.runners.values():
                         if runner not in repairs and _is_damaged(runner):
                             repairs[runner] = tasks.create_task(self._repair(runner))
+
                     self._context.require_repairable()
                     await asyncio.sleep(_TICK_S)
         except ExceptionGroup as errors:
@@ -132,12 +136,15 @@ class Repairer:
         The members are tried in turn until the repair succeeds or the replica stops.
         """
         await self._snapshots.outgoing.drop(runner)
+
         retry_s = _POLL_S
         while _is_damaged(runner):
-            raft, failures = runner.replica.state, {}
+            raft = runner.replica.state
             others = [member for member in raft.membership.members if member.id != runner.node]
             # Voters come first because they can take over leadership, and followers have less to do.
             others.sort(key=lambda each: (each.id not in raft.membership.voters, each.id == raft.leader))
+
+            failures: dict[str, str] = {}
             for source in others:
                 try:
                     await self._restore(runner, source)
@@ -147,30 +154,38 @@ class Repairer:
                     break
             if not _is_damaged(runner):
                 break
+
             if self._reminders.is_due(f"shard {runner.shard}"):
                 log.error(
                     "state_restore_failed", shard=runner.shard, error=str(runner.damage), peers=failures
                 )
+
             # A halted leader blocks its shard, so it must find a successor quickly.
             is_urgent = runner.is_halted and raft.role is Role.LEADER
             retry_s = _TICK_S if is_urgent else min(2 * retry_s, _MAX_RETRY_S)
             await asyncio.sleep(retry_s)
+
         if not runner.stopped:
             self._context.utilization.restores += 1
 
     async def _restore(self, runner: ReplicaRunner, source: Member) -> None:
+        """Make one attempt to replace a replica's state with a snapshot from ``source``."""
+        # Give up leadership only if the source is intact.
         await self._call(runner, source, _CHECK_METHOD)
         await self._step_down(runner, source)
         if not _is_damaged(runner):
             return
+
         # The state must never move backward, so it stays at or before the index of the snapshot.
         runner.is_restoring = True
         try:
             meta = await self._request_snapshot(runner, source)
             if not runner.is_restoring or runner.replica.state.installing is not None:
                 return  # The leader has sent a snapshot, which replaces the state too.
+
             restore = self._snapshots.incoming.restore(runner, source.id, meta)
             try:
+                # The replica can be elected again at any time, and a leader cannot install the snapshot.
                 while not restore.done:
                     await self._step_down(runner, source)
                     await asyncio.sleep(_POLL_S)
@@ -190,13 +205,15 @@ class Repairer:
     async def _request_snapshot(self, runner: ReplicaRunner, source: Member) -> SnapshotMeta:
         """Have ``source`` create and verify a snapshot, and poll until it is ready."""
         # While the log is being repaired too, the state can be ahead of the commit index.
-        min_index, is_first = max(runner.replica.state.commit, runner.applied), True
-        while not (
-            offer := await self._call(runner, source, _SNAPSHOT_METHOD, min_index=min_index, create=is_first)
-        ):
-            is_first = False
+        min_index = max(runner.replica.state.commit, runner.applied)
+
+        # Only the first request starts a creation. If that fails, the source rejects the next request.
+        offer = await self._call(runner, source, _SNAPSHOT_METHOD, min_index=min_index, create=True)
+        while not offer:
             await self._step_down(runner, source)
             await asyncio.sleep(_POLL_S)
+            offer = await self._call(runner, source, _SNAPSHOT_METHOD, min_index=min_index, create=False)
+
         # The term and the membership stay those of the local log.
         return SnapshotMeta(Index(offer["index"]), Term(0), Membership(frozenset()), Index(0), offer["id"])
 
@@ -204,9 +221,8 @@ class Repairer:
         request = {"shard": runner.shard, "source": source.id, "node": runner.node, **fields}
         address = runner.get_address(source.id) or source.address
         transport = self._context.transport
-        return json.loads(
-            await transport.call(address, method, json.dumps(request).encode(), _CALL_TIMEOUT_S)
-        )
+        response = await transport.call(address, method, json.dumps(request).encode(), _CALL_TIMEOUT_S)
+        return json.loads(response)
 
     # The healthy side
 
@@ -220,13 +236,19 @@ class Repairer:
         The JSON response holds the index and ID of the snapshot. It is an empty object if the snapshot is
         still being created.
         """
-        request, outgoing = json.loads(data), self._snapshots.outgoing
+        request = json.loads(data)
+        outgoing = self._snapshots.outgoing
         min_index = Index(request["min_index"])
+
+        # The replica may stop or become damaged during the wait, so it is looked up again afterward.
         with suppress(RaftError):
             await self._find_intact(request).until_applied(min_index, _APPLY_TIMEOUT_S)
         runner = self._find_intact(request)
-        if (meta := outgoing.offer(runner, NodeId(request["node"]), min_index)) is not None:
+
+        meta = outgoing.offer(runner, NodeId(request["node"]), min_index)
+        if meta is not None:
             return json.dumps({"index": meta.index, "id": meta.id}).encode()
+
         if request["create"] and runner.applied >= min_index:
             outgoing.start_creating(runner)
         if not outgoing.pending_creation_id(runner.shard):
@@ -234,7 +256,9 @@ class Repairer:
         return b"{}"
 
     def _find_intact(self, request: dict[str, int]) -> ReplicaRunner:
-        name, runner = self._context.config.name, self._context.runners.get(ShardId(request["shard"]))
+        """Return the replica that ``request`` names, or raise `PeerRejected` if it cannot be a source."""
+        name = self._context.config.name
+        runner = self._context.runners.get(ShardId(request["shard"]))
         if runner is None or runner.node != request["source"] or runner.stopped:
             raise PeerRejected(f"{name} does not run replica {request['source']} of shard {request['shard']}")
         if _is_damaged(runner):

@@ -97,8 +97,10 @@ class Replicas:
             StorageError: If a log or a state cannot be opened, they do not match, or they belong to another
                 host.
         """
-        config, store = self._context.config, self._context.store
-        self._context.identity = identity = store.identity()
+        config = self._context.config
+        store = self._context.store
+        identity = store.identity()
+        self._context.identity = identity
         if identity is None:
             return
         if identity.name != config.name:
@@ -106,10 +108,12 @@ class Replicas:
                 f"{config.data_dir} belongs to {identity.name}, not {config.name}. Start the peer as "
                 f"{identity.name}, or give {config.name} a separate data directory"
             )
+
         store.discard_all_but(identity.replicas)
         if not identity.is_removed:
             for shard, node in identity.replicas:
                 await self._run(shard, node)
+
         self._loop.writer.record_recovered()
         self._context.require_repairable()
 
@@ -121,13 +125,17 @@ class Replicas:
         Raises:
             StorageError: If the log or the state cannot be opened, or the state of another host is present.
         """
-        context, config = self._context, self._context.config
+        context = self._context
+        config = context.config
         async with context.changing:
             if not context.running or context.identity is not None:
                 return
+
             self._check_state(FIRST_SHARD, FIRST_NODE)
-            context.identity = identity = form_cluster(context.store, config.name, config.address)
+            identity = form_cluster(context.store, config.name, config.address)
+            context.identity = identity
             log.info("cluster_formed", cluster=identity.cluster_id, name=config.name)
+
             for shard, node in identity.replicas:
                 runner = await self._run(shard, node)
                 # There are no other members to disrupt, so start the election without waiting for a timeout.
@@ -143,7 +151,8 @@ class Replicas:
                 because that replica has a higher ID or does not yet know that it was removed.
         """
         await self._until_removed(invitation)
-        await asyncio.shield(self._start_change(self._accept(invitation), "replica replacement"))
+        replacement = self._start_change(self._accept(invitation), "replica replacement")
+        await asyncio.shield(replacement)
 
     def _start_change(self, change: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(change, name=name)
@@ -158,7 +167,8 @@ class Replicas:
                 task.result()
 
     async def _accept(self, invitation: Invitation) -> None:
-        context, name = self._context, self._context.config.name
+        context = self._context
+        name = context.config.name
         async with context.changing:
             if not context.running:
                 raise PeerRejected(f"{name} is shutting down")
@@ -178,49 +188,62 @@ class Replicas:
         previous = context.runners.get(invitation.shard)
         if previous is None or not is_new(invitation, context.config.name, context.identity):
             return
+
         raft = previous.replica.state
         check_plausible(invitation, raft)
+
         loop = asyncio.get_running_loop()
-        until_s = loop.time() + _REMOVED_ELECTION_TIMEOUTS * raft.config.election_timeout_us / 1e6
+        timeout_s = _REMOVED_ELECTION_TIMEOUTS * raft.config.election_timeout_us / 1e6
+        deadline_s = loop.time() + timeout_s
         # If `leave` or `delete_replica` stops the replica meanwhile, its Raft state never changes again.
         while context.runners.get(invitation.shard) is previous:
             try:
                 check_removed(invitation.name, raft)
                 return
             except PeerRejected:
-                if loop.time() >= until_s:
+                if loop.time() >= deadline_s:
                     raise
             await asyncio.sleep(_REMOVED_POLL_S)
 
     async def _replace(self, invitation: Invitation) -> None:
-        """Start a new replica for a leader's invitation to a shard, and discard any old replica of that
-        shard.
-        """
-        context, name = self._context, self._context.config.name
-        if (running := context.runners.get(invitation.shard)) is not None:
+        """Start the replica that an invitation specifies, and discard any old replica of that shard."""
+        context = self._context
+        name = context.config.name
+
+        # `_until_removed` ran without the lock, so its checks are repeated.
+        running = context.runners.get(invitation.shard)
+        if running is not None:
             check_plausible(invitation, running.replica.state)
             check_removed(name, running.replica.state)
+
+        # A host without a cluster has no state of its own, so any state on its disk belongs to another host.
         if context.identity is None:
             try:
                 self._check_state(invitation.shard, invitation.node)
             except StorageError as error:
                 context.fail(error)
                 raise
-        created_shards = [
-            created for runner in context.runners.values() for created in get_created_shards(runner.machine)
-        ]
+
+        created_shards: list[CreatedShard] = []
+        for runner in context.runners.values():
+            created_shards.extend(get_created_shards(runner.machine))
         context.identity = accept(invitation, context.store, name, context.identity, created_shards)
+
+        # The identity already lists the new replica, so the host cannot continue after a failure.
         try:
             previous = context.runners.pop(invitation.shard, None)
             if previous is not None:
                 await self._snapshots.drop(previous)
                 await previous.stop(sync=False)
             context.store.discard_all_but(context.identity.replicas)
+
+            # The new replica must not participate before its creation is durable.
             await self._loop.writer.durable()
             await self._run(invitation.shard, invitation.node)
         except Exception as error:
             context.fail(error)
             raise
+
         log.info("host_joined", name=name, cluster=invitation.cluster_id, node=invitation.node)
 
     def check_created_shards(self) -> None:
@@ -236,9 +259,11 @@ class Replicas:
         identity = self._context.identity
         if identity is None or not self._context.is_live:
             return None
+
         for runner in self._context.runners.values():
             for created in get_created_shards(runner.machine):
-                if is_due(created, runner.node, identity, alone=_is_alone(runner.replica.state)):
+                is_alone = _is_alone(runner.replica.state)
+                if is_due(created, runner.node, identity, alone=is_alone):
                     return created, runner
         return None
 
@@ -246,7 +271,8 @@ class Replicas:
         async with self._context.changing:
             try:
                 while (due := self._due()) is not None:
-                    await self._create(*due)
+                    created, parent = due
+                    await self._create(created, parent)
             except Stalled as error:
                 log.info("shard_creation_postponed", name=self._context.config.name, error=str(error))
                 asyncio.get_running_loop().call_later(_CREATE_RETRY_S, self.check_created_shards)
@@ -261,10 +287,13 @@ class Replicas:
             Stalled: If the log store is temporarily rejecting writes, or the disk is too full to create the
                 replica's state.
         """
-        context, shard, node = self._context, created.shard, parent.node
+        context = self._context
+        shard = created.shard
+        node = parent.node  # A new replica has the ID of its parent replica.
         assert context.identity is not None
         # Decide this first, because other hosts may join while the state is being opened.
         is_alone = all_members(created.membership) == {node} or _is_alone(parent.replica.state)
+
         machine = self._machine_factory(shard, node)
         try:
             applied = await asyncio.to_thread(machine.open)
@@ -272,19 +301,17 @@ class Replicas:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
                 raise DiskFull(str(error)) from error
             raise
+
         base_snapshot = created.base_snapshot
         if is_alone:
-            # A restored backup may include the state of this shard, which lists no host. Otherwise the log
-            # must start after all existing replica IDs, because later members get log indexes as IDs.
-            index = Index(max(applied, created.index, 0 if applied else node))
-            own = Member(node, context.config.name, context.config.address)
-            membership = Membership(frozenset((node,)), members=(own,))
-            base_snapshot = SnapshotMeta(index, created.term, membership, index, base_snapshot.id)
+            base_snapshot = self._build_sole_member_snapshot(created, node, applied)
         require(
             applied in (0, base_snapshot.index),
             "the state of a new shard must be empty or restored from a backup",
             applied=applied,
         )
+
+        # Record the replica durably before it participates.
         identity = with_replica(context.identity, shard, node, base_snapshot.index)
         try:
             context.store.begin(identity, shard, node, base_snapshot)
@@ -293,16 +320,33 @@ class Replicas:
             raise
         context.identity = identity
         await self._loop.writer.durable()
-        runner = await self._start(
-            shard, node, machine, applied or init_applied_index(machine, identity, shard)
-        )
+
+        if not applied:
+            applied = init_applied_index(machine, identity, shard)
+        runner = await self._start(shard, node, machine, applied)
         log.info("shard_created", name=context.config.name, shard=shard, node=node, index=base_snapshot.index)
+
+        # The parent's leader also campaigns in the new shard, once the others have created their replicas.
         if parent.replica.state.role is Role.LEADER:
-            # The parent's leader also campaigns in the new shard, once the others have created their
-            # replicas.
             others = all_members(base_snapshot.membership) - {node}
             delay_us = 2 * context.config.core.heartbeat_interval_us if others else 0
             asyncio.get_running_loop().call_later(delay_us / 1e6, self._campaign, runner)
+
+    def _build_sole_member_snapshot(
+        self, created: CreatedShard, node: NodeId, applied: Index
+    ) -> SnapshotMeta:
+        """Return the snapshot after which a new shard's log starts if this host is its only member."""
+        if applied:
+            # A restored backup includes the state of this shard, which lists no host.
+            index = max(applied, created.index)
+        else:
+            # The log must start after all existing replica IDs, because later members get log indexes as IDs.
+            index = max(created.index, Index(node))
+
+        config = self._context.config
+        own = Member(node, config.name, config.address)
+        membership = Membership(frozenset((node,)), members=(own,))
+        return SnapshotMeta(index, created.term, membership, index, created.base_snapshot.id)
 
     def _campaign(self, runner: ReplicaRunner) -> None:
         raft = runner.replica.state
@@ -312,22 +356,28 @@ class Replicas:
 
     async def delete_replica(self, runner: ReplicaRunner) -> None:
         """Stop and delete a replica that was removed from its shard. The host remains in the cluster."""
-        await asyncio.shield(self._start_change(self._delete(runner), "replica deletion"))
+        deletion = self._start_change(self._delete(runner), "replica deletion")
+        await asyncio.shield(deletion)
 
     async def _delete(self, runner: ReplicaRunner) -> None:
         context = self._context
         async with context.changing:
             if not context.is_live or context.runners.get(runner.shard) is not runner:
                 return
+
             assert context.identity is not None
-            others = tuple(each for each in context.identity.replicas if each[0] != runner.shard)
+            others = tuple(
+                (shard, node) for shard, node in context.identity.replicas if shard != runner.shard
+            )
             context.identity = replace(context.identity, replicas=others)
             log.info("replica_deleted", name=context.config.name, shard=runner.shard, node=runner.node)
+
             try:
                 context.store.set_identity(context.identity)
                 del context.runners[runner.shard]
                 await self._snapshots.drop(runner)
                 await runner.stop(sync=False)
+
                 context.store.discard(runner.shard, runner.node)
                 if isinstance(runner.machine, TableMachine):
                     await asyncio.to_thread(runner.machine.discard)
@@ -345,9 +395,11 @@ class Replicas:
         async with context.changing:
             if not context.is_live or context.runners.get(FIRST_SHARD) is not removed:
                 return
+
             assert context.identity is not None
             context.identity = replace(context.identity, is_removed=True)
             log.warning("host_removed", name=context.identity.name, cluster=context.cluster_id)
+
             try:
                 context.store.set_identity(context.identity)
                 for runner in list(context.runners.values()):
@@ -357,6 +409,7 @@ class Replicas:
             except Exception as error:
                 context.fail(error)
                 raise
+
         context.transport.retain(())
 
     async def close(self, *, sync: bool) -> None:
@@ -370,24 +423,32 @@ class Replicas:
                 log.error("state_close_failed", shard=runner.shard, error=f"{type(error).__name__}: {error}")
 
     async def _run(self, shard: ShardId, node: NodeId) -> ReplicaRunner:
+        """Open the state of a replica that the host's identity lists, and start the replica.
+
+        A replica whose state is damaged is started too, but halted until the state is repaired.
+        """
         machine = self._check_state(shard, node)
         context = self._context
         assert context.identity is not None
-        compacted = Index(context.store.bounds(shard, node)[0] - 1)
-        can_replay = compacted <= dict(context.identity.log_starts).get(shard, 0)
+
+        # A complete log can rebuild the state. Otherwise, the state must include all compacted entries.
+        first_index, _ = context.store.bounds(shard, node)
+        compacted = Index(first_index - 1)
+        log_start = dict(context.identity.log_starts).get(shard, 0)
+        min_applied = Index(0) if compacted <= log_start else compacted
+
         try:
-            applied = await asyncio.to_thread(
-                open_state, machine, Index(0) if can_replay else compacted, context.config.snapshots
-            )
+            applied = await asyncio.to_thread(open_state, machine, min_applied, context.config.snapshots)
         except (Corrupt, DataLost) as error:
             runner = await self._start(shard, node, machine, compacted)
             # An installation that a crash had interrupted may have replaced the state.
             if runner.applied == compacted:
                 runner.record_damage(error, halt=True)
             return runner
-        return await self._start(
-            shard, node, machine, applied or init_applied_index(machine, context.identity, shard)
-        )
+
+        if not applied:
+            applied = init_applied_index(machine, context.identity, shard)
+        return await self._start(shard, node, machine, applied)
 
     def _check_state(self, shard: ShardId, node: NodeId) -> StateMachine:
         """Create a replica's state machine, validate it with `check_state`, and return it unopened."""
@@ -399,16 +460,21 @@ class Replicas:
         self, shard: ShardId, node: NodeId, machine: StateMachine, applied: Index
     ) -> ReplicaRunner:
         """Recover a replica's log and register its runner. ``machine`` must already be open."""
-        config, store = self._context.config, self._context.store
+        config = self._context.config
+        store = self._context.store
+
         applied = await self._snapshots.incoming.finish(shard, node, machine, applied)
         core_config = replace(config.core, shard=shard)
         recovered = store.recover(shard, node, applied, core_config.max_tail_bytes)
+        # The recovery has verified that the state matches the log, so former states may now be deleted.
         await asyncio.to_thread(remove_old_states, machine, shard, node)
+
         core = RaftCore(core_config, recovered, random.Random(secrets.randbits(64)))  # noqa: S311
         limits = replace(config.limits, undecided_wait_us=3 * core_config.election_timeout_us)
         replica = Replica(core, limits, apply_delay_us=get_apply_delay_us(machine))
         runner = ReplicaRunner(shard, node, replica, machine, applied)
         runner.replica.observe(now())
+
         self._context.runners[shard] = runner
         self._context.update_routes()
         return runner
@@ -449,15 +515,21 @@ def form_cluster(store: RocksLogStore, name: str, address: str) -> HostIdentity:
     member = Member(FIRST_NODE, name, address)
     membership = Membership(voters=frozenset((member.id,)), members=(member,))
     seed = store.seed()
+
+    # An interrupted call may have left a log behind.
     store.discard(FIRST_SHARD, member.id)
-    store.bootstrap(FIRST_SHARD, member.id, membership if seed is None else None)
-    if seed is not None:
+    former_cluster_ids: tuple[str, ...] = ()
+    if seed is None:
+        store.bootstrap(FIRST_SHARD, member.id, membership)
+    else:
         # The log starts after the restored state, as if that had been installed from a snapshot.
-        store.install(
-            FIRST_SHARD, member.id, SnapshotMeta(seed.index, seed.term, membership, seed.index, "seed")
-        )
-    former_cluster_ids = () if seed is None else seed.former_cluster_ids
-    identity = HostIdentity(secrets.token_hex(16), name, ((FIRST_SHARD, member.id),), former_cluster_ids)
+        store.bootstrap(FIRST_SHARD, member.id, None)
+        restored = SnapshotMeta(seed.index, seed.term, membership, seed.index, "seed")
+        store.install(FIRST_SHARD, member.id, restored)
+        former_cluster_ids = seed.former_cluster_ids
+
+    replicas = ((FIRST_SHARD, member.id),)
+    identity = HostIdentity(secrets.token_hex(16), name, replicas, former_cluster_ids)
     store.set_identity(identity)
     return identity
 
@@ -484,35 +556,42 @@ def force_new_cluster(
     previous = store.identity()
     if previous is None:
         raise StorageError("this peer does not belong to a cluster")
+
     writes = []
     for shard, node in previous.replicas:
         if store.pending_install(shard, node) is not None:
             raise StorageError(
                 "this peer's state is incomplete because it was installing a snapshot; use another peer"
             )
-        log = store.recover(shard, node, applied(shard, node), 0)
+
+        recovered = store.recover(shard, node, applied(shard, node), 0)
         member = Member(node, previous.name, address)
         membership = Membership(voters=frozenset((node,)), members=(member,))
-        if log.applied > log.last_index:
+        if recovered.applied > recovered.last_index:
             # The log has lost entries that the state has applied, so it restarts after the state.
-            store.install(
-                shard, node, SnapshotMeta(log.applied, log.hard_state.term, membership, log.applied)
+            snapshot = SnapshotMeta(
+                recovered.applied, recovered.hard_state.term, membership, recovered.applied
             )
-        term, index = Term(log.hard_state.term + 1), Index(max(log.last_index, log.applied) + 1)
+            store.install(shard, node, snapshot)
+
+        # Append the new membership in a new term. Committing that entry commits all earlier ones.
+        term = Term(recovered.hard_state.term + 1)
+        index = Index(max(recovered.last_index, recovered.applied) + 1)
         entry = Entry(term, index, EntryKind.CONFIG, encode_membership(membership))
         hard_state = HardState(term, NO_NODE, index)
-        alone = WriteSet(Token(0), hard_state, Index(0), [entry], [(index, membership)], must_sync=True)
-        writes.append((shard, node, alone))
-    clusters = (previous.cluster_id, *previous.former_cluster_ids)
-    replaced = (previous.cluster_id, *previous.replaced_cluster_ids)
+        write = WriteSet(Token(0), hard_state, Index(0), [entry], [(index, membership)], must_sync=True)
+        writes.append((shard, node, write))
+
+    # Shards of which this host has no replica are created again, with an empty state.
+    own_shards = {shard for shard, _ in previous.replicas}
+    log_starts = tuple((shard, start) for shard, start in previous.log_starts if shard in own_shards)
     identity = HostIdentity(
         secrets.token_hex(16),
         previous.name,
         previous.replicas,
-        clusters,
-        replaced_cluster_ids=replaced,
-        # Shards of which this host has no replica are created again, with an empty state.
-        log_starts=tuple(each for each in previous.log_starts if each[0] in dict(previous.replicas)),
+        former_cluster_ids=(previous.cluster_id, *previous.former_cluster_ids),
+        replaced_cluster_ids=(previous.cluster_id, *previous.replaced_cluster_ids),
+        log_starts=log_starts,
     )
     store.set_identity(identity, writes)
     return identity
@@ -533,10 +612,15 @@ def is_new(invitation: Invitation, name: str, identity: HostIdentity | None) -> 
         raise PeerRejected(f"this peer is named {name}, not {invitation.name}")
     if invitation.shard != FIRST_SHARD and (identity is None or identity.is_removed):
         raise PeerRejected(f"{name} is not a member of the cluster yet")
-    previous = dict(identity.replicas).get(invitation.shard) if identity is not None else None
-    if previous is not None and previous > invitation.node:
-        raise PeerRejected(f"{name} is already replica {previous} of shard {invitation.shard}")
-    return previous != invitation.node
+
+    if identity is None:
+        return True
+
+    # Replica IDs only grow, so an invitation with a lower ID is outdated.
+    own_node = dict(identity.replicas).get(invitation.shard)
+    if own_node is not None and own_node > invitation.node:
+        raise PeerRejected(f"{name} is already replica {own_node} of shard {invitation.shard}")
+    return own_node != invitation.node
 
 
 def check_plausible(invitation: Invitation, raft: RaftState) -> None:
@@ -565,21 +649,27 @@ def check_removed(name: str, raft: RaftState) -> None:
     """
     if raft.role is Role.LEADER:
         raise PeerRejected(f"{name} is still the leader (replica {raft.node}); remove it first")
+
+    # The replica has learned of its removal, or a committed membership omits it.
     if raft.is_removed:
         return
     is_member = raft.node in all_members(raft.membership)
     if not is_member and 0 < raft.membership_index <= raft.commit:
         return
+
+    # The start of the process counts as a contact, because a leader needs time to reach the replica.
+    has_leader = raft.leader != NO_NODE
     contact_gap_us = raft.now - max(raft.started_at, raft.leader_contact)
-    if (
-        raft.leader != NO_NODE
-        or contact_gap_us < _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
-    ):
-        if raft.last_index or raft.leader != NO_NODE:
-            raise PeerRejected(
-                f"{name} is still in contact with its leader (replica {raft.node}); remove it first"
-            )
-    elif is_voter(raft.membership, raft.node):
+    has_recent_contact = contact_gap_us < _UNREACHABLE_ELECTION_TIMEOUTS * raft.config.election_timeout_us
+    if has_leader or has_recent_contact:
+        if not has_leader and not raft.last_index:
+            return  # The replica has no entries to lose.
+        raise PeerRejected(
+            f"{name} is still in contact with its leader (replica {raft.node}); remove it first"
+        )
+
+    # The replica is isolated, which does not prove that a voter was removed.
+    if is_voter(raft.membership, raft.node):
         raise PeerRejected(
             f"{name} is still a voter (replica {raft.node}) and has no record of its removal. If it was "
             "removed, move its data directories aside"
@@ -601,16 +691,26 @@ def accept(
     For a shard in ``created_shards``, the log starts at the index at which the shard was created. This saves
     the leader from sending an empty snapshot.
     """
-    shard, node = invitation.shard, invitation.node
+    shard = invitation.shard
+    node = invitation.node
+    # A host that was removed starts again like a new one, without any of its former replicas.
     if identity is None or identity.is_removed:
         identity = HostIdentity(
             invitation.cluster_id,
             name,
-            (),
-            invitation.former_cluster_ids,
+            replicas=(),
+            former_cluster_ids=invitation.former_cluster_ids,
             replaced_cluster_ids=invitation.replaced_cluster_ids,
         )
-    created = next((created for created in created_shards if created.shard == shard), None)
-    accepted = with_replica(identity, shard, node, Index(0) if created is None else created.index)
-    store.begin(accepted, shard, node, None if created is None else created.base_snapshot)
+
+    start_index = Index(0)
+    base_snapshot: SnapshotMeta | None = None
+    for created in created_shards:
+        if created.shard == shard:
+            start_index = created.index
+            base_snapshot = created.base_snapshot
+            break
+
+    accepted = with_replica(identity, shard, node, start_index)
+    store.begin(accepted, shard, node, base_snapshot)
     return accepted

@@ -103,8 +103,11 @@ def is_due(created: CreatedShard, parent: NodeId, identity: HostIdentity, *, alo
             permanent loss of the other hosts. It then creates the replica even if the shard's initial
             membership does not list it.
     """
+    # A shard stays in `log_starts` after its replica is deleted, so that the replica is not created again.
     known = {shard for shard, _ in (*identity.replicas, *identity.log_starts)}
-    return (alone or parent in all_members(created.membership)) and created.shard not in known
+    if created.shard in known:
+        return False
+    return alone or parent in all_members(created.membership)
 
 
 def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, start_index: Index) -> HostIdentity:
@@ -112,8 +115,9 @@ def with_replica(identity: HostIdentity, shard: ShardId, node: NodeId, start_ind
 
     The first entry in the new replica's log is ``start_index + 1``.
     """
-    replicas = tuple(each for each in identity.replicas if each[0] != shard)
-    log_starts = tuple(each for each in identity.log_starts if each[0] != shard)
-    return replace(
-        identity, replicas=(*replicas, (shard, node)), log_starts=(*log_starts, (shard, start_index))
-    )
+    replicas = [(other, other_node) for other, other_node in identity.replicas if other != shard]
+    replicas.append((shard, node))
+
+    log_starts = [(other, other_start) for other, other_start in identity.log_starts if other != shard]
+    log_starts.append((shard, start_index))
+    return replace(identity, replicas=tuple(replicas), log_starts=tuple(log_starts))

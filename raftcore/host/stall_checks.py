@@ -45,7 +45,9 @@ class StallChecks:
         for replica in replicas:
             replica.observe(now())
         self._monitor.check([replica.core for replica in replicas])
-        previous, context.stall = context.stall, self._describe()
+
+        previous = context.stall
+        context.stall = self._describe()
         if context.stall:
             self._loop.wake()
             if context.stall != previous:
@@ -57,6 +59,7 @@ class StallChecks:
         stall = self._monitor.stall
         if stall is None:
             return ""
+
         duration = f"more than {self._context.config.core.stall_timeout_us / 1e6:g} s"
         if stall.kind is StallKind.LOG:
             return f"a write to the log has waited {duration} for the disk"

@@ -54,26 +54,34 @@ def check_state(
         StorageError: If the state is missing and the state of another host is present instead.
         UnsupportedFormat: If the log has commands that are too old for a `VersionedMachine`.
     """
-    if isinstance(machine, VersionedMachine) and (command := _read_oldest_command(log, shard, node)):
-        machine.check_oldest_command(command)
+    if isinstance(machine, VersionedMachine):
+        command = _read_oldest_command(log, shard, node)
+        if command:
+            machine.check_oldest_command(command)
     if not isinstance(machine, DirectoryMachine):
         return
+
     others, has_state = _states(machine, shard, node)
     first_index, last_index = log.bounds(shard, node)
     log_start = Index(0) if identity is None else dict(identity.log_starts).get(shard, Index(0))
     # A replica without entries is new. Its host may have crashed before it created the state.
     if has_state or (identity is not None and last_index <= log_start):
         return
+
+    # The state is missing. That is an error only if there is evidence of a missing or a wrong disk.
     own = "no replica" if identity is None else f"replica {node} of {identity.name}"
-    parent, log_directory = machine.directory.parent.absolute(), log.path.absolute()
+    parent = machine.directory.parent.absolute()
+    log_directory = log.path.absolute()
     if not others:
         # The state of another shard shows that the disk is mounted, so this one is lost and can be restored.
-        if first_index > log_start + 1 and not any(parent.glob("state-*")):
+        is_compacted = first_index > log_start + 1
+        if is_compacted and not any(parent.glob("state-*")):
             raise DataLost(
                 f"the state of {own} is missing from {parent}, and its log in {log_directory} starts at "
                 f"entry {first_index}. Check that the state's disk is mounted"
             )
         return
+
     raise StorageError(
         f"log and state do not match: {log_directory} contains the log of {own}, "
         f"but {parent} contains the state "
@@ -117,6 +125,8 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
     """
     links = scratch / "opening"
     shutil.rmtree(links, ignore_errors=True)
+
+    # The links are needed only if the log cannot rebuild the state.
     directory = machine.directory if min_applied and isinstance(machine, DirectoryMachine) else None
     try:
         if directory is not None:
@@ -124,6 +134,7 @@ def open_state(machine: StateMachine, min_applied: Index, scratch: Path) -> Inde
     except OSError:
         # A peer must be able to start on a full disk.
         directory = None
+
     try:
         applied = _open_when_disk_has_space(machine)
         if applied < min_applied:
@@ -177,7 +188,9 @@ def _states(machine: StateMachine, shard: ShardId, node: NodeId) -> tuple[list[P
     own = f"state-{shard}-{node}"
     if not isinstance(machine, DirectoryMachine) or machine.directory.name != own:
         return [], True
+
     found = sorted(machine.directory.parent.glob(f"state-{shard}-*"))
     # A directory that is being replaced, such as "state-1-2.former", belongs to the same replica.
     others = [path for path in found if path.name.partition(".")[0] != own]
-    return others, len(others) < len(found)
+    has_own = len(others) < len(found)
+    return others, has_own

@@ -189,8 +189,11 @@ class LogStore(Protocol):
 
 
 def encode_identity(identity: HostIdentity) -> bytes:
-    # The stored key for `log_starts` is "begun", which peers of every release read.
-    fields = {"begun" if name == "log_starts" else name: value for name, value in asdict(identity).items()}
+    fields = {}
+    for name, value in asdict(identity).items():
+        # The stored key for `log_starts` is "begun", which peers of every release read.
+        stored_name = "begun" if name == "log_starts" else name
+        fields[stored_name] = value
     return json.dumps(fields).encode()
 
 
@@ -230,7 +233,9 @@ def check_applied(
     The log must contain every entry that the state has not applied yet. The state may be ahead of the end of
     the log only while the log is being repaired.
     """
-    if applied < first_index - 1 or (applied > last_index and repair_target == NO_LOG):
+    is_before_log = applied < first_index - 1
+    is_after_log = applied > last_index
+    if is_before_log or (is_after_log and repair_target == NO_LOG):
         raise DataLost(
             f"replica {node}: the applied index {applied} is outside the log's range [{first_index}, "
             f"{last_index}]"

@@ -59,13 +59,18 @@ def replace_directory(source: Path, target: Path) -> None:
         OSError: If the directories are on different file systems, or the disk failed.
     """
     previous = _backup_path(target)
+
+    # A rename cannot replace a directory that has files, so move the old directory aside first.
     if target.exists():
         shutil.rmtree(previous, ignore_errors=True)
         os.rename(target, previous)
         sync_directory(target.parent)
+
     os.rename(source, target)
     sync_directory(target.parent)
     sync_directory(source.parent)
+
+    # The old content is no longer needed once the new content is durably in place.
     shutil.rmtree(previous, ignore_errors=True)
 
 
@@ -83,6 +88,7 @@ def recover_directory(target: Path) -> None:
     previous = _backup_path(target)
     if not previous.exists():
         return
+
     if target.exists():
         shutil.rmtree(previous, ignore_errors=True)
     else:

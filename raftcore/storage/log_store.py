@@ -134,17 +134,19 @@ class RocksLogStore:
         self.path = path
         options = replace(_LOG_OPTIONS, stop_at_damage=stop_at_damage)
         self._opened = Store.open(path, wal=True, options=options)
+
         self._header: tuple[int, HostIdentity | None] | None = None
         """A cache of `Watermarks.generation` and the host's identity, or None if they must be read again."""
         self._needs_reopen = False
         """Whether the store is closed because reopening it failed, for example on a full disk."""
         self._logs: dict[tuple[int, int], _Log] = {}
-        self._syncing, self._reclaiming = threading.Lock(), threading.Lock()
-        """The locks that are held during `sync` and `reclaim`, which run in other threads.
 
-        They prevent the store from being reopened while it is in use.
-        """
+        # These locks are held during `sync` and `reclaim`, which run in other threads. They prevent the store
+        # from being reopened while it is in use.
+        self._syncing = threading.Lock()
+        self._reclaiming = threading.Lock()
         self._is_full = False
+        """Whether a write or a sync found the disk full, so that the store must be reopened."""
 
     @property
     def _store(self) -> Store:
@@ -171,16 +173,23 @@ class RocksLogStore:
     ) -> None:
         log = self._log(shard, node)
         require(log.last_index == 0, "the log of a new replica must be empty", last_index=log.last_index)
+
         batch = Batch()
         self._put_identity(batch, identity)
-        first_index, previous_term = 1, 0
+        first_index = 1
+        previous_term = 0
         if base_snapshot is not None:
-            first_index, previous_term = base_snapshot.index + 1, base_snapshot.term
+            # The log starts after the snapshot, as if the snapshot's entries had been compacted.
+            first_index = base_snapshot.index + 1
+            previous_term = base_snapshot.term
             self._put_entries(batch, log, [], [(base_snapshot.membership_index, base_snapshot.membership)])
             _put_hard_state(batch, log, hard_state_after(base_snapshot, EMPTY))
         batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
-        log.first_index, log.last_index, log.previous_term = first_index, first_index - 1, previous_term
+
+        log.first_index = first_index
+        log.last_index = first_index - 1
+        log.previous_term = previous_term
         log.watermark = None
 
     def seed(self) -> Seed | None:
@@ -208,8 +217,11 @@ class RocksLogStore:
             StorageError: If the replica already has log entries or a hard state.
         """
         log = self._log(shard, node)
-        if log.last_index >= log.first_index or log.first_index > 1 or self._store.get(log.hard_state_key):
+        has_entries = log.last_index >= log.first_index
+        is_compacted = log.first_index > 1
+        if has_entries or is_compacted or self._store.get(log.hard_state_key):
             raise StorageError(f"cannot bootstrap replica {node} of shard {shard}: it already has a log")
+
         batch = Batch()
         batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(1, 0)))
         if membership is not None:
@@ -218,6 +230,7 @@ class RocksLogStore:
             _put_hard_state(batch, log, hard_state)
         self._commit(batch)
         self._store.sync_wal()
+
         log.last_index = 0 if membership is None else 1
         log.watermark = None
 
@@ -230,6 +243,7 @@ class RocksLogStore:
         for key in (log.hard_state_key, log.bounds_key, log.pending_key, log.repair_key):
             batch.delete(key)
         self._commit(batch)
+
         del self._logs[shard, node]
 
     def discard_all_but(self, replicas: Collection[tuple[ShardId, NodeId]]) -> None:
@@ -237,6 +251,7 @@ class RocksLogStore:
 
         This cleans up if the host crashed between the removal of a replica and the call of `discard`.
         """
+        # The keys that start with "B" hold the bounds of the logs, one for each replica.
         for key in list(self._store.keys(b"B", b"C")):
             _, shard, node = _REPLICA.unpack(key)
             if (shard, node) not in replicas:
@@ -254,6 +269,7 @@ class RocksLogStore:
         hard_state = self._hard_state(log)
         repair_target = self.watermark(shard, node).repair_target
         check_applied(node, applied, log.first_index, log.last_index, repair_target)
+
         term_runs, tail = self._read_log(log, max_tail_bytes)
         configs = self._read_configs(log)
         return Recovered(
@@ -276,14 +292,17 @@ class RocksLogStore:
             Corrupt: A file or a record is damaged.
             DataLost: A log has a gap or ends before its commit index, or the oldest records are missing.
         """
+        # Besides the identity, this key range holds the generation, the hard states and the entries.
         if self.identity() is None and any(True for _ in self._store.keys(b"G", b"M")):
             raise DataLost("the log store holds logs, but the identity of its host is missing")
+
         for (shard, node), watermark in self.watermarks().logs.items():
             log = self._log(shard, node)
             prefix = log.entry_prefix
             keys = self._store.keys(prefix + _INDEX.pack(log.first_index), prefix + _INDEX.pack(_INDEX_END))
-            missing = log.last_index + 1 - log.first_index - sum(1 for _ in keys)
-            if missing or watermark.hard_state.commit > log.last_index:
+            expected_count = log.last_index + 1 - log.first_index
+            stored_count = sum(1 for _ in keys)
+            if stored_count != expected_count or watermark.hard_state.commit > log.last_index:
                 raise DataLost(f"entries are missing from the log of shard {shard}")
 
     def watermark(self, shard: ShardId, node: NodeId) -> Watermark:
@@ -296,10 +315,16 @@ class RocksLogStore:
         if self._header is None:
             self._header = self._generation(), self.identity()
         generation, identity = self._header
+
         logs = {}
-        for replica in () if identity is None else identity.replicas:
+        replicas = () if identity is None else identity.replicas
+        for replica in replicas:
+            # Use a cached watermark directly, which saves two calls for each replica.
             log = self._logs.get(replica)
-            logs[replica] = (log and log.watermark) or self.watermark(*replica)
+            if log is not None and log.watermark is not None:
+                logs[replica] = log.watermark
+            else:
+                logs[replica] = self.watermark(*replica)
         return Watermarks(generation, identity, logs)
 
     def start_repair(
@@ -308,6 +333,7 @@ class RocksLogStore:
         batch = Batch()
         if identity is not None:
             self._put_identity(batch, identity)
+
         for replica, repair in repairs.items():
             log = self._log(*replica)
             if repair.truncate_from:
@@ -316,9 +342,12 @@ class RocksLogStore:
                 batch.put(log.repair_key, _with_checksum(_LOG_END.pack(*repair.target)))
             batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(log.first_index, log.previous_term)))
             _put_hard_state(batch, log, repair.hard_state)
+
         self._put_generation(batch, generation)
         self._commit(batch)
         self._store.sync_wal()
+
+        # The cached bounds and watermarks are outdated, so they must be read again.
         self._logs.clear()
 
     def bounds(self, shard: ShardId, node: NodeId) -> tuple[Index, Index]:
@@ -330,15 +359,22 @@ class RocksLogStore:
         self._write(Batch(), writes)
 
     def _write(self, batch: Batch, writes: Sequence[tuple[ShardId, NodeId, WriteSet]]) -> None:
+        """Add ``writes`` to ``batch``, and commit it."""
+        # The last index and the watermark of each log after the batch. They are cached only after the
+        # commit, so that a failed write changes neither.
         positions: dict[_Log, tuple[int, Watermark | None]] = {}
         for shard, node, write in writes:
             log = self._log(shard, node)
             last_index, watermark = positions.get(log) or (log.last_index, log.watermark)
+
             if write.truncate_from:
                 last_index = self._truncate(batch, log, write.truncate_from, last_index)
+                # The log may become shorter, so it can no longer be compared with earlier watermarks.
                 self._put_generation(batch, self._generation() + 1)
             watermark = _advance(watermark, write)
-            if entries := write.entries:
+
+            entries = write.entries
+            if entries:
                 require(
                     entries[0].index == last_index + 1,
                     "the log must have no gaps",
@@ -346,13 +382,17 @@ class RocksLogStore:
                     first_written=entries[0].index,
                 )
                 last_index = entries[-1].index
+                # `_advance` returns None during a repair, so a log with a watermark has no repair to finish.
                 if watermark is None:
                     self._finish_repair(batch, log, LogEnd(entries[-1].term, last_index))
+
             self._put_entries(batch, log, entries, write.configs)
             if write.hard_state is not None:
                 _put_hard_state(batch, log, write.hard_state)
             positions[log] = last_index, watermark
+
         self._commit(batch)
+
         for log, position in positions.items():
             log.last_index, log.watermark = position
 
@@ -390,22 +430,27 @@ class RocksLogStore:
         """
         if not self._is_full:
             return
+
         with _acquire_nowait(self._syncing), _acquire_nowait(self._reclaiming):
             self._reopen()
         self._is_full = False
 
     def _reopen(self) -> None:
-        needed_bytes = sum(file.stat().st_size for file in self.path.glob("*.log")) + _OPENING_BYTES
+        wal_bytes = sum(file.stat().st_size for file in self.path.glob("*.log"))
+        needed_bytes = wal_bytes + _OPENING_BYTES
         free_bytes = shutil.disk_usage(self.path).free
         if free_bytes < needed_bytes:
             raise DiskFull(
                 f"not enough disk space to reopen {self.path}: {needed_bytes} bytes required, {free_bytes} "
                 "available"
             )
+
         # The reopen can still fail, because another writer may use up the free space in the meantime.
         self._needs_reopen = True
         self._opened.reopen()
         self._needs_reopen = False
+
+        # Every entry that was written before must have survived.
         for (shard, node), log in self._logs.items():
             found = self._open_log(ShardId(shard), NodeId(node))
             if found.last_index < log.last_index:
@@ -428,18 +473,20 @@ class RocksLogStore:
         if lo < log.first_index:
             return None
         hi = Index(min(hi, log.last_index + 1))
+
         entries: list[Entry] = []
-        size = 0
-        wanted = int(lo)
+        size_bytes = 0
+        next_index = int(lo)
         scan = self._store.scan(log.entry_prefix + _INDEX.pack(lo), log.entry_prefix + _INDEX.pack(hi))
         for _, encoded in scan:
-            size += len(encoded)
-            if entries and size > max_bytes:
+            size_bytes += len(encoded)
+            if entries and size_bytes > max_bytes:
                 return entries
-            entries.append(_stored_entry(encoded, wanted))
-            wanted += 1
-        if wanted < hi:
-            raise DataLost(f"entry {wanted} is missing from the log")
+            entries.append(_stored_entry(encoded, next_index))
+            next_index += 1
+
+        if next_index < hi:
+            raise DataLost(f"entry {next_index} is missing from the log")
         return entries
 
     def compact(self, shard: ShardId, node: NodeId, first_index: Index) -> None:
@@ -452,23 +499,29 @@ class RocksLogStore:
             first_index=first_index,
             last_index=log.last_index,
         )
+
         previous_term = self._term_at(log, Index(first_index - 1))
         if previous_term is None:
             raise DataLost(f"entry {first_index - 1} is missing from the log")
+
         batch = Batch()
         batch.delete_range(
             log.entry_prefix + _INDEX.pack(log.first_index), log.entry_prefix + _INDEX.pack(first_index)
         )
-        in_force = self._store.keys(
+
+        # Retain the newest membership before `first_index`, which is still in effect there.
+        config_keys = self._store.keys(
             log.config_prefix, log.config_prefix + _INDEX.pack(first_index), backwards=True
         )
-        newest = next(in_force, None)
+        newest_key = next(config_keys, None)
         # An open iterator would prevent reopening the store if the write below finds the disk full.
-        in_force.close()
-        if newest is not None:
-            batch.delete_range(log.config_prefix, newest)
+        config_keys.close()
+        if newest_key is not None:
+            batch.delete_range(log.config_prefix, newest_key)
+
         batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, previous_term)))
         self._commit(batch)
+
         log.first_index = first_index
         log.previous_term = previous_term
         log.watermark = None
@@ -480,7 +533,9 @@ class RocksLogStore:
 
     def pending_install(self, shard: ShardId, node: NodeId) -> SnapshotMeta | None:
         stored = self._store.get(self._log(shard, node).pending_key)
-        return None if stored is None else _decode_meta(_verify_checksum(stored, "snapshot being installed"))
+        if stored is None:
+            return None
+        return _decode_meta(_verify_checksum(stored, "snapshot being installed"))
 
     def cancel_install(self, shard: ShardId, node: NodeId) -> None:
         batch = Batch()
@@ -489,24 +544,36 @@ class RocksLogStore:
 
     def install(self, shard: ShardId, node: NodeId, meta: SnapshotMeta) -> bool:
         log = self._log(shard, node)
-        retained = self._term_at(log, meta.index) == meta.term
-        batch = Batch()
         first_index = meta.index + 1
-        last_index = max(log.last_index, meta.index) if retained else meta.index
-        removed = _INDEX.pack(first_index if retained else _INDEX_END)
-        batch.delete_range(log.entry_prefix, log.entry_prefix + removed)
-        batch.delete_range(log.config_prefix, log.config_prefix + removed)
+        has_last_entry = self._term_at(log, meta.index) == meta.term
+        if has_last_entry:
+            # The log agrees with the snapshot, so the entries after the snapshot are retained.
+            last_index = max(log.last_index, meta.index)
+            delete_before = _INDEX.pack(first_index)
+        else:
+            # The snapshot replaces the whole log.
+            last_index = meta.index
+            delete_before = _INDEX.pack(_INDEX_END)
+
+        batch = Batch()
+        batch.delete_range(log.entry_prefix, log.entry_prefix + delete_before)
+        batch.delete_range(log.config_prefix, log.config_prefix + delete_before)
+
         if meta.membership_index:
             self._put_entries(batch, log, [], [(meta.membership_index, meta.membership)])
         batch.put(log.bounds_key, _with_checksum(_BOUNDS.pack(first_index, meta.term)))
         _put_hard_state(batch, log, hard_state_after(meta, self._hard_state(log)))
+
         batch.delete(log.pending_key)
         self._put_generation(batch, self._generation() + 1)
         self._finish_repair(batch, log, LogEnd(meta.term, meta.index))
         self._commit(batch)
+
         log.watermark = None
-        log.first_index, log.last_index, log.previous_term = first_index, last_index, meta.term
-        return retained
+        log.first_index = first_index
+        log.last_index = last_index
+        log.previous_term = meta.term
+        return has_last_entry
 
     def describe(self, shard: ShardId, node: NodeId, index: Index, id: str) -> SnapshotMeta:
         """Return the metadata for a snapshot that is named ``id`` and includes the entries up to ``index``.
@@ -516,12 +583,14 @@ class RocksLogStore:
         """
         log = self._log(shard, node)
         term = self._term_at(log, index)
-        configs = [config for config in self._read_configs(log) if config[0] <= index]
+        configs = [(at, membership) for at, membership in self._read_configs(log) if at <= index]
         if term is None or not configs:
             raise DataLost(
                 f"cannot describe a snapshot at entry {index}: the log lacks its term or membership"
             )
-        return SnapshotMeta(index, Term(term), configs[-1][1], configs[-1][0], id)
+
+        membership_index, membership = configs[-1]
+        return SnapshotMeta(index, Term(term), membership, membership_index, id)
 
     def reclaim(self) -> None:
         """Reclaim the disk space of compacted entries.
@@ -549,25 +618,26 @@ class RocksLogStore:
             pending_key=_REPLICA.pack(b"S", shard, node),
             repair_key=_REPLICA.pack(b"R", shard, node),
         )
+
         stored = self._store.get(log.bounds_key)
         if stored is not None:
             log.first_index, log.previous_term = _BOUNDS.unpack(_verify_checksum(stored, "bounds of the log"))
+
+        # The last index is not stored. It is the end of the newest entry's key.
         log.last_index = log.first_index - 1
-        newest = next(
-            self._store.keys(
-                log.entry_prefix + _INDEX.pack(log.first_index),
-                log.entry_prefix + _INDEX.pack(_INDEX_END),
-                backwards=True,
-            ),
-            None,
-        )
-        if newest is not None:
-            (log.last_index,) = _INDEX.unpack_from(newest, len(log.entry_prefix))
+        lo = log.entry_prefix + _INDEX.pack(log.first_index)
+        hi = log.entry_prefix + _INDEX.pack(_INDEX_END)
+        newest_key = next(self._store.keys(lo, hi, backwards=True), None)
+        if newest_key is not None:
+            (log.last_index,) = _INDEX.unpack_from(newest_key, len(log.entry_prefix))
         return log
 
     def _generation(self) -> int:
         stored = self._store.get(_GENERATION_KEY)
-        return 0 if stored is None else int(_INDEX.unpack(_verify_checksum(stored, "generation"))[0])
+        if stored is None:
+            return 0
+        (generation,) = _INDEX.unpack(_verify_checksum(stored, "generation"))
+        return int(generation)
 
     def _put_generation(self, batch: Batch, generation: int) -> None:
         batch.put(_GENERATION_KEY, _with_checksum(_INDEX.pack(generation)))
@@ -580,9 +650,10 @@ class RocksLogStore:
 
     def _repair_target(self, log: _Log) -> LogEnd:
         stored = self._store.get(log.repair_key)
-        return (
-            NO_LOG if stored is None else LogEnd(*_LOG_END.unpack(_verify_checksum(stored, "repair target")))
-        )
+        if stored is None:
+            return NO_LOG
+        term, index = _LOG_END.unpack(_verify_checksum(stored, "repair target"))
+        return LogEnd(term, index)
 
     def _finish_repair(self, batch: Batch, log: _Log, end: LogEnd) -> None:
         """Mark the repair of a log as complete in ``batch``, if ``end`` reaches the position that was lost.
@@ -594,7 +665,8 @@ class RocksLogStore:
 
     def _read_watermark(self, log: _Log, node: NodeId) -> Watermark:
         last_index = Index(log.last_index)
-        end = LogEnd(Term(self._term_at(log, last_index) or 0), last_index)
+        last_term = Term(self._term_at(log, last_index) or 0)
+        end = LogEnd(last_term, last_index)
         return make_watermark(
             node,
             self._hard_state(log),
@@ -617,6 +689,7 @@ class RocksLogStore:
             return log.previous_term
         if not log.first_index <= index <= log.last_index:
             return None
+
         stored = self._store.get(log.entry_prefix + _INDEX.pack(index))
         if stored is None:
             raise DataLost(f"entry {index} is missing from the log")
@@ -632,25 +705,32 @@ class RocksLogStore:
         term_runs: list[tuple[Index, Term]] = []
         tail: deque[Entry] = deque()
         tail_bytes = 0
-        wanted = log.first_index
+        next_index = log.first_index
         term = log.previous_term
+
         scan = self._store.scan(
-            log.entry_prefix + _INDEX.pack(wanted), log.entry_prefix + _INDEX.pack(_INDEX_END)
+            log.entry_prefix + _INDEX.pack(next_index), log.entry_prefix + _INDEX.pack(_INDEX_END)
         )
         for _, encoded in scan:
-            entry = _stored_entry(encoded, wanted)
+            entry = _stored_entry(encoded, next_index)
+
+            # Terms never decrease along a log.
             if entry.term < term:
-                raise DataLost(f"entry {wanted} has term {entry.term}, after one of term {term}")
+                raise DataLost(f"entry {next_index} has term {entry.term}, after one of term {term}")
             if entry.term > term or not term_runs:
                 term_runs.append((entry.index, entry.term))
                 term = entry.term
+
+            # The tail always includes the newest entry, even if that exceeds the limit.
             tail.append(entry)
             tail_bytes += len(encoded)
             while tail_bytes > max_tail_bytes and len(tail) > 1:
                 tail_bytes -= len(encode_entry(tail.popleft()))
-            wanted += 1
-        if wanted != log.last_index + 1:
-            raise DataLost(f"entry {wanted} is missing from the log")
+
+            next_index += 1
+
+        if next_index != log.last_index + 1:
+            raise DataLost(f"entry {next_index} is missing from the log")
         return term_runs, list(tail)
 
     def _read_configs(self, log: _Log) -> list[tuple[Index, Membership]]:
@@ -662,6 +742,7 @@ class RocksLogStore:
             try:
                 encoded = _verify_checksum(value, description)
             except Corrupt:
+                # A record in the old format also fails the checksum, but must not be reported as damage.
                 _require_checksum(value, description)
                 raise
             configs.append((Index(index), _known_membership(encoded, description)))
@@ -678,8 +759,10 @@ class RocksLogStore:
             truncate_from=truncate_from,
             first_index=log.first_index,
         )
+
         if truncate_from <= last_index:
-            lo, hi = _INDEX.pack(truncate_from), _INDEX.pack(last_index + 1)
+            lo = _INDEX.pack(truncate_from)
+            hi = _INDEX.pack(last_index + 1)
             batch.delete_range(log.entry_prefix + lo, log.entry_prefix + hi)
             batch.delete_range(log.config_prefix + lo, log.config_prefix + hi)
         return min(last_index, truncate_from - 1)
@@ -717,8 +800,14 @@ def _advance(watermark: Watermark | None, write: WriteSet) -> Watermark | None:
     """
     if watermark is None or write.truncate_from or write.configs or watermark.repair_target != NO_LOG:
         return None
-    end = LogEnd(write.entries[-1].term, write.entries[-1].index) if write.entries else watermark.end
-    return Watermark(write.hard_state or watermark.hard_state, end, NO_LOG, watermark.is_sole_voter)
+
+    end = watermark.end
+    if write.entries:
+        last_entry = write.entries[-1]
+        end = LogEnd(last_entry.term, last_entry.index)
+
+    hard_state = write.hard_state or watermark.hard_state
+    return Watermark(hard_state, end, NO_LOG, watermark.is_sole_voter)
 
 
 def _put_hard_state(batch: Batch, log: _Log, state: HardState) -> None:
@@ -727,25 +816,28 @@ def _put_hard_state(batch: Batch, log: _Log, state: HardState) -> None:
 
 def _encode_meta(meta: SnapshotMeta) -> bytes:
     id_bytes = meta.id.encode()
-    fixed = _SNAPSHOT.pack(meta.index, meta.term, meta.membership_index, len(id_bytes))
-    return fixed + id_bytes + encode_membership(meta.membership)
+    header = _SNAPSHOT.pack(meta.index, meta.term, meta.membership_index, len(id_bytes))
+    return header + id_bytes + encode_membership(meta.membership)
 
 
 def _decode_meta(value: bytes) -> SnapshotMeta:
     index, term, membership_index, id_length = _SNAPSHOT.unpack_from(value)
-    at = _SNAPSHOT.size + id_length
-    id_text = value[_SNAPSHOT.size : at].decode()
-    membership = _known_membership(value[at:], "snapshot being installed")
+    id_end = _SNAPSHOT.size + id_length
+    id_text = value[_SNAPSHOT.size : id_end].decode()
+    membership = _known_membership(value[id_end:], "snapshot being installed")
     return SnapshotMeta(Index(index), Term(term), membership, Index(membership_index), id_text)
 
 
 def _stored_entry(encoded: bytes, index: int) -> Entry:
+    """Decode the entry that is stored under ``index``, and check that it has that index."""
     try:
         entry = decode_entry(encoded)
     except BadFrame as error:
+        # An entry that passes its checksum is not damaged, so it has a format that this version cannot read.
         description = f"log at {index}"
         _verify_checksum(encoded, description)
         raise UnsupportedFormat(f"{description}: {error}") from error
+
     if entry.index != index:
         raise DataLost(f"log at {index} holds entry {entry.index}")
     return entry
@@ -774,7 +866,9 @@ def _with_checksum(value: bytes) -> bytes:
 
 
 def _verify_checksum(stored: bytes, description: str) -> bytes:
+    """Return the value in a result of `_with_checksum`, or raise `Corrupt`."""
+    checksum = stored[: _CRC.size]
     value = stored[_CRC.size :]
-    if _CRC.pack(crc32(value)) != stored[: _CRC.size]:
+    if _CRC.pack(crc32(value)) != checksum:
         raise Corrupt(f"checksum mismatch in {description}")
     return value

@@ -56,23 +56,27 @@ class LogImage:
 
     @property
     def end(self) -> LogEnd:
-        return LogEnd(self.entries[-1].term if self.entries else self.previous_term, self.last_index)
+        last_term = self.entries[-1].term if self.entries else self.previous_term
+        return LogEnd(last_term, self.last_index)
 
     def term_at(self, index: int) -> Term | None:
         """Return the term of the entry at ``index``, or None if it is outside the log's bounds."""
-        at = index - self.first_index
-        if 0 <= at < len(self.entries):
-            return self.entries[at].term
-        return self.previous_term if at == -1 else None
+        offset = index - self.first_index
+        if 0 <= offset < len(self.entries):
+            return self.entries[offset].term
+        if offset == -1:
+            return self.previous_term
+        return None
 
     def membership_at(self, index: int) -> tuple[Index, Membership] | None:
         """Return the membership in effect at ``index`` as (index of its entry, membership), or None."""
-        at = bisect_right(self.configs, index, key=lambda config: config[0])
-        return self.configs[at - 1] if at else None
+        count = bisect_right(self.configs, index, key=lambda config: config[0])
+        return self.configs[count - 1] if count else None
 
     def write(self, write: WriteSet) -> None:
         if write.truncate_from:
             self.truncate(write.truncate_from)
+
         if write.entries:
             require(
                 write.entries[0].index == self.last_index + 1,
@@ -81,6 +85,7 @@ class LogImage:
                 first_written=write.entries[0].index,
             )
             self.entries.extend(write.entries)
+
         self.configs.extend(write.configs)
         if write.hard_state is not None:
             self.hard_state = write.hard_state
@@ -92,8 +97,10 @@ class LogImage:
             truncate_from=index,
             first_index=self.first_index,
         )
+
         del self.entries[index - self.first_index :]
-        del self.configs[bisect_left(self.configs, index, key=lambda config: config[0]) :]
+        earlier_count = bisect_left(self.configs, index, key=lambda config: config[0])
+        del self.configs[earlier_count:]
 
     def compact(self, first_index: Index) -> None:
         """Delete the entries below ``first_index``, retaining the membership in effect before that index."""
@@ -105,14 +112,20 @@ class LogImage:
             first_index=first_index,
             last_index=self.last_index,
         )
+
         term = self.term_at(first_index - 1)
         require(
             term is not None, "the term of the last compacted entry must be known", first_index=first_index
         )
         self.previous_term = Term(term or 0)
+
         del self.entries[: first_index - self.first_index]
-        in_force = bisect_left(self.configs, first_index, key=lambda config: config[0]) - 1
-        del self.configs[: max(0, in_force)]
+
+        # Of the memberships before `first_index`, only the newest is still in effect.
+        earlier_count = bisect_left(self.configs, first_index, key=lambda config: config[0])
+        obsolete_count = max(0, earlier_count - 1)
+        del self.configs[:obsolete_count]
+
         self.first_index = first_index
 
     def install(self, meta: SnapshotMeta) -> None:
@@ -127,8 +140,9 @@ class LogImage:
             self.configs.clear()
             self.first_index = Index(meta.index + 1)
             self.previous_term = meta.term
-        later = [config for config in self.configs if config[0] > meta.index]
-        self.configs[:] = [(meta.membership_index, meta.membership), *later]
+
+        later_configs = [(index, membership) for index, membership in self.configs if index > meta.index]
+        self.configs[:] = [(meta.membership_index, meta.membership), *later_configs]
         self.hard_state = hard_state_after(meta, self.hard_state)
         self.pending = None
 
@@ -197,7 +211,11 @@ class MemoryLogStore:
             "the log of a new replica must be empty",
             place=location,
         )
-        changes: list[_Change] = [identity] if base_snapshot is None else [identity, base_snapshot]
+
+        changes: list[_Change] = [identity]
+        if base_snapshot is not None:
+            changes.append(base_snapshot)
+
         self._identity = identity
         self._append([(location, change) for change in changes])
 
@@ -205,22 +223,32 @@ class MemoryLogStore:
         image = LogImage.empty()
         if (shard, node) in self._current and self._current[shard, node] != image:
             raise StorageError(f"cannot bootstrap replica {node} of shard {shard}: it already has a log")
+
         if membership is not None:
-            first, image.hard_state = first_entry(membership)
+            first, hard_state = first_entry(membership)
+            image.hard_state = hard_state
             image.entries.append(first)
             image.configs.append((first.index, membership))
+
         self._current[shard, node] = image
         self._durable[shard, node] = image.copy()
-        self._history.insert(0, ([((shard, node), image.copy())], 0))
+
+        # The initial image goes first in the history, so that `lose_synced` replays all changes on top of it.
+        batch: _Batch = [((shard, node), image.copy())]
+        self._history.insert(0, (batch, 0))
 
     def recover(self, shard: ShardId, node: NodeId, applied: Index, max_tail_bytes: int) -> Recovered:
         image = self.image(shard, node)
         repair_target = self.watermark(shard, node).repair_target
         check_applied(node, applied, image.first_index, image.last_index, repair_target)
+
         term_runs: list[tuple[Index, Term]] = []
+        run_term: Term | None = None
         for entry in image.entries:
-            if not term_runs or term_runs[-1][1] != entry.term:
+            if entry.term != run_term:
                 term_runs.append((entry.index, entry.term))
+                run_term = entry.term
+
         return Recovered(
             node=node,
             hard_state=image.hard_state,
@@ -272,11 +300,14 @@ class MemoryLogStore:
         image = self.image(shard, node)
         if lo < image.first_index:
             return None
+
+        start = lo - image.first_index
+        stop = max(0, hi - image.first_index)
         entries: list[Entry] = []
-        size = 0
-        for entry in image.entries[lo - image.first_index : max(0, hi - image.first_index)]:
-            size += len(entry.data) + _ENTRY_OVERHEAD_BYTES
-            if entries and size > max_bytes:
+        size_bytes = 0
+        for entry in image.entries[start:stop]:
+            size_bytes += len(entry.data) + _ENTRY_OVERHEAD_BYTES
+            if entries and size_bytes > max_bytes:
                 break
             entries.append(entry)
         return entries
@@ -335,9 +366,16 @@ class MemoryLogStore:
         survive.
         """
         self.sync_to(retained_count)
-        del self._history[len(self._history) - len(self._unsynced) :]
-        self._generation = self._history[-1][1] if self._history else 0
+
+        # The batches that are still not synced are lost. They are the newest ones in the history.
+        surviving_count = len(self._history) - len(self._unsynced)
+        del self._history[surviving_count:]
         self._unsynced.clear()
+        if self._history:
+            _, self._generation = self._history[-1]
+        else:
+            self._generation = 0
+
         self._current = {location: image.copy() for location, image in self._durable.items()}
         self._identity = self._durable_identity
 
@@ -352,6 +390,8 @@ class MemoryLogStore:
         Call `crash` before this method.
         """
         del self._history[retained_count:]
+
+        # Rebuild the durable images by replaying the remaining batches.
         self._durable = {location: LogImage.empty() for location in self._durable}
         for batch, _ in self._history:
             for location, change in batch:
@@ -359,6 +399,7 @@ class MemoryLogStore:
                     self._durable[location] = change.copy()
                 else:
                     _change(self._image(self._durable, location), change)
+
         self.crash(0)
 
     def image(self, shard: ShardId, node: NodeId) -> LogImage:
@@ -372,8 +413,12 @@ class MemoryLogStore:
     def _append(self, batch: _Batch) -> None:
         for location, change in batch:
             _change(self._image(self._current, location), change)
-            if isinstance(change, SnapshotMeta) or (isinstance(change, WriteSet) and change.truncate_from):
+
+            # A snapshot or a truncation may replace entries. See `Watermarks.generation`.
+            is_truncation = isinstance(change, WriteSet) and change.truncate_from
+            if is_truncation or isinstance(change, SnapshotMeta):
                 self._generation += 1
+
         self._unsynced.append(batch)
         self._history.append((batch, self._generation))
 
@@ -386,6 +431,7 @@ class MemoryLogStore:
 
 
 def _change(image: LogImage, change: _Change) -> None:
+    """Apply one change to a log. A new host identity does not affect the log."""
     if isinstance(change, WriteSet):
         image.write(change)
     elif isinstance(change, SnapshotMeta):
@@ -398,7 +444,10 @@ def _change(image: LogImage, change: _Change) -> None:
         image.hard_state = change.hard_state
         image.repair_target = max(image.repair_target, change.target)
     elif isinstance(change, int):
+        # An index is the new first index of a compaction.
         image.compact(change)
+
+    # A repair is complete as soon as the log reaches its target.
     if image.repair_target != NO_LOG and image.end >= image.repair_target:
         image.repair_target = NO_LOG
 
@@ -408,9 +457,9 @@ def _newest(entries: list[Entry], max_bytes: int) -> list[Entry]:
 
     The last entry is always included, even if it exceeds the limit.
     """
-    size = 0
+    size_bytes = 0
     for count, entry in enumerate(reversed(entries)):
-        size += len(entry.data) + _ENTRY_OVERHEAD_BYTES
-        if count and size > max_bytes:
+        size_bytes += len(entry.data) + _ENTRY_OVERHEAD_BYTES
+        if count and size_bytes > max_bytes:
             return entries[-count:]
     return list(entries)

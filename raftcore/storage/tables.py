@@ -35,6 +35,7 @@ class RocksTable:
         self._directory_path = directory / "store"
         self._store: Store | None = None
         self._changed: dict[bytes, bytes | None] = {}
+        """The changes that are not written to the store yet. A value of None is a deletion."""
 
     def open(self) -> None:
         """Open the table, after cleaning up an `install` that a crash interrupted.
@@ -101,7 +102,8 @@ class RocksTable:
         # A RocksDB batch cannot be read before it is written, so merge the buffered changes in here.
         changed = sorted((key, value) for key, value in self._changed.items() if lo <= key < hi)
         with closing(self._stored(lo, hi)) as stored:
-            for key, value in merge(changed, (row for row in stored if row[0] not in self._changed)):
+            unchanged = ((key, value) for key, value in stored if key not in self._changed)
+            for key, value in merge(changed, unchanged):
                 if value is not None:
                     yield key, value
 
@@ -157,6 +159,7 @@ class RocksTable:
             return
         if self._store is None:
             self._store = Store.open(self._directory_path, wal=False)
+
         batch = Batch()
         for key, value in self._changed.items():
             if value is None:
@@ -245,8 +248,11 @@ class MemoryTable(RocksTable):
 
     def scan(self, lo: bytes, hi: bytes) -> Iterator[Row]:
         """Yield the rows whose keys are in ``[lo, hi)``, in key order."""
-        for at in range(bisect_left(self._keys, lo), bisect_left(self._keys, hi)):
-            yield self._keys[at], self._rows[self._keys[at]]
+        start = bisect_left(self._keys, lo)
+        stop = bisect_left(self._keys, hi)
+        for at in range(start, stop):
+            key = self._keys[at]
+            yield key, self._rows[key]
 
     def commit(self) -> None:
         """Do nothing. The changes are already in memory, and become durable in `sync`."""

@@ -46,13 +46,19 @@ def verify_checkpoint(path: Path, *, is_scrub: bool = False) -> None:
         Corrupt: If a file is missing, truncated or unreadable, or if a checksum does not match.
         OSError: If the store could not be checked, for example because too many files are open.
     """
-    names = set(os.listdir(path))
-    options = StoreOptions(_CACHE_BYTES, direct_reads=is_scrub and _supports_direct_reads(path / "CURRENT"))
+    names_before = set(os.listdir(path))
+    direct_reads = is_scrub and _supports_direct_reads(path / "CURRENT")
+    options = StoreOptions(_CACHE_BYTES, direct_reads=direct_reads)
+
     try:
         with closing(Store.open(path, wal=False, read_only=True, options=options)) as store:
             resumed_s = time.monotonic()
             for _ in store.read_blocks():
-                if is_scrub and (busy_s := time.monotonic() - resumed_s) > _SCRUB_SLICE_S:
+                if not is_scrub:
+                    continue
+
+                busy_s = time.monotonic() - resumed_s
+                if busy_s > _SCRUB_SLICE_S:
                     time.sleep(_SCRUB_PAUSE_RATIO * busy_s)
                     resumed_s = time.monotonic()
     except StorageError as error:
@@ -61,7 +67,7 @@ def verify_checkpoint(path: Path, *, is_scrub: bool = False) -> None:
         raise OSError(f"cannot verify {path}: {error}") from error
     finally:
         # The binding writes a settings file even when it opens a store read-only.
-        for name in set(os.listdir(path)) - names:
+        for name in set(os.listdir(path)) - names_before:
             (path / name).unlink()
 
 
@@ -78,11 +84,15 @@ async def verify_in_background(path: Path, *, is_scrub: bool = False) -> None:
         Corrupt: If a file is missing, truncated or unreadable, or if a checksum does not match.
         OSError: If the store could not be checked, for example because too many files are open.
     """
-    if await asyncio.to_thread(directory_bytes, path) <= _MAX_THREAD_BYTES:
+    size_bytes = await asyncio.to_thread(directory_bytes, path)
+    if size_bytes <= _MAX_THREAD_BYTES:
         await asyncio.to_thread(verify_checkpoint, path, is_scrub=is_scrub)
         return
+
+    mode = "scrub" if is_scrub else "verify"
+    command = (sys.executable, "-P", "-m", __name__, path, mode)
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", __name__, path, "scrub" if is_scrub else "verify"),
+        *command,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
@@ -94,7 +104,10 @@ async def verify_in_background(path: Path, *, is_scrub: bool = False) -> None:
             process.kill()
         await process.wait()
         raise
-    message = output.decode(errors="replace").strip().rpartition("\n")[2]
+
+    # The last line of the output describes the damage, or is the end of a traceback.
+    error_text = output.decode(errors="replace").strip()
+    _, _, message = error_text.rpartition("\n")
     if process.returncode == _EXIT_DAMAGED:
         raise Corrupt(message)
     if process.returncode:

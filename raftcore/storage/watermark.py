@@ -97,19 +97,31 @@ def reconcile(store: RepairableStore, recorded: Watermarks) -> dict[ReplicaId, R
     has_lost_generation = found.identity is None or found.generation < recorded.generation
     # A later generation may have shortened a log legitimately, after the watermarks were last stored.
     is_comparable = has_lost_generation or found.generation == recorded.generation
+
     repairs: dict[ReplicaId, Repair] = {}
     for replica, watermark in recorded.logs.items():
         if not has_lost_generation and replica not in found.logs:
+            # The store's identity is current, and the replica is not part of it.
             continue
+
+        # A lost term or vote is restored from the watermark, whether or not entries are lost too.
         current = store.watermark(*replica)
-        repair = Repair(restore_vote(current.hard_state, watermark.hard_state), Index(0), NO_LOG)
-        if is_comparable and (has_lost_generation or current.end.last_index < watermark.end.last_index):
-            repair = _plan_repair(repair.hard_state, current, watermark, has_lost_generation)
-        if repair != Repair(current.hard_state, Index(0), NO_LOG):
+        hard_state = restore_vote(current.hard_state, watermark.hard_state)
+
+        is_shorter = current.end.last_index < watermark.end.last_index
+        if is_comparable and (has_lost_generation or is_shorter):
+            repair = _plan_repair(hard_state, current, watermark, has_lost_generation)
+        else:
+            repair = Repair(hard_state, Index(0), NO_LOG)
+
+        no_change = Repair(current.hard_state, Index(0), NO_LOG)
+        if repair != no_change:
             repairs[replica] = repair
+
     if repairs or has_lost_generation:
         identity = recorded.identity if has_lost_generation else found.identity
-        store.start_repair(max(found.generation, recorded.generation) + 1, identity, repairs)
+        generation = max(found.generation, recorded.generation) + 1
+        store.start_repair(generation, identity, repairs)
     return repairs
 
 
@@ -134,17 +146,28 @@ def make_watermark(
     commit = Index(max(hard_state.commit, first_index - 1))
     if end >= repair_target:
         repair_target = NO_LOG
+
     # The newest membership of a log that is being repaired may be outdated.
-    voters = configs[-1][1].voters | configs[-1][1].outgoing if configs and repair_target == NO_LOG else None
-    return Watermark(hard_state._replace(commit=commit), end, repair_target, voters == frozenset((node,)))
+    is_sole_voter = False
+    if configs and repair_target == NO_LOG:
+        _, membership = configs[-1]
+        voters = membership.voters | membership.outgoing
+        is_sole_voter = voters == frozenset((node,))
+
+    return Watermark(hard_state._replace(commit=commit), end, repair_target, is_sole_voter)
 
 
 def _plan_repair(
     hard_state: HardState, current: Watermark, recorded: Watermark, has_lost_generation: bool
 ) -> Repair:
+    """Return the repair of a log that may have lost entries since ``recorded`` was stored."""
+    # The log must also reach the target of an earlier repair that has not finished.
     target = max(recorded.end, recorded.repair_target, current.repair_target)
     if current.end == target:
         return Repair(hard_state, Index(0), NO_LOG)
+
     # A lost write may have replaced uncommitted entries. The leader would mistake the old ones for its own.
-    is_suspect = has_lost_generation and hard_state.commit < current.end.last_index
-    return Repair(hard_state, Index(hard_state.commit + 1 if is_suspect else 0), target)
+    truncate_from = Index(0)
+    if has_lost_generation and hard_state.commit < current.end.last_index:
+        truncate_from = Index(hard_state.commit + 1)
+    return Repair(hard_state, truncate_from, target)

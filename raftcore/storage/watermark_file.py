@@ -74,16 +74,21 @@ class WatermarkFile:
         Raises:
             OSError: If the file cannot be written.
         """
-        identity, logs = watermarks.identity, watermarks.logs
+        identity = watermarks.identity
         if identity is None:
             return
         if identity is not self._identity:
-            self._identity, self._encoded_identity = identity, encode_identity(identity)
+            self._encoded_identity = encode_identity(identity)
+            self._identity = identity
+
         if self._descriptor is None:
             self.path.parent.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
             self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o600)
+
+        logs = watermarks.logs
         header = _HEADER.pack(watermarks.generation, len(logs), len(self._encoded_identity))
-        body = b"".join((header, *map(_encode_record, logs, logs.values()), self._encoded_identity))
+        records = map(_encode_record, logs, logs.values())
+        body = b"".join((header, *records, self._encoded_identity))
         os.pwrite(self._descriptor, _CRC.pack(crc32(body)) + body, 0)
 
     def sync(self) -> None:
@@ -94,6 +99,7 @@ class WatermarkFile:
         """
         if self._descriptor is None:
             return
+
         os.fsync(self._descriptor)
         if not self._is_directory_synced:
             sync_directory(self.path.parent)
@@ -125,29 +131,44 @@ def open_log_store(path: Path, recorded: Watermarks | None, *, accept_loss: bool
     """
     if recorded is None or recorded.identity is None:
         return RocksLogStore(path)
-    irreplaceable = [
-        replica for replica, each in recorded.logs.items() if each.is_sole_voter and not accept_loss
-    ]
+
+    # No other replica can repair the log of a shard's only voter.
+    irreplaceable: list[ReplicaId] = []
+    if not accept_loss:
+        irreplaceable = [replica for replica, watermark in recorded.logs.items() if watermark.is_sole_voter]
+
     store = _salvage(path, may_discard=not irreplaceable)
     try:
         if not _is_same_host(store.identity(), recorded.identity):
             return store
-        for (shard, node), repair in reconcile(store, recorded).items():
+
+        repairs = reconcile(store, recorded)
+        for (shard, node), repair in repairs.items():
+            _, last_index = store.bounds(shard, node)
             log.error(
                 "log_damaged",
                 shard=shard,
                 node=node,
-                last_index=store.bounds(shard, node)[1],
+                last_index=last_index,
                 synced_index=recorded.logs[shard, node].end.last_index,
                 term=repair.hard_state.term,
             )
-        damaged = {key: each for key, each in store.watermarks().logs.items() if each.repair_target != NO_LOG}
-        for replica in sorted(damaged.keys() & irreplaceable):
-            _, end, target, _ = damaged[replica]
+
+        # This includes the logs whose repair started before this restart.
+        damaged = {
+            replica: watermark
+            for replica, watermark in store.watermarks().logs.items()
+            if watermark.repair_target != NO_LOG
+        }
+        unrepairable = damaged.keys() & irreplaceable
+        if unrepairable:
+            shard, node = min(unrepairable)
+            _, end, target, _ = damaged[shard, node]
             raise OnlyReplicaDamaged(
-                f"{path}: the log of shard {replica[0]} ends at entry {end.last_index}, but it was synced "
+                f"{path}: the log of shard {shard} ends at entry {end.last_index}, but it was synced "
                 f"up to entry {target.last_index}, and no other peer can repair it"
             )
+
         if not damaged:
             shutil.rmtree(path / DAMAGED, ignore_errors=True)
     except BaseException:
@@ -164,10 +185,13 @@ def _is_same_host(found: HostIdentity | None, recorded: HostIdentity) -> bool:
     """
     if found is None:
         return True
-    clusters = (recorded.cluster_id, *recorded.replaced_cluster_ids)
-    nodes = dict(recorded.replicas)
-    has_rejoined = any(node > nodes.get(shard, node) for shard, node in found.replicas)
-    return found.name == recorded.name and found.cluster_id in clusters and not has_rejoined
+
+    # Replica ids are never reused, so a higher id than the recorded one belongs to a later replica.
+    recorded_nodes = dict(recorded.replicas)
+    has_rejoined = any(node > recorded_nodes.get(shard, node) for shard, node in found.replicas)
+
+    cluster_ids = (recorded.cluster_id, *recorded.replaced_cluster_ids)
+    return found.name == recorded.name and found.cluster_id in cluster_ids and not has_rejoined
 
 
 def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
@@ -180,12 +204,14 @@ def _salvage(path: Path, *, may_discard: bool) -> RocksLogStore:
         return _open_verified(path, stop_at_damage=False)
     except (Corrupt, DataLost) as error:
         log.warning("log_unreadable", path=str(path), error=str(error))
+
     _preserve_files(path)
     try:
         return _open_verified(path, stop_at_damage=True)
     except (Corrupt, DataLost) as error:
         if not may_discard:
             raise OnlyReplicaDamaged(f"{error}, and no other peer can repair the log") from error
+
     for file in _list_store_files(path):
         file.unlink()
     return RocksLogStore(path)
@@ -226,16 +252,30 @@ def _encode_record(replica: ReplicaId, watermark: Watermark) -> bytes:
 
 
 def _decode(data: bytes) -> Watermarks | None:
+    """Decode the contents of a watermark file, or return None if they are truncated or damaged."""
     records_at = _CRC.size + _HEADER.size
     if len(data) < records_at:
         return None
+
     generation, count, identity_bytes = _HEADER.unpack_from(data, _CRC.size)
     identity_at = records_at + count * _RECORD.size
     end = identity_at + identity_bytes
-    if len(data) < end or data[: _CRC.size] != _CRC.pack(crc32(data[_CRC.size : end])):
+    if len(data) < end:
         return None
+
+    # The file is never truncated, so the rest of a longer, earlier version may follow `end`.
+    (checksum,) = _CRC.unpack_from(data)
+    if checksum != crc32(data[_CRC.size : end]):
+        return None
+
     logs = {}
-    for shard, node, term, vote, *ends, is_sole_voter in _RECORD.iter_unpack(data[records_at:identity_at]):
-        state = HardState(term, vote, Index(0))
-        logs[shard, node] = Watermark(state, LogEnd(*ends[:2]), LogEnd(*ends[2:]), is_sole_voter)
-    return Watermarks(generation, decode_identity(data[identity_at:end]), logs)
+    for record in _RECORD.iter_unpack(data[records_at:identity_at]):
+        shard, node, term, vote, last_term, last_index, target_term, target_index, is_sole_voter = record
+        # The commit index is not recorded.
+        hard_state = HardState(term, vote, Index(0))
+        log_end = LogEnd(last_term, last_index)
+        repair_target = LogEnd(target_term, target_index)
+        logs[shard, node] = Watermark(hard_state, log_end, repair_target, is_sole_voter)
+
+    identity = decode_identity(data[identity_at:end])
+    return Watermarks(generation, identity, logs)

@@ -80,8 +80,10 @@ class PeerAuthenticator:
             None if the request is authenticated, or the UNAUTHENTICATED status with which to reject it.
         """
         fields = dict(headers)
-        if self._accept(connection, _CALLER, fields.get(_PROOFS.encode(), b"")):
+        proofs = fields.get(_PROOFS.encode(), b"")
+        if self._accept(connection, _CALLER, proofs):
             return None
+
         self._log_rejection(connection, fields.get(b":path", b""))
         return CallEnded(
             StatusCode.UNAUTHENTICATED,
@@ -105,8 +107,10 @@ class PeerAuthenticator:
 
         def respond(name: bytes, call: UnaryCall) -> None:
             self._record_certificate(connection, name.decode(errors="replace"))
-            proofs = _proofs(connection, _LISTENER, self._proven.get(connection, ()))
-            call.respond(json.dumps({"name": self._name, "proofs": proofs}).encode())
+            shared_secrets = self._proven.get(connection, ())
+            proofs = _proofs(connection, _LISTENER, shared_secrets)
+            response = {"name": self._name, "proofs": proofs}
+            call.respond(json.dumps(response).encode())
 
         return UnaryCall(connection, number, headers, ended, begin=respond, max_message_bytes=_MAX_NAME_BYTES)
 
@@ -124,7 +128,10 @@ class PeerAuthenticator:
             ConnectionError: If the TLS connection has no channel binding.
         """
         secrets = self.secrets
-        return ((_PROOFS, _proofs(connection, _CALLER, secrets)),) if secrets else ()
+        if not secrets:
+            return ()
+        proofs = _proofs(connection, _CALLER, secrets)
+        return ((_PROOFS, proofs),)
 
     async def check_listener(self, channel: Channel, connection: Http2Connection) -> None:
         """Authenticate the other end of a new outgoing connection.
@@ -137,7 +144,8 @@ class PeerAuthenticator:
             PermissionError: If the other end did not prove that it knows a secret.
             ConnectionError: If the connection was lost.
         """
-        name, proofs = "", b""
+        name = ""
+        proofs = b""
         if self.secrets:
             call = channel.open_call(connection, AUTHENTICATE_PATH)
             try:
@@ -145,10 +153,12 @@ class PeerAuthenticator:
                 response = json.loads(await call.read() or b"")
                 name, proofs = str(response["name"]), str(response["proofs"]).encode()
             except CallEnded as ended:
+                # Any other status is treated like a response without proofs.
                 if ended.code is StatusCode.UNAVAILABLE:
                     raise ConnectionError("the peer closed the connection; check the TLS settings") from None
             except (ValueError, KeyError, TypeError, RecursionError):
                 pass  # A malformed response is treated like a response without proofs.
+
         if not self._accept(connection, _LISTENER, proofs):
             raise PermissionError(
                 "peer authentication failed: the cluster secrets of the two peers do not match"
@@ -165,36 +175,52 @@ class PeerAuthenticator:
                     connection.transport.abort()
 
     def _accept(self, connection: Http2Connection, role: bytes, proofs: bytes) -> bool:
-        secrets, received = self.secrets, proofs.split(b",")
-        expected = {secret: _proofs(connection, role, (secret,)).encode() for secret in secrets}
-        proven = frozenset(
-            secret
-            for secret in secrets
-            if any(hmac.compare_digest(expected[secret], item) for item in received)
-        )
+        """Check the other end's ``proofs``, and record which secrets it knows.
+
+        Returns:
+            True if it knows a valid secret, or if this host has no secrets.
+        """
+        secrets = self.secrets
+        received = proofs.split(b",")
+
+        proven = set()
+        for secret in secrets:
+            expected = _proofs(connection, role, (secret,)).encode()
+            if any(hmac.compare_digest(expected, proof) for proof in received):
+                proven.add(secret)
+
         if secrets and not proven:
             return False
-        self._proven[connection] = proven
+        self._proven[connection] = frozenset(proven)
         return True
 
     def _record_certificate(self, connection: Http2Connection, name: str) -> None:
         tls: ssl.SSLObject | None = connection.transport.get_extra_info("ssl_object")
         certificate = None if tls is None else tls.getpeercert(binary_form=True)
+
+        # The name is trusted only if the other end has proven that it knows a secret.
         if certificate and self._proven.get(connection):
             self.certificates[name] = ssl.DER_cert_to_PEM_cert(certificate).encode()
 
     def _log_rejection(self, connection: Http2Connection, path: bytes) -> None:
         """Log a failed authentication. The log is rate-limited, so that a remote client cannot flood it."""
         self._rejected_count += 1
-        if (now_s := time.monotonic()) >= self._next_log_s:
-            address = connection.transport.get_extra_info("peername")
-            log.warning(
-                "peer_authentication_failed",
-                address=address_text(address and address[:2]),
-                method=path[:100].decode(errors="replace"),
-                count=self._rejected_count,
-            )
-            self._rejected_count, self._next_log_s = 0, now_s + _LOG_INTERVAL_S
+        now_s = time.monotonic()
+        if now_s < self._next_log_s:
+            return
+
+        address = connection.transport.get_extra_info("peername")
+        # The address of an IPv6 socket has two more fields.
+        host_and_port = address and address[:2]
+        log.warning(
+            "peer_authentication_failed",
+            address=address_text(host_and_port),
+            method=path[:100].decode(errors="replace"),
+            count=self._rejected_count,
+        )
+
+        self._rejected_count = 0
+        self._next_log_s = now_s + _LOG_INTERVAL_S
 
 
 class AuthenticatedChannel(Channel):
@@ -225,9 +251,12 @@ class AuthenticatedChannel(Channel):
 
 
 def _proofs(connection: Http2Connection, role: bytes, secrets: Collection[str]) -> str:
+    """Return the proofs that ``role`` knows ``secrets`` on this connection, in hex and joined by commas."""
     tls: ssl.SSLObject | None = connection.transport.get_extra_info("ssl_object")
     # In TLS 1.3 this is the client's Finished message too, which covers the whole handshake.
     binding = b"" if tls is None else tls.get_channel_binding("tls-unique")
     if binding is None:
         raise ConnectionError("the TLS connection has no channel binding")
-    return ",".join(hmac.digest(secret.encode(), role + binding, "sha256").hex() for secret in secrets)
+
+    message = role + binding
+    return ",".join(hmac.digest(secret.encode(), message, "sha256").hex() for secret in secrets)

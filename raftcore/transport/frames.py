@@ -87,8 +87,8 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
     for message in messages:
         encoder = _ENCODERS.get(type(message))
         if encoder is not None:
-            number, pack, fields = encoder
-            heads.append(pack(number, *fields(message)))
+            type_byte, pack, read_fields = encoder
+            heads.append(pack(type_byte, *read_fields(message)))
         elif isinstance(message, Append):
             heads.append(_APPEND.pack(_APPEND_TYPE, *_read_append_fields(message), len(message.entries)))
             bodies += map(encode_entry, message.entries)
@@ -96,8 +96,10 @@ def encode_frame(messages: Sequence[Message]) -> bytes:
             heads.append(_snapshot_head(message))
         else:
             raise InvariantViolation(f"cannot encode a message of type {type(message).__name__}")
-    head = b"".join(heads)
-    return b"".join((_HEADER.pack(VERSION, 0, len(heads), len(head), crc32(head)), head, *bodies))
+
+    all_heads = b"".join(heads)
+    header = _HEADER.pack(VERSION, 0, len(heads), len(all_heads), crc32(all_heads))
+    return b"".join((header, all_heads, *bodies))
 
 
 def decode_frame(data: bytes) -> list[Message]:
@@ -112,38 +114,43 @@ def decode_frame(data: bytes) -> list[Message]:
     version, reserved, count, heads_length, crc = _HEADER.unpack_from(data)
     if version != VERSION or reserved != 0:
         raise BadFrame(f"unsupported frame version {version}.{reserved}; expected {VERSION}.0")
+
     view = memoryview(data)
     body_at = _HEADER_BYTES + heads_length
     heads = view[_HEADER_BYTES:body_at]
     if len(heads) != heads_length or crc32(heads) != crc:
         raise BadFrame("frame checksum mismatch")
+
+    # Two offsets advance together: `head_at` through `heads`, and `body_at` through the entries in `view`.
     messages: list[Message] = []
-    at = 0
+    head_at = 0
     try:
         for _ in range(count):
-            number = heads[at]
-            decoder = _DECODERS.get(number)
+            type_byte = heads[head_at]
+            decoder = _DECODERS.get(type_byte)
             if decoder is not None:
                 kind, layout = decoder
-                messages.append(kind(*layout.unpack_from(heads, at)))
-                at += layout.size
-            elif number == _APPEND_TYPE:
-                _, shard, src, dst, term, prev_index, prev_term, commit, position, entry_count = (
-                    _APPEND.unpack_from(heads, at)
-                )
-                at += _APPEND.size
+                messages.append(kind(*layout.unpack_from(heads, head_at)))
+                head_at += layout.size
+            elif type_byte == _APPEND_TYPE:
+                fields = _APPEND.unpack_from(heads, head_at)
+                _, shard, src, dst, term, prev_index, prev_term, commit, read_position, entry_count = fields
+                head_at += _APPEND.size
+
                 entries, body_at = decode_entries(view, body_at, entry_count)
                 messages.append(
-                    Append(shard, src, dst, term, prev_index, prev_term, commit, position, entries)
+                    Append(shard, src, dst, term, prev_index, prev_term, commit, read_position, entries)
                 )
-            elif number == _SNAPSHOT_TYPE:
-                message, at = _decode_snapshot(heads, at)
+            elif type_byte == _SNAPSHOT_TYPE:
+                message, head_at = _decode_snapshot(heads, head_at)
                 messages.append(message)
             else:
-                raise BadFrame(f"unknown message type {number}")
+                raise BadFrame(f"unknown message type {type_byte}")
     except (struct.error, IndexError) as error:
         raise BadFrame(f"truncated message in frame: {error}") from error
-    if at != heads_length or body_at != len(data):
+
+    # The messages must account for every byte of the frame.
+    if head_at != heads_length or body_at != len(data):
         raise BadFrame(f"invalid frame: expected {body_at} bytes, got {len(data)}")
     return messages
 
@@ -168,6 +175,7 @@ def _snapshot_head(message: Snapshot) -> bytes:
 
 
 def _decode_snapshot(data: memoryview, at: int) -> tuple[Snapshot, int]:
+    """Decode the head of a `Snapshot` at offset ``at``. Return the message and the offset after its head."""
     (
         _,
         shard,
@@ -180,14 +188,19 @@ def _decode_snapshot(data: memoryview, at: int) -> tuple[Snapshot, int]:
         id_length,
         membership_length,
     ) = _SNAPSHOT.unpack_from(data, at)
-    at += _SNAPSHOT.size
-    to = at + id_length + membership_length
-    if to > len(data):
-        raise BadFrame(f"truncated snapshot metadata: expected {to} bytes, got {len(data)}")
+
+    # The snapshot's ID and its membership follow the fixed-size fields.
+    id_at = at + _SNAPSHOT.size
+    membership_at = id_at + id_length
+    end = membership_at + membership_length
+    if end > len(data):
+        raise BadFrame(f"truncated snapshot metadata: expected {end} bytes, got {len(data)}")
+
     try:
-        id_text = str(data[at : at + id_length], "utf-8")
-        membership = decode_membership(bytes(data[at + id_length : to]))
+        id_text = str(data[id_at:membership_at], "utf-8")
+        membership = decode_membership(bytes(data[membership_at:end]))
     except ValueError as error:
         raise BadFrame(f"invalid snapshot metadata: {error}") from error
+
     meta = SnapshotMeta(Index(index), Term(meta_term), membership, Index(membership_index), id_text)
-    return Snapshot(ShardId(shard), NodeId(src), NodeId(dst), Term(term), meta), to
+    return Snapshot(ShardId(shard), NodeId(src), NodeId(dst), Term(term), meta), end

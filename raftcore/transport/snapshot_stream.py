@@ -81,9 +81,10 @@ class SnapshotService:
 
     async def _serve_chunks(self, _requests: Any, context: Any) -> AsyncIterator[bytes]:
         source, fields = await self._open(context, "path", "offset")
-        chunks = source.chunks(
-            str(fields["id"]), NodeId(int(fields["node"])), str(fields["path"]), int(fields["offset"])
-        )
+        snapshot_id = str(fields["id"])
+        node = NodeId(int(fields["node"]))
+        chunks = source.chunks(snapshot_id, node, str(fields["path"]), int(fields["offset"]))
+
         try:
             async for chunk in chunks:
                 yield encode_chunk(chunk)
@@ -102,9 +103,14 @@ class SnapshotService:
         if self.source is None:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "this peer does not serve snapshots")
         assert self.source is not None
+
+        if request is grpc.aio.EOF:
+            request = b""
         try:
-            fields = json.loads(b"" if request is grpc.aio.EOF else request)
-            int(fields["node"]), int(fields.get("offset", 0))
+            fields = json.loads(request)
+            # Check here that the numbers are valid, so that the handlers can convert them without errors.
+            int(fields["node"])
+            int(fields.get("offset", 0))
             for name in ("id", *required):
                 if name not in fields:
                     raise KeyError(name)
@@ -157,6 +163,8 @@ class SnapshotPull:
             call = await self._client.call(f"/{self._service}/SnapshotChunks", self._metadata)
             try:
                 call.write(request, last=True)
+
+                # The timeout covers each read, but not the time that the caller spends on a chunk.
                 while True:
                     async with asyncio.timeout(self._stall_timeout_s):
                         chunk = await call.read()
@@ -174,6 +182,7 @@ class SnapshotPull:
 
     @asynccontextmanager
     async def _errors(self) -> AsyncIterator[None]:
+        """Convert the errors of a call to `PeerRejected` or `Unreachable`."""
         try:
             yield
         except CallEnded as error:
@@ -199,6 +208,8 @@ def decode_chunk(chunk: bytes) -> bytes:
     Raises:
         BadFrame: If the checksum does not match.
     """
-    if len(chunk) < _CRC.size or _CRC.unpack_from(chunk)[0] != crc32(data := chunk[_CRC.size :]):
+    data = chunk[_CRC.size :]
+    checksum = chunk[: _CRC.size]
+    if checksum != _CRC.pack(crc32(data)):
         raise BadFrame("checksum mismatch in snapshot chunk")
     return data

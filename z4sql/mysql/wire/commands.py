@@ -29,6 +29,7 @@ from z4sql.mysql.wire.resultset import (
 from z4sql.mysql.wire.stream import PacketStream
 
 _SET_OPTIONS: Final = (0, 1)  # MYSQL_OPTION_MULTI_STATEMENTS_ON and _OFF
+_LONG_DATA_HEADER: Final = struct.Struct("<IH")  # The statement ID and the parameter index.
 
 
 class Commands:
@@ -64,8 +65,9 @@ class Commands:
                 response.
         """
         self.text = None
-        command, body = payload[:1], payload[1:]
-        match command[0] if command else None:
+        command = payload[0] if payload else None
+        body = payload[1:]
+        match command:
             case Command.COM_QUERY:
                 await self._query(read_query(body, self.capabilities, self.codec))
             case Command.COM_PING:
@@ -81,19 +83,21 @@ class Commands:
             case Command.COM_PROCESS_INFO:
                 await self._query("SHOW PROCESSLIST")
             case Command.COM_PROCESS_KILL:
-                await self._query(f"KILL CONNECTION {PacketReader(body).uint(4)}")
+                connection_id = PacketReader(body).uint(4)
+                await self._query(f"KILL CONNECTION {connection_id}")
             case Command.COM_DEBUG:
                 self.replies.end()
             case Command.COM_SET_OPTION:
-                if PacketReader(body).uint(2) not in _SET_OPTIONS:
+                option = PacketReader(body).uint(2)
+                if option not in _SET_OPTIONS:
                     raise mysql_error(ErrorCode.UNKNOWN_COM_ERROR)
                 self.replies.end()
             case Command.COM_RESET_CONNECTION:
                 await self._statements.close_all()
                 self._front.reset_session(self.session)
                 self.replies.ok()
-            case other:
-                await self._run_statement_command(other, body)
+            case _:
+                await self._run_statement_command(command, body)
 
     async def _run_statement_command(self, command: int | None, body: bytes) -> None:
         """Run a command for prepared statements. Any other command is unknown (1047)."""
@@ -107,12 +111,15 @@ class Commands:
             case Command.COM_STMT_SEND_LONG_DATA:
                 self._send_long_data(body)
             case Command.COM_STMT_RESET:
-                statement = self._statements.get(PacketReader(body).uint(4), "mysqld_stmt_reset")
+                statement_id = PacketReader(body).uint(4)
+                statement = self._statements.get(statement_id, "mysqld_stmt_reset")
                 await statement.reset()
                 self.replies.ok()
             case Command.COM_STMT_CLOSE:
+                # This command has no response, so a truncated packet is ignored.
                 if len(body) >= 4:
-                    await self._statements.close(PacketReader(body).uint(4))
+                    statement_id = PacketReader(body).uint(4)
+                    await self._statements.close(statement_id)
             case _:
                 raise mysql_error(ErrorCode.UNKNOWN_COM_ERROR)
 
@@ -126,8 +133,13 @@ class Commands:
         self._statements.require_capacity(len(sql))
         prepared = await self._front.prepare(self.session, sql)
         statement = self._statements.add(prepared)
-        counts = (len(prepared.columns), prepared.parameter_count)
-        self.replies.raw(struct.pack("<BIHHBH", 0, statement.statement_id, *counts, 0, 0))
+
+        # COM_STMT_PREPARE_OK: status, statement ID, column count, parameter count, filler and warning count.
+        column_count = len(prepared.columns)
+        header = struct.pack(
+            "<BIHHBH", 0, statement.statement_id, column_count, prepared.parameter_count, 0, 0
+        )
+        self.replies.raw(header)
         self.replies.definitions([PARAMETER] * prepared.parameter_count)
         self.replies.definitions(prepared.columns)
 
@@ -135,40 +147,48 @@ class Commands:
         statement = self._statements.get(reader.uint(4), "mysqld_stmt_execute")
         await statement.close_cursor()
         execution = read_execution(reader, statement, self.capabilities, self.codec)
+
         self.text = statement.prepared.sql
         result = await self._front.execute_prepared(self.session, statement.prepared, execution.parameters)
         if execution.with_cursor and not isinstance(result, Ok):
+            # The client requests the rows later, with COM_STMT_FETCH.
             statement.cursor = RowCursor(result)
             self.replies.open_cursor(result.columns)
             return
+
         await self.replies.result(result, encode_binary_rows)
 
     async def _fetch(self, reader: PacketReader) -> None:
         statement = self._statements.get(reader.uint(4), "mysqld_stmt_fetch")
-        wanted = reader.uint(4)
+        requested_rows = reader.uint(4)
         cursor = statement.open_cursor
         self.text = statement.prepared.sql
-        sent = 0
-        complete = False
+
+        sent_rows = 0
+        succeeded = False
         try:
-            async for batch in cursor.fetch(wanted):
+            async for batch in cursor.fetch(requested_rows):
                 await self.replies.rows(batch, cursor.types, encode_binary_rows)
-                sent += batch.num_rows
-            complete = True
+                sent_rows += batch.num_rows
+            succeeded = True
         finally:
-            if not complete or sent < wanted:
+            # Fewer rows than requested mean that the result is exhausted.
+            if not succeeded or sent_rows < requested_rows:
                 await statement.close_cursor()
-        self.replies.end(warnings=cursor.warnings, status=CURSOR_EXISTS if sent == wanted else LAST_ROW_SENT)
+
+        status = CURSOR_EXISTS if sent_rows == requested_rows else LAST_ROW_SENT
+        self.replies.end(warnings=cursor.warnings, status=status)
 
     def _send_long_data(self, body: bytes) -> None:
         """Handle COM_STMT_SEND_LONG_DATA. The MySQL protocol allows no response to it, even on error."""
-        if len(body) < 6:
+        if len(body) < _LONG_DATA_HEADER.size:
             return
-        statement_id, parameter = struct.unpack_from("<IH", body)
+
+        statement_id, parameter = _LONG_DATA_HEADER.unpack_from(body)
         statement = self._statements.find(statement_id)
         if statement is not None:
-            max_bytes = self.session.max_allowed_packet
-            self._statements.add_long_data(statement, parameter, body[6:], max_bytes)
+            data = body[_LONG_DATA_HEADER.size :]
+            self._statements.add_long_data(statement, parameter, data, self.session.max_allowed_packet)
 
     def _text(self, data: bytes) -> str:
         return decode_text(data, self.codec)
@@ -184,11 +204,14 @@ def read_query(payload: bytes, capabilities: Capabilities, codec: str) -> str:
     reader = PacketReader(payload)
     if capabilities & Capabilities.CLIENT_QUERY_ATTRIBUTES:
         count = reader.length()
-        reader.length()
+        reader.length()  # The number of parameter sets, which is always 1.
         if count:
-            nulls = reader.take((count + 7) // 8)
-            if reader.uint(1) != 1:
+            # The attributes have no total length, so they must be parsed to find where the text starts.
+            null_bitmap = reader.take((count + 7) // 8)
+            types_follow = reader.uint(1) == 1
+            if not types_follow:
                 raise MalformedPacket
             types = read_types(reader, count, named=True)
-            read_parameters(reader, types, nulls, {}, codec)
+            read_parameters(reader, types, null_bitmap, {}, codec)
+
     return decode_text(reader.rest(), codec)

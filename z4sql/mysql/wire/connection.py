@@ -39,6 +39,7 @@ _MAX_DISCARDED_BYTES: Final = 16 << 20
 _NO_REPLY: Final = frozenset(
     bytes((command.value,)) for command in (Command.COM_STMT_SEND_LONG_DATA, Command.COM_STMT_CLOSE)
 )
+"""The first bytes of the commands that have no response, even if they fail."""
 _COMMAND_NAMES: Final = {
     Command.COM_QUERY.value: "Query",
     Command.COM_STMT_PREPARE.value: "Prepare",
@@ -57,9 +58,13 @@ class _StopReason(Enum):
 
     NONE = auto()
     QUERY = auto()
+    """KILL QUERY canceled the command. The connection stays open."""
     CONNECTION = auto()
+    """KILL closes the connection."""
     SHUTDOWN = auto()
+    """The grace period of the server's shutdown has expired."""
     GONE = auto()
+    """The client has disconnected."""
 
 
 def internal_error(error: BaseException, connection_id: int) -> SqlError:
@@ -148,6 +153,7 @@ class Connection:
             if not query_only:
                 self._stop_reason = _StopReason.CONNECTION
             raise Interrupted
+
         if self._running is not None:
             self._cancel(_StopReason.QUERY if query_only else _StopReason.CONNECTION)
         elif not query_only:
@@ -162,6 +168,7 @@ class Connection:
         self._draining = True
         if self._running is not None:
             return
+
         if self._stream is not None and self._commands is not None:
             self._stream.send_final_packet(error_packet(mysql_error(ErrorCode.SERVER_SHUTDOWN)))
         else:
@@ -181,11 +188,13 @@ class Connection:
             with contextlib.suppress(OSError):
                 self._accepted.shutdown(socket.SHUT_RDWR)
 
-    def _cancel(self, ending: _StopReason) -> None:
+    def _cancel(self, reason: _StopReason) -> None:
         if self._running is None or self._stop_reason is _StopReason.GONE:
             return
+
+        # A later KILL QUERY must not keep a killed connection open.
         if self._stop_reason is not _StopReason.CONNECTION:
-            self._stop_reason = ending
+            self._stop_reason = reason
         self._running.cancel()
 
     def _on_disconnect(self) -> None:
@@ -216,16 +225,22 @@ class Connection:
 
     async def _log_in(self) -> PacketStream:
         opened = await open_stream(self._accepted, self.connection_id, self._settings, self._on_disconnect)
-        self._stream = stream = opened.stream
+        stream = opened.stream
+        self._stream = stream
         self._nonce = opened.nonce
+
         login = read_login(opened.login_packet, encrypted=opened.cipher is not None)
-        if opened.cipher is None and self._settings.requires_tls(self.host):
-            raise mysql_error(ErrorCode.SECURE_TRANSPORT_REQUIRED)
         if opened.cipher is not None:
-            self._server_attributes[SSL_CIPHER], self._server_attributes[SSL_VERSION] = opened.cipher
+            cipher_name, tls_version = opened.cipher
+            self._server_attributes[SSL_CIPHER] = cipher_name
+            self._server_attributes[SSL_VERSION] = tls_version
+        elif self._settings.requires_tls(self.host):
+            raise mysql_error(ErrorCode.SECURE_TRANSPORT_REQUIRED)
+
         await self._authenticate(stream, login)
         self._has_logged_in = True
         opened.protocol.mark_logged_in()
+
         await self._start_session(stream, login)
         return stream
 
@@ -233,10 +248,9 @@ class Connection:
         self, stream: PacketStream, login: LoginRequest, *, request_again: bool = False
     ) -> None:
         # The timeout lets `_on_disconnect` interrupt an attempt that is waiting for the throttle.
+        timeout_s = 0 if self._stop_reason is _StopReason.GONE else None
         try:
-            async with asyncio.timeout(
-                0 if self._stop_reason is _StopReason.GONE else None
-            ) as self._authenticating:
+            async with asyncio.timeout(timeout_s) as self._authenticating:
                 await authenticate(
                     stream,
                     self._accounts,
@@ -256,19 +270,23 @@ class Connection:
         """
         name = login.user
         if self._accounts is not None:
-            free = self._settings.max_connections - sum(one.user is not None for one in self._registry)
-            self._accounts.require_slot(name, self._registry.count_for_user(name), free)
-        attributes = {
+            authenticated_count = sum(connection.user is not None for connection in self._registry)
+            free_slots = self._settings.max_connections - authenticated_count
+            self._accounts.require_slot(name, self._registry.count_for_user(name), free_slots)
+
+        # A client must not be able to forge the attributes that the server sets.
+        client_attributes = {
             key: value for key, value in login.attributes.items() if not key.startswith(OWN_ATTRIBUTES)
         }
-        session = self._front.open_session(
-            self.connection_id, name, self.host, login.database, attributes | self._server_attributes
-        )
+        attributes = client_attributes | self._server_attributes
+        session = self._front.open_session(self.connection_id, name, self.host, login.database, attributes)
+
         self._commands = Commands(session, stream, self._front, login, self._settings.max_prepared_statements)
         self._commands.replies.ok()
         await stream.flush()
 
     async def _serve(self, stream: PacketStream) -> None:
+        """Read and execute commands until the client quits or the connection must close."""
         while self._stop_reason is _StopReason.NONE and self._commands is not None:
             stream.sequence = 0
             session = self._commands.session
@@ -277,15 +295,18 @@ class Connection:
             except TimeoutError:
                 stream.sequence = 0
                 raise mysql_error(ErrorCode.CLIENT_INTERACTION_TIMEOUT) from None
+
             command = payload[0] if payload else None
             if command == Command.COM_QUIT:
                 return
+
             self._record_command(_COMMAND_NAMES.get(command or 0, "Processing"))
             if command == Command.COM_CHANGE_USER:
                 await self._change_user(stream, payload[1:])
             else:
                 await self._execute_command(stream, self._commands, payload)
             self._record_command(_IDLE)
+
             if self._draining:
                 stream.send_final_packet(error_packet(mysql_error(ErrorCode.SERVER_SHUTDOWN)))
                 return
@@ -295,27 +316,34 @@ class Connection:
         self._since = time.monotonic()
 
     async def _execute_command(self, stream: PacketStream, commands: Commands, payload: bytes) -> None:
+        """Run a command in a separate task, so that it can be canceled, and send its response."""
         task = asyncio.create_task(commands.run(payload))
         self._running = task
         try:
             await asyncio.wait((task,))
         except asyncio.CancelledError:
+            # The connection's own task was canceled, which `asyncio.wait` does not pass to the command.
             task.cancel()
             await asyncio.wait((task,))
             raise
         finally:
             self._running = None
+
         error = self._get_command_error(task)
-        if error is not None and error.is_permission_denial and self._accounts is not None:
-            self._accounts.record_denial(commands.session.user, self.host, self._command)
-        if error is not None and payload[:1] not in _NO_REPLY:
-            commands.replies.error(error)
+        if error is not None:
+            if error.is_permission_denial and self._accounts is not None:
+                self._accounts.record_denial(commands.session.user, self.host, self._command)
+            if payload[:1] not in _NO_REPLY:
+                commands.replies.error(error)
+
         if self._stop_reason in (_StopReason.CONNECTION, _StopReason.SHUTDOWN):
             # Limit the flush, so that a client that is not reading cannot delay a KILL or a shutdown.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._settings.linger_s):
                     await stream.flush()
             return
+
+        # KILL QUERY affects only one command.
         if self._stop_reason is _StopReason.QUERY:
             self._stop_reason = _StopReason.NONE
         await stream.flush()
@@ -330,12 +358,12 @@ class Connection:
             if not task.cancelled():
                 task.exception()  # Retrieve the exception, so that asyncio does not log it as unhandled.
             raise ClientLost
+
         if task.cancelled():
-            return (
-                mysql_error(ErrorCode.SERVER_SHUTDOWN)
-                if self._stop_reason is _StopReason.SHUTDOWN
-                else Interrupted()
-            )
+            if self._stop_reason is _StopReason.SHUTDOWN:
+                return mysql_error(ErrorCode.SERVER_SHUTDOWN)
+            return Interrupted()
+
         match task.exception():
             case None:
                 return None
@@ -355,16 +383,20 @@ class Connection:
         """
         if self._commands is None:
             return
+
         request = read_change_user(body, self._commands.capabilities, self._commands.codec)
         async with asyncio.timeout(self._settings.login_timeout_s):
             await self._authenticate(stream, request, request_again=True)
+
         await self._end_session()
         await self._start_session(stream, request)
 
     async def _end_session(self) -> None:
-        commands, self._commands = self._commands, None
+        commands = self._commands
         if commands is None:
             return
+
+        self._commands = None
         try:
             await commands.close()
         except Exception as error:
@@ -382,6 +414,7 @@ class Connection:
                 else:
                     stream.put(error_packet(error))
                     await stream.flush()
+
         await self._end_session()
         if stream is not None:
             await stream.linger(self._settings.linger_s)
@@ -398,9 +431,16 @@ class Connection:
 
 
 async def _reject_raw(accepted: socket.socket, error: SqlError) -> None:
+    """Send `error` in response to the client's first packet, before the connection has a stream."""
+    # The greeting had the sequence number 0, and the client's packet had 1.
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(accepted, frame(error_packet(error), 2).data)
     accepted.shutdown(socket.SHUT_WR)
-    discarded = 0
-    while discarded < _MAX_DISCARDED_BYTES and (piece := await loop.sock_recv(accepted, 1 << 16)):
-        discarded += len(piece)
+
+    # Closing a socket with unread data resets the connection, which could destroy the error.
+    discarded_bytes = 0
+    while discarded_bytes < _MAX_DISCARDED_BYTES:
+        piece = await loop.sock_recv(accepted, 1 << 16)
+        if not piece:
+            break
+        discarded_bytes += len(piece)

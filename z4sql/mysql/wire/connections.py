@@ -87,8 +87,10 @@ class ConnectionRegistry:
 
         The caller is responsible for filtering them by the requesting user's permissions.
         """
-        known = (one for one in (*self._live.values(), *self._queries.values()) if one.user is not None)
-        return [connection.describe() for connection in sorted(known, key=lambda c: c.connection_id)]
+        entries = (*self._live.values(), *self._queries.values())
+        authenticated = [entry for entry in entries if entry.user is not None]
+        authenticated.sort(key=lambda entry: entry.connection_id)
+        return [entry.describe() for entry in authenticated]
 
     def kill(self, connection_id: int, *, query_only: bool, by_user: str | None) -> None:
         """Close a connection, or cancel only its running statement if `query_only` is True.

@@ -11,7 +11,6 @@ import asyncio
 import hashlib
 import hmac
 import socket
-import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple, Protocol
@@ -40,6 +39,7 @@ from z4sql.mysql.wire.stream import (
 SHA2_PLUGIN: Final = "caching_sha2_password"
 NATIVE_PLUGIN: Final = "mysql_native_password"
 _SERVER_VERSION: Final = str(VARIABLES["version"].default)
+_AUTH_SWITCH_REQUEST: Final = b"\xfe"
 _FAST_AUTH_SUCCESS: Final = b"\x01\x03"
 
 
@@ -52,9 +52,12 @@ class PasswordProof(NamedTuple):
 
     def matches(self, sha2: bytes, native: bytes) -> bool:
         """Return True if the client knows the password with these double SHA-256 and double SHA-1 hashes."""
+        # The response is hash(password) XOR a mask that the server can compute too. Remove the mask, hash the
+        # result once more, and compare it with the stored double hash.
         if self.plugin == SHA2_PLUGIN:
             hashed = _xor(self.response, _sha256(sha2 + self.nonce), 32)
             return hmac.compare_digest(_sha256(hashed), sha2)
+
         hashed = _xor(self.response, _sha1(self.nonce + native), 20)
         return hmac.compare_digest(_sha1(hashed), native)
 
@@ -101,11 +104,12 @@ async def authenticate(
         plugin = NATIVE_PLUGIN if login.plugin == NATIVE_PLUGIN else SHA2_PLUGIN
         if request_again or login.plugin != SHA2_PLUGIN:
             nonce = new_nonce()
-            stream.put(b"\xfe" + plugin.encode() + b"\0" + nonce + b"\0")
+            stream.put(_AUTH_SWITCH_REQUEST + plugin.encode() + b"\0" + nonce + b"\0")
             await stream.flush()
             response = await stream.read(MAX_LOGIN_PACKET_BYTES)
     if response == b"\0":
         response = b""  # Some clients send a single NUL to mean "no password".
+
     if accounts is not None:
         await accounts.verify(login.user, host, PasswordProof(response, plugin, nonce))
     if plugin == SHA2_PLUGIN and response:
@@ -174,10 +178,10 @@ class LoginRequest:
 
 def is_ssl_request(packet: bytes) -> bool:
     """Return True if `packet` is an SSLRequest, which asks to start TLS before the full login is sent."""
-    return (
-        len(packet) == SSL_REQUEST_BYTES
-        and struct.unpack_from("<I", packet)[0] & Capabilities.CLIENT_SSL.value != 0
-    )
+    if len(packet) != SSL_REQUEST_BYTES:
+        return False
+    capabilities = int.from_bytes(packet[:4], "little")
+    return bool(capabilities & Capabilities.CLIENT_SSL.value)
 
 
 def read_login(packet: bytes, *, encrypted: bool) -> LoginRequest:
@@ -200,9 +204,11 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
     if client_capabilities & Capabilities.CLIENT_SSL and not encrypted:
         raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
     capabilities = client_capabilities & SERVER_CAPABILITIES
-    reader.uint(4)
+
+    reader.uint(4)  # The client's maximum packet size.
     codec = text_codec(reader.uint(1))
-    reader.take(23)
+    reader.take(23)  # Filler.
+
     user = _text(reader.bytes_null(), codec)
     if capabilities & Capabilities.CLIENT_PLUGIN_AUTH_LENENC_CLIENT_DATA:
         response = reader.bytes_len()
@@ -210,6 +216,7 @@ def _read_login(reader: PacketReader, *, encrypted: bool) -> LoginRequest:
         response = reader.take(reader.uint(1))
     else:
         response = reader.bytes_null()
+
     database = None
     if capabilities & Capabilities.CLIENT_CONNECT_WITH_DB:
         database = _text(reader.bytes_null(), codec) or None
@@ -233,6 +240,8 @@ def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> L
     else:
         response = reader.bytes_null()
     database = _text(reader.bytes_null(), codec) or None
+
+    # The remaining fields are optional.
     plugin = None
     attributes: dict[str, str] = {}
     if reader.remaining:
@@ -247,6 +256,7 @@ def read_change_user(packet: bytes, capabilities: Capabilities, codec: str) -> L
 def _read_attributes(reader: PacketReader, codec: str, capabilities: Capabilities) -> dict[str, str]:
     if not capabilities & Capabilities.CLIENT_CONNECT_ATTRS or not reader.remaining:
         return {}
+
     pairs = PacketReader(reader.bytes_len())
     attributes: dict[str, str] = {}
     while pairs.remaining:
@@ -311,10 +321,12 @@ async def open_stream(
     greeting = greeting_packet(capabilities, _SERVER_VERSION, connection_id, nonce, SHA2_PLUGIN)
     loop = asyncio.get_running_loop()
     await loop.sock_sendall(accepted, frame(greeting, 0).data)
+
     packet = await _read_packet(accepted, sequence=1)
     encrypt = is_ssl_request(packet)
     if encrypt and settings.tls is None:
         raise mysql_error(ErrorCode.HANDSHAKE_ERROR)
+
     reader = asyncio.StreamReader(limit=READ_BUFFER_BYTES)
     protocol = WatchedProtocol(reader, on_gone)
     if encrypt:
@@ -332,7 +344,9 @@ async def open_stream(
         read_timeout_s=settings.read_timeout_s,
         write_timeout_s=settings.write_timeout_s,
     )
-    stream.sequence = 2
+    stream.sequence = 2  # The greeting was packet 0, and the client's response was packet 1.
+
+    # With TLS, the first packet was only the SSLRequest, and the login follows it.
     cipher = None
     if encrypt:
         name, version, _ = transport.get_extra_info("cipher")

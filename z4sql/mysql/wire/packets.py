@@ -62,15 +62,22 @@ class Frames(NamedTuple):
 
 def frame(payload: bytes, sequence: int) -> Frames:
     """Split `payload` into as many packets as it needs, with sequence numbers starting at `sequence`."""
+    # A header is a 32-bit integer with the length in the low three bytes and the sequence number above.
     if len(payload) < MAX_PAYLOAD:
-        return Frames((len(payload) | sequence << 24).to_bytes(4, "little") + payload, 1)
+        return Frames((len(payload) | (sequence << 24)).to_bytes(4, "little") + payload, 1)
+
     parts: list[Buffer] = []
     view = memoryview(payload)
     packets = 0
     while True:
-        piece = view[packets * MAX_PAYLOAD : (packets + 1) * MAX_PAYLOAD]
-        parts += ((len(piece) | (sequence + packets & 0xFF) << 24).to_bytes(4, "little"), piece)
+        start = packets * MAX_PAYLOAD
+        piece = view[start : start + MAX_PAYLOAD]
+        piece_sequence = (sequence + packets) & 0xFF
+        header = (len(piece) | (piece_sequence << 24)).to_bytes(4, "little")
+        parts += (header, piece)
         packets += 1
+
+        # The last packet is the first one that is not full. It may be empty.
         if len(piece) < MAX_PAYLOAD:
             return Frames(b"".join(parts), packets)
 
@@ -139,8 +146,11 @@ def error_packet(error: SqlError, *, with_state: bool = True) -> bytes:
     then.
     """
     state = b"#" + error.state.encode("ascii") if with_state else b""
-    message = error.message.encode(errors="replace")[:_MAX_MESSAGE_BYTES]
-    return b"\xff" + struct.pack("<H", error.code) + state + message.decode(errors="ignore").encode()
+
+    # Truncation can split a character. Decoding and encoding again removes the incomplete one.
+    truncated = error.message.encode(errors="replace")[:_MAX_MESSAGE_BYTES]
+    message = truncated.decode(errors="ignore").encode()
+    return b"\xff" + struct.pack("<H", error.code) + state + message
 
 
 def text_codec(collation_id: int) -> str:
@@ -155,6 +165,7 @@ def text_codec(collation_id: int) -> str:
         return _UTF8
     if name in _NEVER_SENT:
         return _UTF8
+
     try:
         return codecs.lookup(_RENAMED.get(name, name)).name
     except LookupError:
@@ -175,6 +186,7 @@ def decode_text(data: bytes, codec: str) -> str:
         except UnicodeDecodeError:
             if codec == _UTF8:
                 raise InvalidCharacters from None
+
     try:
         return data.decode(codec)
     except UnicodeDecodeError:
@@ -216,6 +228,7 @@ class PacketReader:
 
     def length(self) -> int:
         """Read a length-encoded integer."""
+        # The first byte is either the value itself, or a marker for the width of the value that follows.
         first = self.uint(1)
         if first < 0xFB:
             return first

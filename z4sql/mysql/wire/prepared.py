@@ -69,11 +69,12 @@ def read_types(reader: PacketReader, count: int, *, named: bool) -> tuple[Parame
     """
     if count > reader.remaining:
         raise MalformedPacket
+
     types = []
     for _ in range(count):
         number, flags = reader.take(2)
         if named:
-            reader.bytes_len()
+            reader.bytes_len()  # Skip the name.
         try:
             types.append(ParameterType(ColumnType(number), bool(flags & _UNSIGNED)))
         except ValueError:
@@ -97,9 +98,10 @@ def read_parameters(
     """
     values: list[Parameter] = []
     for position, parameter in enumerate(types):
+        bitmap_byte, bit = divmod(position, 8)
         if position in long_data:
             values.append(_bytes_value(long_data[position], parameter.type, codec))
-        elif nulls[position >> 3] >> (position & 7) & 1:
+        elif nulls[bitmap_byte] & (1 << bit):
             values.append(None)
         else:
             values.append(_value(reader, parameter, codec))
@@ -117,16 +119,23 @@ def _value(reader: PacketReader, parameter: ParameterType, codec: str) -> Parame
         return _shortest_double(reader.take(4))
     if kind is ColumnType.NULL:
         return None
+
+    # A temporal value is preceded by a one-byte length.
     if kind in _DATES:
-        return _datetime(reader.take(reader.uint(1)), day_only=kind in _DAYS_ONLY)
+        length = reader.uint(1)
+        return _datetime(reader.take(length), day_only=kind in _DAYS_ONLY)
     if kind in _TIMES:
-        return _time(reader.take(reader.uint(1)))
+        length = reader.uint(1)
+        return _time(reader.take(length))
+
     return _bytes_value(reader.bytes_len(), kind, codec)
 
 
 def _shortest_double(data: bytes) -> float:
     """Decode a 4-byte float as its shortest decimal form, so that 0.1 does not become 0.10000000149011612."""
-    value = struct.unpack("<f", data)[0]
+    (value,) = struct.unpack("<f", data)
+
+    # Nine significant digits identify any 4-byte float.
     for digits in range(6, 10):
         shorter = float(f"{value:.{digits}g}")
         if struct.pack("<f", shorter) == data:
@@ -158,8 +167,13 @@ def _decimal(data: bytes) -> Decimal:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE) from None
     if not value.is_finite():
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
+
+    # The value is `digits` times ten to the power of `exponent`. For example, 1E+90 has 91 integer digits,
+    # and 1E-90 has 90 fractional digits.
     _, digits, exponent = value.as_tuple()
-    if max(len(digits), len(digits) + int(exponent), -int(exponent)) > _MAX_DECIMAL_DIGITS:
+    integer_digits = len(digits) + int(exponent)
+    fractional_digits = -int(exponent)
+    if max(len(digits), integer_digits, fractional_digits) > _MAX_DECIMAL_DIGITS:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
     return value
 
@@ -172,32 +186,42 @@ def _datetime(data: bytes, *, day_only: bool) -> Parameter:
     """
     if len(data) not in (0, 4, 7, 11, 13):
         raise MalformedPacket
+
+    # The client omits trailing fields that are zero.
     fields = struct.unpack("<HBBBBBIh", data.ljust(13, b"\0"))
     year, month, day, hour, minute, second, microsecond, offset_minutes = fields
     if microsecond > _MAX_MICROSECOND:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
+
     try:
         value = datetime(year, month, day, hour, minute, second, microsecond)
     except ValueError:
         value = None
-    if value is None or offset_minutes:
-        text = f"{year:04}-{month:02}-{day:02}"
-        if day_only:
-            return text
-        text += f" {hour:02}:{minute:02}:{second:02}.{microsecond:06}"
-        if offset_minutes:
-            sign = "-" if offset_minutes < 0 else "+"
-            text += f"{sign}{abs(offset_minutes) // 60:02}:{abs(offset_minutes) % 60:02}"
+    if value is not None and not offset_minutes:
+        return value.date() if day_only else value
+
+    text = f"{year:04}-{month:02}-{day:02}"
+    if day_only:
         return text
-    return value.date() if day_only else value
+
+    text += f" {hour:02}:{minute:02}:{second:02}.{microsecond:06}"
+    if offset_minutes:
+        sign = "-" if offset_minutes < 0 else "+"
+        hours, minutes = divmod(abs(offset_minutes), 60)
+        text += f"{sign}{hours:02}:{minutes:02}"
+    return text
 
 
 def _time(data: bytes) -> timedelta:
+    """Decode a binary TIME parameter. See ProtocolBinary::MYSQL_TYPE_TIME in the MySQL manual."""
     if len(data) not in (0, 8, 12):
         raise MalformedPacket
+
+    # The client omits trailing fields that are zero.
     negative, days, hours, minutes, seconds, us = struct.unpack("<BIBBBI", data.ljust(12, b"\0"))
     if days > 10_000 or us > _MAX_MICROSECOND:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
+
     value = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, microseconds=us)
     return -value if negative else value
 
@@ -224,10 +248,14 @@ class RowCursor:
     async def fetch(self, rows: int) -> AsyncIterator[pa.RecordBatch]:
         """Yield batches with `rows` rows in total, or fewer if the result is exhausted."""
         while rows > 0:
-            batch = self._rest if self._rest is not None else await anext(self._result.batches, None)
+            # Start with the rows that the previous fetch left over.
+            batch = self._rest
+            if batch is None:
+                batch = await anext(self._result.batches, None)
             self._rest = None
             if batch is None:
                 return
+
             if batch.num_rows > rows:
                 self._rest = batch.slice(rows)
                 batch = batch.slice(0, rows)
@@ -281,6 +309,7 @@ class OpenStatement:
         """
         if self.long_data_error is not None:
             return
+
         if parameter >= self.prepared.parameter_count:
             self.long_data_error = mysql_error(ErrorCode.WRONG_ARGUMENTS, "mysqld_stmt_send_long_data")
         elif self.long_data_bytes + len(data) > max_bytes:
@@ -290,8 +319,9 @@ class OpenStatement:
             self.long_data.setdefault(parameter, bytearray()).extend(data)
 
     async def close_cursor(self) -> None:
-        cursor, self.cursor = self.cursor, None
+        cursor = self.cursor
         if cursor is not None:
+            self.cursor = None
             await cursor.close()
 
     def take_long_data(self) -> dict[int, bytes]:
@@ -302,7 +332,9 @@ class OpenStatement:
         """
         values = {position: bytes(data) for position, data in self.long_data.items()}
         error = self.long_data_error
-        self.long_data, self.long_data_error = {}, None
+        self.long_data = {}
+        self.long_data_error = None
+
         if error is not None:
             raise error
         return values
@@ -312,7 +344,8 @@ class OpenStatement:
 
         See COM_STMT_RESET in the MySQL manual.
         """
-        self.long_data, self.long_data_error = {}, None
+        self.long_data = {}
+        self.long_data_error = None
         await self.close_cursor()
 
 
@@ -339,9 +372,8 @@ class Statements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_capacity(
-            [len(one.prepared.sql) for one in self._statements.values()], text_bytes, self._max_statements
-        )
+        text_lengths = [len(statement.prepared.sql) for statement in self._statements.values()]
+        require_capacity(text_lengths, text_bytes, self._max_statements)
 
     def add(self, prepared: PreparedStatement) -> OpenStatement:
         """Register a prepared statement under a new ID and return its state.
@@ -353,10 +385,13 @@ class Statements:
         self.require_capacity(len(prepared.sql))
         if prepared.parameter_count > _MAX_PLACEHOLDERS:
             raise mysql_error(ErrorCode.PS_MANY_PARAM)
+
+        # IDs wrap around to 1, so skip those that are still in use.
         while True:
             self._last_id = self._last_id % _MAX_ID + 1
             if self._last_id not in self._statements:
                 break
+
         statement = OpenStatement(self._last_id, prepared)
         self._statements[statement.statement_id] = statement
         return statement
@@ -366,8 +401,10 @@ class Statements:
 
         See `OpenStatement.add_long_data`.
         """
-        others = sum(one.long_data_bytes for one in self._statements.values() if one is not statement)
-        statement.add_long_data(parameter, data, max_bytes - others)
+        others_bytes = sum(
+            other.long_data_bytes for other in self._statements.values() if other is not statement
+        )
+        statement.add_long_data(parameter, data, max_bytes - others_bytes)
 
     def find(self, statement_id: int) -> OpenStatement | None:
         """Return the statement with the given ID, or None if there is none."""
@@ -391,7 +428,8 @@ class Statements:
             await statement.close_cursor()
 
     async def close_all(self) -> None:
-        statements, self._statements = self._statements, {}
+        statements = self._statements
+        self._statements = {}
         for statement in statements.values():
             await statement.close_cursor()
 
@@ -409,22 +447,27 @@ def read_execution(
     """
     long_data = statement.take_long_data()
     flags = reader.uint(1)
-    reader.uint(4)
-    expected = statement.prepared.parameter_count
-    named = bool(capabilities & Capabilities.CLIENT_QUERY_ATTRIBUTES)
-    count = expected
-    if named and (expected or flags & _PARAMETER_COUNT_AVAILABLE):
-        count = reader.length()
-    if count < expected:
+    reader.uint(4)  # The iteration count, which is always 1.
+
+    # A client that supports query attributes sends them as additional parameters, after the statement's own.
+    placeholder_count = statement.prepared.parameter_count
+    has_attributes = bool(capabilities & Capabilities.CLIENT_QUERY_ATTRIBUTES)
+    sent_count = placeholder_count
+    if has_attributes and (placeholder_count or flags & _PARAMETER_COUNT_AVAILABLE):
+        sent_count = reader.length()
+    if sent_count < placeholder_count:
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
+
     values: list[Parameter] = []
-    if count:
-        nulls = reader.take((count + 7) // 8)
-        if reader.uint(1):
-            statement.types = read_types(reader, count, named=named)
-        if statement.types is None or len(statement.types) != count:
+    if sent_count:
+        null_bitmap = reader.take((sent_count + 7) // 8)
+        types_follow = reader.uint(1)
+        if types_follow:
+            statement.types = read_types(reader, sent_count, named=has_attributes)
+        if statement.types is None or len(statement.types) != sent_count:
             raise mysql_error(ErrorCode.WRONG_ARGUMENTS, _EXECUTE)
-        values = read_parameters(reader, statement.types, nulls, long_data, codec)
+        values = read_parameters(reader, statement.types, null_bitmap, long_data, codec)
+
     if reader.remaining:
         raise MalformedPacket
-    return Execution(values[:expected], bool(flags & _CURSOR_FLAGS))
+    return Execution(values[:placeholder_count], with_cursor=bool(flags & _CURSOR_FLAGS))

@@ -115,18 +115,21 @@ def wire_type(sql_type: SqlType, *, json_as_text: bool = False) -> WireType:
     Args:
         json_as_text: Whether to report JSON as text, for libmariadb, which does not know the JSON type (245).
     """
-    wire, declared = _for_kind(sql_type, json_as_text=json_as_text), sql_type.declared
+    wire = _for_kind(sql_type, json_as_text=json_as_text)
+    declared = sql_type.declared
     if declared not in _DECLARED_TYPES:
         return wire
+
+    # The declared type, such as "smallint", overrides the wire type and decides the BLOB flag.
     length = sql_type.length if sql_type.kind in (Kind.INT, Kind.UINT, Kind.BINARY) else wire.length
-    flags = wire.flags & ~_BLOB | _DECLARED_FLAGS.get(declared, 0)
+    flags = (wire.flags & ~_BLOB) | _DECLARED_FLAGS.get(declared, 0)
     return replace(wire, type=_DECLARED_TYPES[declared], length=length, flags=flags)
 
 
 def _for_kind(sql_type: SqlType, *, json_as_text: bool) -> WireType:
     match sql_type.kind:
         case Kind.DECIMAL:
-            length = (sql_type.length or _DECIMAL_DIGITS) + 2
+            length = (sql_type.length or _DECIMAL_DIGITS) + 2  # The digits, a sign and a decimal point.
             return WireType(ColumnType.NEWDECIMAL, _BINARY_CHARSET, length, sql_type.scale)
         case Kind.STRING:
             return _string(sql_type)
@@ -138,7 +141,8 @@ def _for_kind(sql_type: SqlType, *, json_as_text: bool) -> WireType:
             return WireType(ColumnType.BLOB, _UTF8MB4_0900_AI_CI, _LONG_BYTES, 0, _BLOB)
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME if sql_type.scale:
             whole = _WIRE_TYPES[sql_type.kind]
-            return replace(whole, length=whole.length + 1 + sql_type.scale, decimals=sql_type.scale)
+            length = whole.length + 1 + sql_type.scale  # A decimal point and the fraction follow.
+            return replace(whole, length=length, decimals=sql_type.scale)
         case kind:
             return _WIRE_TYPES[kind]
 
@@ -147,11 +151,20 @@ def _string(sql_type: SqlType) -> WireType:
     # Strings are sent in the result character set, so report its collation instead of the column's. MySQL
     # also sets the BINARY flag for binary collations, which makes the pure-Python mysql-connector-python
     # return such values as bytes.
-    is_binary = sql_type.collation is Collation.BINARY
-    charset, flags = (_BINARY_CHARSET, _BINARY) if is_binary else (_UTF8MB4_0900_AI_CI, 0)
+    if sql_type.collation is Collation.BINARY:
+        charset = _BINARY_CHARSET
+        flags = _BINARY
+    else:
+        charset = _UTF8MB4_0900_AI_CI
+        flags = 0
+
+    # The protocol's length is in bytes, and a utf8mb4 character takes up to four.
     if sql_type.length > _MAX_VARCHAR_CHARACTERS:
-        return WireType(ColumnType.BLOB, charset, min(4 * sql_type.length, _LONG_BYTES), 0, _BLOB | flags)
-    return WireType(ColumnType.VAR_STRING, charset, 4 * (sql_type.length or _USUAL_CHARACTERS), 0, flags)
+        length = min(4 * sql_type.length, _LONG_BYTES)
+        return WireType(ColumnType.BLOB, charset, length, flags=_BLOB | flags)
+
+    length = 4 * (sql_type.length or _USUAL_CHARACTERS)
+    return WireType(ColumnType.VAR_STRING, charset, length, flags=flags)
 
 
 def _for_expression(kind: Kind, wire: WireType) -> WireType:
@@ -160,7 +173,9 @@ def _for_expression(kind: Kind, wire: WireType) -> WireType:
         return replace(wire, flags=wire.flags | _BINARY)
     if wire.type is ColumnType.JSON:
         return WireType(ColumnType.JSON, _UTF8MB4_0900_AI_CI, _JSON_RESULT_BYTES, _NOT_FIXED, _BINARY)
-    return replace(wire, decimals=_NOT_FIXED) if kind in (Kind.STRING, Kind.BINARY) else wire
+    if kind in (Kind.STRING, Kind.BINARY):
+        return replace(wire, decimals=_NOT_FIXED)
+    return wire
 
 
 def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> bytes:
@@ -168,8 +183,13 @@ def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> by
     wire = wire_type(column.type, json_as_text=json_as_text)
     if not column.original_table:
         wire = _for_expression(column.type.kind, wire)
-    required = 0 if column.nullable else _NOT_NULL | (_NO_DEFAULT if column.original_table else 0)
-    flags = wire.flags | _KEY_FLAGS.get(column.key, 0) | required
+
+    flags = wire.flags | _KEY_FLAGS.get(column.key, 0)
+    if not column.nullable:
+        flags |= _NOT_NULL
+        if column.original_table:
+            flags |= _NO_DEFAULT
+
     names = (
         "def",
         column.database,
@@ -178,6 +198,7 @@ def column_definition(column: ResultColumn, *, json_as_text: bool = False) -> by
         column.name,
         column.original_name,
     )
+    # The fixed fields start with their own length, which is 12 bytes, and end with two bytes of filler.
     fixed = struct.pack("<BHIBHBH", 0x0C, wire.charset, wire.length, int(wire.type), flags, wire.decimals, 0)
     return b"".join(str_len(name.encode(errors="replace")) for name in names) + fixed
 
@@ -208,6 +229,7 @@ _MAX_CELL_BYTES: Final = 65_535
 _MAX_BATCH_BYTES: Final = 1 << 30  # The offsets of an Arrow binary array have 31 bits.
 _FRAMES_BYTES: Final = 64 * 1024
 _NULL_INDEX: Final = _MAX_CELL_BYTES + 1
+"""The index of NULL in the tables of `_prefixes`."""
 
 
 @cache
@@ -216,6 +238,7 @@ def _prefixes(null: bytes) -> tuple[pa.Array, Lengths]:
 
     The last entry is `null`, the encoding of a NULL value.
     """
+    # A length below 251 is one byte. A greater one is the marker 0xFC followed by two bytes.
     short = [bytes((length,)) for length in range(251)]
     long = [b"\xfc" + length.to_bytes(2, "little") for length in range(251, _MAX_CELL_BYTES + 1)]
     lengths = np.array([1] * len(short) + [3] * len(long) + [len(null)], np.int64)
@@ -253,6 +276,7 @@ class RowBuilder:
         else:
             indexes = value_lengths = lengths.to_numpy(zero_copy_only=False)
 
+        # A value's length is the index of its prefix.
         prefixes, prefix_lengths = _prefixes(null)
         self._arrays += (prefixes.take(pa.array(indexes)), cells)
         self._lengths += prefix_lengths[indexes]
@@ -261,10 +285,13 @@ class RowBuilder:
 
     def add_fixed(self, cells: npt.NDArray[np.uint8], lengths: Lengths) -> None:
         """Append a column that consists of the first ``lengths[row]`` bytes of each row of `cells`."""
+        # The mask selects the used bytes of all rows, and concatenates them in row order.
         width = cells.shape[1]
         used_bytes = cells[np.arange(width) < lengths[:, None]]
+
         offsets = np.zeros(self._rows + 1, np.int32)
         np.cumsum(lengths, out=offsets[1:])
+
         self._arrays.append(_binary_array(offsets, used_bytes))
         self._lengths += lengths
 
@@ -277,9 +304,14 @@ class RowBuilder:
             return []
         if int(self._lengths.max()) >= MAX_PAYLOAD or int(self._lengths.sum()) > _MAX_BATCH_BYTES:
             return None
-        sequences = (np.arange(self._rows) + sequence & 0xFF) << 24
+
+        # A header is a 32-bit integer with the length in the low three bytes and the sequence number above.
+        sequences = ((np.arange(self._rows) + sequence) & 0xFF) << 24
         headers = (self._lengths | sequences).astype("<u4")
         header_offsets = np.arange(self._rows + 1, dtype=np.int32) * 4
+
+        # Join each header with its cells. Arrow stores the joined values consecutively, so the data buffer of
+        # the result is exactly the byte stream to send.
         rows = pc.binary_join_element_wise(_binary_array(header_offsets, headers), *self._arrays, b"")
         _, offsets_buffer, data_buffer = rows.buffers()
         offsets = np.frombuffer(offsets_buffer, np.int32, self._rows + 1, rows.offset * 4)
@@ -287,43 +319,53 @@ class RowBuilder:
 
 
 def _binary_array(offsets: npt.NDArray[np.int32], data: npt.NDArray[np.generic]) -> pa.Array:
+    """Return an Arrow array without NULLs whose value `i` is the bytes from `offsets[i]` to the next one."""
     buffers = [None, pa.py_buffer(offsets), pa.py_buffer(np.ascontiguousarray(data))]
     return pa.Array.from_buffers(pa.binary(), len(offsets) - 1, buffers)
 
 
 def _split_chunks(data: memoryview, offsets: npt.NDArray[np.int32]) -> list[Frames]:
     """Split the encoded rows in `data` into chunks of about 64 KiB at the row boundaries in `offsets`."""
-    pieces: list[Frames] = []
-    row, rows = 0, len(offsets) - 1
-    while row < rows:
-        end = int(np.searchsorted(offsets, offsets[row] + _FRAMES_BYTES, side="left"))
-        end = min(max(end, row + 1), rows)
-        pieces.append(Frames(data[int(offsets[row]) : int(offsets[end])], end - row))
-        row = end
-    return pieces
+    chunks: list[Frames] = []
+    row_count = len(offsets) - 1
+    first_row = 0
+    while first_row < row_count:
+        # End the chunk at the first row boundary that is at least 64 KiB away, or after the last row.
+        end_row = int(np.searchsorted(offsets, offsets[first_row] + _FRAMES_BYTES, side="left"))
+        end_row = min(max(end_row, first_row + 1), row_count)
+
+        chunk = data[int(offsets[first_row]) : int(offsets[end_row])]
+        chunks.append(Frames(chunk, packets=end_row - first_row))
+        first_row = end_row
+    return chunks
 
 
 def frame_one_by_one(rows: Iterable[bytes], sequence: int) -> list[Frames]:
     """Frame row payloads of any length as packets numbered from `sequence`, in chunks of about 64 KiB."""
-    pieces: list[Frames] = []
+    chunks: list[Frames] = []
     data = bytearray()
     packets = 0
     for row in rows:
         framed = frame(row, sequence)
-        sequence = sequence + framed.packets & 0xFF
+        sequence = (sequence + framed.packets) & 0xFF
         data += framed.data
         packets += framed.packets
+
         if len(data) >= _FRAMES_BYTES:
-            pieces.append(Frames(data, packets))
-            data, packets = bytearray(), 0
+            chunks.append(Frames(data, packets))
+            data = bytearray()
+            packets = 0
+
     if packets:
-        pieces.append(Frames(data, packets))
-    return pieces
+        chunks.append(Frames(data, packets))
+    return chunks
 
 
 def _join_chunks(payloads: Sequence[bytes], sequence: int) -> Frames:
-    pieces = frame_one_by_one(payloads, sequence)
-    return Frames(b"".join([piece.data for piece in pieces]), sum(piece.packets for piece in pieces))
+    """Frame `payloads` as packets numbered from `sequence`, and return them as a single chunk."""
+    chunks = frame_one_by_one(payloads, sequence)
+    data = b"".join([chunk.data for chunk in chunks])
+    return Frames(data, sum(chunk.packets for chunk in chunks))
 
 
 # Rows of the text protocol (MySQL manual: Text Resultset Row).
@@ -341,30 +383,37 @@ def encode_text_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence: 
     """
     columns = list(zip(batch.columns, types, strict=True))
     if batch.num_rows <= _VERY_FEW_ROWS:
-        return frame_one_by_one(_text_rows([encode_short_column(*column) for column in columns]), sequence)
-    cells = [render_text(column, sql_type) for column, sql_type in columns]
+        short_columns = [encode_short_column(column, sql_type) for column, sql_type in columns]
+        return frame_one_by_one(_text_rows(short_columns), sequence)
+
+    text_columns = [render_text(column, sql_type) for column, sql_type in columns]
     if batch.num_rows > FEW_ROWS:
-        parts = RowBuilder(batch.num_rows)
-        if all(parts.add_cells(column, TEXT_NULL) for column in cells):
-            frames = parts.frames(sequence)
+        builder = RowBuilder(batch.num_rows)
+        if all(builder.add_cells(column, TEXT_NULL) for column in text_columns):
+            frames = builder.frames(sequence)
             if frames is not None:
                 return frames
-    return frame_one_by_one(_text_rows([column.to_pylist() for column in cells]), sequence)
+
+    # The batch has few rows, or is too large for the builder.
+    rows = _text_rows([column.to_pylist() for column in text_columns])
+    return frame_one_by_one(rows, sequence)
 
 
 def _text_rows(columns: Sequence[Sequence[bytes | None]]) -> Iterator[bytes]:
     """Return the payload of each text protocol row, given the values column by column."""
-    return map(b"".join, zip(*map(_text_cells, columns), strict=True))
+    encoded_columns = map(_text_cells, columns)
+    rows = zip(*encoded_columns, strict=True)
+    return map(b"".join, rows)
 
 
 def _text_cells(texts: Sequence[bytes | None]) -> list[bytes]:
     """Return each value with its length prefix, or the NULL marker for None."""
+    # This runs for every value, and a loop with `append` is slower for long columns of NULLs. A short value
+    # takes its prefix from the table, which avoids the call to `str_len`.
     return [
         TEXT_NULL
         if text is None
-        else _LENGTHS[len(text)] + text
-        if len(text) < _SHORT_BYTES
-        else str_len(text)
+        else (_LENGTHS[len(text)] + text if len(text) < _SHORT_BYTES else str_len(text))
         for text in texts
     ]
 
@@ -387,20 +436,27 @@ def encode_binary_rows(batch: pa.RecordBatch, types: Sequence[SqlType], sequence
     Large batches are encoded with one vectorized pass per column, unless their values are too long.
     """
     columns = [_normalize(column, sql_type) for column, sql_type in zip(batch.columns, types, strict=True)]
-    heads = _heads(columns, batch.num_rows)
+    headers = _row_headers(columns, batch.num_rows)
+
     if batch.num_rows > FEW_ROWS:
-        parts = RowBuilder(batch.num_rows)
-        parts.add_fixed(heads, np.full(batch.num_rows, heads.shape[1], np.int64))
-        if all(_add(parts, column, sql_type) for column, sql_type in zip(columns, types, strict=True)):
-            frames = parts.frames(sequence)
+        builder = RowBuilder(batch.num_rows)
+        header_lengths = np.full(batch.num_rows, headers.shape[1], np.int64)
+        builder.add_fixed(headers, header_lengths)
+
+        typed_columns = zip(columns, types, strict=True)
+        if all(_add_binary_column(builder, column, sql_type) for column, sql_type in typed_columns):
+            frames = builder.frames(sequence)
             if frames is not None:
                 return frames
-    return frame_one_by_one(_binary_rows(columns, types, heads), sequence)
+
+    # The batch has few rows, or is too large for the builder.
+    return frame_one_by_one(_binary_rows(columns, types, headers), sequence)
 
 
 def _get_number_format(sql_type: SqlType) -> str:
     """Return the format of a number for `struct` and NumPy, or "" if the type is not sent as a number."""
     signed = _NARROW_TYPES.get(sql_type.declared) or _NUMBER_TYPES.get(sql_type.kind, "")
+    # The unsigned formats are the uppercase forms of the signed ones.
     return signed.upper() if sql_type.kind is Kind.UINT else signed
 
 
@@ -414,46 +470,59 @@ def _normalize(column: pa.Array, sql_type: SqlType) -> pa.Array:
         return pc.if_else(pc.is_finite(column), column, pa.scalar(None, pa.float64()))
     if kind is Kind.BOOL:
         return column.cast(pa.int8())
+
     if kind in _NUMBER_TYPES and (pa.types.is_decimal(column.type) or sql_type.declared in _NARROW_TYPES):
         # DuckDB returns a mix of signed and unsigned integers, as in a UNION, as 128-bit numbers.
         try:
-            return column.cast(pa.from_numpy_dtype(np.dtype(_get_number_format(sql_type))))
+            sent_type = np.dtype(_get_number_format(sql_type))
+            return column.cast(pa.from_numpy_dtype(sent_type))
         except pa.ArrowInvalid:
             raise mysql_error(ErrorCode.DATA_OUT_OF_RANGE) from None
+
     if kind in _NUMBER_TYPES or kind in _INSTANTS or kind is Kind.TIME:
         return column
     return render_text(column, sql_type)
 
 
-def _heads(columns: Sequence[pa.Array], rows: int) -> Bytes:
+def _row_headers(columns: Sequence[pa.Array], rows: int) -> Bytes:
+    """Return a byte matrix with the leading zero byte and the NULL bitmap of each row."""
+    # Use one byte per bit at first. The first two bits of a bitmap are unused.
     nulls = np.zeros((rows, len(columns) + 2), np.uint8)
-    for position, column in enumerate(columns, 2):
+    for bit, column in enumerate(columns, 2):
         if column.null_count:
-            nulls[:, position] = column.is_null().to_numpy(zero_copy_only=False)
-    bitmap = np.packbits(nulls, axis=1, bitorder="little")
-    return np.concatenate([np.zeros((rows, 1), np.uint8), bitmap], axis=1)
+            nulls[:, bit] = column.is_null().to_numpy(zero_copy_only=False)
+
+    bitmaps = np.packbits(nulls, axis=1, bitorder="little")
+    zero_bytes = np.zeros((rows, 1), np.uint8)
+    return np.concatenate([zero_bytes, bitmaps], axis=1)
 
 
-def _add(parts: RowBuilder, column: pa.Array, sql_type: SqlType) -> bool:
+def _add_binary_column(builder: RowBuilder, column: pa.Array, sql_type: SqlType) -> bool:
+    """Append a normalized column to `builder`. Return False if a value is too long for the builder."""
     kind = sql_type.kind
     rows = len(column)
+
+    # A NULL takes no bytes, because the bitmap marks it.
     present = np.ones(rows, bool)
     if column.null_count:
         present = column.is_valid().to_numpy(zero_copy_only=False)
+
     if kind in _NUMBER_TYPES:
         values = _values(column).astype(_get_number_format(sql_type))
         width = values.dtype.itemsize
-        parts.add_fixed(values.view(np.uint8).reshape(rows, width), np.where(present, width, 0))
+        cells = values.view(np.uint8).reshape(rows, width)
+        builder.add_fixed(cells, np.where(present, width, 0))
     elif kind in _INSTANTS:
-        parts.add_fixed(*_datetimes(column, present))
+        builder.add_fixed(*_datetimes(column, present))
     elif kind is Kind.TIME:
-        parts.add_fixed(*_times(column, present))
+        builder.add_fixed(*_times(column, present))
     else:
-        return parts.add_cells(column, BINARY_NULL)
+        return builder.add_cells(column, BINARY_NULL)
     return True
 
 
 def _values(column: pa.Array) -> npt.NDArray[Any]:
+    """Return `column` as a NumPy array, with zero in place of NULL."""
     if column.null_count:
         column = pc.fill_null(column, pa.scalar(0, column.type))
     values: npt.NDArray[Any] = column.to_numpy(zero_copy_only=False)
@@ -467,24 +536,32 @@ def _datetimes(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes,
     The time or the microseconds are omitted if they are zero.
     """
     if pa.types.is_date(column.type):
-        days, of_day = _values(column.cast(pa.date32()).cast(pa.int32())).astype(np.int64), None
+        day_numbers = column.cast(pa.date32()).cast(pa.int32())
+        days = _values(day_numbers).astype(np.int64)
+        time_of_day_us = None
     else:
-        us = _values(column.cast(pa.int64()))
-        days = us // DAY_US
-        of_day = us - days * DAY_US
+        epoch_us = _values(column.cast(pa.int64()))
+        days = epoch_us // DAY_US
+        time_of_day_us = epoch_us - days * DAY_US
+
+    # NumPy counts days, months and years from the start of 1970, and rounds down to a coarser unit.
     packed = np.zeros(len(column), _INSTANT)
-    day = days.astype("M8[D]")
-    month = day.astype("M8[M]")
-    packed["year"] = day.astype("M8[Y]").astype(np.int64) + 1970
+    day = days.astype("datetime64[D]")
+    month = day.astype("datetime64[M]")
+    packed["year"] = day.astype("datetime64[Y]").astype(np.int64) + 1970
     packed["month"] = month.astype(np.int64) % 12 + 1
-    packed["day"] = (day - month.astype("M8[D]")).astype(np.int64) + 1
+    packed["day"] = (day - month.astype("datetime64[D]")).astype(np.int64) + 1
+
+    # A date takes 4 bytes, 7 with a time, and 11 with microseconds. The length byte itself is not counted.
     lengths: Lengths = np.full(len(column), 4, np.int64)
-    if of_day is not None:
-        _put_time(packed, of_day)
-        lengths[of_day != 0] = 7
-        lengths[of_day % _SECOND_US != 0] = 11
+    if time_of_day_us is not None:
+        _put_time(packed, time_of_day_us)
+        lengths[time_of_day_us != 0] = 7
+        lengths[time_of_day_us % _SECOND_US != 0] = 11
     packed["length"] = lengths
-    return packed.view(np.uint8).reshape(len(column), _INSTANT.itemsize), np.where(present, lengths + 1, 0)
+
+    cells = packed.view(np.uint8).reshape(len(column), _INSTANT.itemsize)
+    return cells, np.where(present, lengths + 1, 0)
 
 
 def _times(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Lengths]:
@@ -493,17 +570,22 @@ def _times(column: pa.Array, present: npt.NDArray[np.bool_]) -> tuple[Bytes, Len
     The layout is a length byte, sign, days (4 bytes), hour, minute, second and microseconds (4 bytes). Zero
     microseconds are omitted, and a zero time has only the length byte.
     """
-    us = _values(column)
-    size = np.abs(us)
+    signed_us = _values(column)
+    absolute_us = np.abs(signed_us)
+
     packed = np.zeros(len(column), _TIME)
-    packed["negative"] = us < 0
-    packed["days"] = size // DAY_US
-    _put_time(packed, size % DAY_US)
+    packed["negative"] = signed_us < 0
+    packed["days"] = absolute_us // DAY_US
+    _put_time(packed, absolute_us % DAY_US)
+
+    # A time takes 8 bytes, or 12 with microseconds. The length byte itself is not counted.
     lengths: Lengths = np.full(len(column), 8, np.int64)
-    lengths[us == 0] = 0
-    lengths[size % _SECOND_US != 0] = 12
+    lengths[signed_us == 0] = 0
+    lengths[absolute_us % _SECOND_US != 0] = 12
     packed["length"] = lengths
-    return packed.view(np.uint8).reshape(len(column), _TIME.itemsize), np.where(present, lengths + 1, 0)
+
+    cells = packed.view(np.uint8).reshape(len(column), _TIME.itemsize)
+    return cells, np.where(present, lengths + 1, 0)
 
 
 _CLOCK: Final = [("hour", "u1"), ("minute", "u1"), ("second", "u1"), ("microsecond", "<u4")]
@@ -511,45 +593,64 @@ _INSTANT: Final = np.dtype([("length", "u1"), ("year", "<u2"), ("month", "u1"), 
 _TIME: Final = np.dtype([("length", "u1"), ("negative", "u1"), ("days", "<u4"), *_CLOCK])
 
 
-def _put_time(packed: npt.NDArray[np.void], of_day: Lengths) -> None:
-    seconds = of_day // _SECOND_US
+def _put_time(packed: npt.NDArray[np.void], time_of_day_us: Lengths) -> None:
+    seconds = time_of_day_us // _SECOND_US
     packed["hour"] = seconds // 3600
     packed["minute"] = seconds // 60 % 60
     packed["second"] = seconds % 60
-    packed["microsecond"] = of_day % _SECOND_US
+    packed["microsecond"] = time_of_day_us % _SECOND_US
 
 
-def _binary_rows(columns: Sequence[pa.Array], types: Sequence[SqlType], heads: Bytes) -> Iterator[bytes]:
-    kinds = [(sql_type.kind, _get_number_format(sql_type)) for sql_type in types]
+def _binary_rows(columns: Sequence[pa.Array], types: Sequence[SqlType], headers: Bytes) -> Iterator[bytes]:
+    """Yield the payload of each row, encoding its values one at a time."""
+    formats = [(sql_type.kind, _get_number_format(sql_type)) for sql_type in types]
     rows = zip(*(column.to_pylist() for column in columns), strict=True)
-    for head, row in zip(heads, rows, strict=True):
-        values = [_cell(value, *kind) for value, kind in zip(row, kinds, strict=True) if value is not None]
-        yield head.tobytes() + b"".join(values)
+    for header, row in zip(headers, rows, strict=True):
+        cells = [
+            _binary_cell(value, kind, number_format)
+            for value, (kind, number_format) in zip(row, formats, strict=True)
+            if value is not None
+        ]
+        yield header.tobytes() + b"".join(cells)
 
 
-def _cell(value: Any, kind: Kind, number_format: str) -> bytes:
+def _binary_cell(value: Any, kind: Kind, number_format: str) -> bytes:
+    """Encode one value that is not NULL. `_datetimes` and `_times` describe the temporal layouts."""
     if number_format:
         return struct.pack(number_format, value)
+
+    # A datetime is also a date, so it must be tested first.
     if isinstance(value, datetime):
-        whole = struct.pack("<HBBBBB", *value.timetuple()[:6])
-        return _datetime(whole, value.microsecond)
+        return _datetime_cell(value)
     if isinstance(value, date):
         return b"\x04" + struct.pack("<HBB", value.year, value.month, value.day)
+
     if kind is Kind.TIME:
-        seconds, us = divmod(abs(value), _SECOND_US)
         if not value:
             return b"\0"
-        clock = struct.pack(
-            "<BIBBB", value < 0, seconds // 86_400, seconds // 3600 % 24, seconds // 60 % 60, seconds % 60
-        )
-        return bytes((12,)) + clock + struct.pack("<I", us) if us else bytes((8,)) + clock
+
+        seconds, microseconds = divmod(abs(value), _SECOND_US)
+        days = seconds // 86_400
+        hour = seconds // 3600 % 24
+        minute = seconds // 60 % 60
+        fields = struct.pack("<BIBBB", value < 0, days, hour, minute, seconds % 60)
+        if microseconds:
+            return b"\x0c" + fields + struct.pack("<I", microseconds)
+        return b"\x08" + fields
+
     return bytes(str_len(value))
 
 
-def _datetime(whole: bytes, microsecond: int) -> bytes:
-    if microsecond:
-        return b"\x0b" + whole + struct.pack("<I", microsecond)
-    return b"\x07" + whole if any(whole[4:]) else b"\x04" + whole[:4]
+def _datetime_cell(value: datetime) -> bytes:
+    """Encode a datetime in the shortest of its three layouts, preceded by that layout's length."""
+    fields = struct.pack(
+        "<HBBBBB", value.year, value.month, value.day, value.hour, value.minute, value.second
+    )
+    if value.microsecond:
+        return b"\x0b" + fields + struct.pack("<I", value.microsecond)
+    if value.hour or value.minute or value.second:
+        return b"\x07" + fields
+    return b"\x04" + fields[:4]
 
 
 # Complete responses to commands.
@@ -579,7 +680,8 @@ class ResponseWriter:
         self._capabilities = capabilities
         self._session = session
         self._eof_deprecated = bool(capabilities & Capabilities.CLIENT_DEPRECATE_EOF)
-        self._head: tuple[Sequence[ResultColumn], tuple[int, int], Frames] | None = None
+        self._cached_definitions: tuple[Sequence[ResultColumn], int, int, Frames] | None = None
+        """The columns, status and sequence number of the latest result set, and the packets for them."""
         # libmariadb does not know the JSON type. MariaDB servers also send JSON as text.
         self._json_as_text = session.attributes.get("_client_name") == "libmariadb"
 
@@ -607,12 +709,13 @@ class ResponseWriter:
         Write nothing if there are none.
         """
         if columns:
-            self._stream.put_frames(_join_chunks(self._definitions(columns), self._stream.sequence))
+            frames = _join_chunks(self._definitions(columns), self._stream.sequence)
+            self._stream.put_frames(frames)
 
     def listed_definitions(self, columns: Sequence[ResultColumn]) -> None:
         """Write the COM_FIELD_LIST response: one definition per column, with a NULL default."""
         for column in columns:
-            self._stream.put(column_definition(column, json_as_text=self._json_as_text) + b"\xfb")
+            self._stream.put(column_definition(column, json_as_text=self._json_as_text) + TEXT_NULL)
         self.end()
 
     def open_cursor(self, columns: Sequence[ResultColumn]) -> None:
@@ -637,13 +740,16 @@ class ResponseWriter:
         if isinstance(result, Ok):
             self.ok(warnings=result.warnings)
             return
+
         async with aclosing(result.batches):
             batch = await anext(result.batches, None)
             self._stream.put_frames(self._framed_definitions(result.columns))
+
             types = [column.type for column in result.columns]
             while batch is not None:
                 await self.rows(batch, types, encode)
                 batch = await anext(result.batches, None)
+
             # Do not await after this point, or a KILL could append its error after the end of the result.
             self.end(warnings=result.warnings.count)
 
@@ -656,8 +762,10 @@ class ResponseWriter:
                 loop = asyncio.get_running_loop()
                 sequence = self._stream.sequence
                 encoded = await loop.run_in_executor(_ENCODERS, encode, piece, types, sequence)
+
             for frames in encoded:
                 await self._stream.write_frames(frames)
+
         self._stream.release_soon()
 
     def _describe(self, columns: Sequence[ResultColumn]) -> list[bytes]:
@@ -665,20 +773,27 @@ class ResponseWriter:
 
     def _definitions(self, columns: Sequence[ResultColumn]) -> list[bytes]:
         """Return the column definition payloads, followed by EOF if the client expects it."""
-        end = [] if self._eof_deprecated else [eof_packet(self._capabilities, self._status())]
-        return [*self._describe(columns), *end]
+        payloads = self._describe(columns)
+        if not self._eof_deprecated:
+            payloads.append(eof_packet(self._capabilities, self._status()))
+        return payloads
 
     def _framed_definitions(self, columns: Sequence[ResultColumn]) -> Frames:
         """Return the packets that precede the rows of a result set.
 
         The most recent value is cached, because dashboards request the same columns repeatedly.
         """
-        status, sequence = self._status(), self._stream.sequence
-        known = self._head
-        if known is None or known[0] != columns or known[1] != (status, sequence):
-            payloads = [uint_len(len(columns)), *self._definitions(columns)]
-            known = self._head = columns, (status, sequence), _join_chunks(payloads, sequence)
-        return known[2]
+        status = self._status()
+        sequence = self._stream.sequence
+        if self._cached_definitions is not None:
+            cached_columns, cached_status, cached_sequence, frames = self._cached_definitions
+            if cached_columns == columns and cached_status == status and cached_sequence == sequence:
+                return frames
+
+        payloads = [uint_len(len(columns)), *self._definitions(columns)]
+        frames = _join_chunks(payloads, sequence)
+        self._cached_definitions = (columns, status, sequence, frames)
+        return frames
 
     def _status(self) -> int:
         return _AUTOCOMMIT if self._session.autocommit else 0
@@ -686,11 +801,15 @@ class ResponseWriter:
 
 def _slices(batch: pa.RecordBatch) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield slices of `batch` with a bounded size, each with its approximate size in bytes."""
-    rows, total_bytes = batch.num_rows, size_bytes(batch)
+    rows = batch.num_rows
+    total_bytes = size_bytes(batch)
     if rows <= _MAX_SLICE_ROWS and total_bytes <= _SLICE_BYTES:
         yield batch, total_bytes
         return
-    step = max(1, min(_MAX_SLICE_ROWS, rows * _SLICE_BYTES // max(total_bytes, 1)))
-    for start in range(0, rows, step):
-        part = batch.slice(start, step)
+
+    # Estimate from the average row size how many rows fit in a slice. A slice has at least one row.
+    fitting_rows = rows * _SLICE_BYTES // max(total_bytes, 1)
+    slice_rows = max(1, min(_MAX_SLICE_ROWS, fitting_rows))
+    for start in range(0, rows, slice_rows):
+        part = batch.slice(start, slice_rows)
         yield part, size_bytes(part)

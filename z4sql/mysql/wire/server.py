@@ -71,17 +71,24 @@ class WireServer:
         await asyncio.gather(*self._accepting, return_exceptions=True)
         for listener in self._listeners:
             listener.close()
+
+        # Close the idle connections, and let running commands finish.
         for connection in self.connections:
             connection.begin_shutdown()
         await self._wait(grace_s)
+
+        # Cancel the remaining commands, and let their connections send the error.
         for connection in self.connections:
             connection.end_command()
         await self._wait(_CLOSE_TIMEOUT_S)
+
+        # Disconnect the clients that are still connected.
         for connection in self.connections:
             connection.abort()
         for task in self._tasks:
             task.cancel()
         await self._wait(None)
+
         if self._accounts is not None:
             self._accounts.flush()
         log.info("sql_stopped")
@@ -100,6 +107,7 @@ class WireServer:
                 log.warning("accept_failed", error=type(error).__name__, errno=error.errno)
                 await asyncio.sleep(_ACCEPT_PAUSE_S)
                 continue
+
             try:
                 self._admit(accepted, str(address[0]), int(address[1]))
             except Exception as error:
@@ -107,28 +115,32 @@ class WireServer:
                 loop.call_exception_handler({"message": "cannot admit a connection", "exception": error})
 
     def _admit(self, accepted: socket.socket, address: str, port: int) -> None:
+        """Start serving an accepted socket, or reject it if the server is full."""
         accepted.setblocking(False)
-        if len(self.connections) >= self._settings.max_connections and not self._drop_unauthenticated():
+
+        # At the limit, a new client may take the slot of one that has not logged in.
+        is_full = len(self.connections) >= self._settings.max_connections
+        if is_full and not self._drop_unauthenticated():
+            error = mysql_error(ErrorCode.CON_COUNT_ERROR, "connections")
+            packet = frame(error_packet(error, with_state=False), 0)
             with contextlib.suppress(OSError):
-                accepted.send(
-                    frame(
-                        error_packet(mysql_error(ErrorCode.CON_COUNT_ERROR, "connections"), with_state=False),
-                        0,
-                    ).data
-                )
+                accepted.send(packet.data)
             accepted.close()
             return
-        if (
-            self._settings.tls is not None
-            and len(self._list_unauthenticated()) >= self._settings.max_tls_logins
-        ):
-            self._drop_unauthenticated()
+
+        if self._settings.tls is not None:
+            pending_logins = len(self._list_unauthenticated())
+            if pending_logins >= self._settings.max_tls_logins:
+                self._drop_unauthenticated()
+
         with contextlib.suppress(OSError):
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+        host = "localhost" if address in _LOOPBACK else address
         connection = Connection(
             self.connections.new_id(),
             accepted,
-            "localhost" if address in _LOOPBACK else address,
+            host,
             port,
             front=self._front,
             accounts=self._accounts,
@@ -136,6 +148,7 @@ class WireServer:
             registry=self.connections,
         )
         self.connections.add(connection)
+
         task = asyncio.create_task(self._run(connection))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -155,8 +168,12 @@ class WireServer:
         unauthenticated = self._list_unauthenticated()
         if not unauthenticated:
             return False
-        [(busiest, _)] = Counter(one.host for one in unauthenticated).most_common(1)
-        oldest = next(one for one in unauthenticated if one.host == busiest)
+
+        counts_by_host = Counter(connection.host for connection in unauthenticated)
+        [(busiest_host, _)] = counts_by_host.most_common(1)
+
+        # The registry lists connections in the order in which they were accepted.
+        oldest = next(connection for connection in unauthenticated if connection.host == busiest_host)
         self._dropped.add(oldest)
         oldest.abort()
         return True

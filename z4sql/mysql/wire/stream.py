@@ -141,22 +141,27 @@ class PacketStream:
         """
         async with asyncio.timeout(idle_timeout_s):
             header = await self._exactly(4)
+
         parts: list[bytes] = []
-        total = 0
+        total_bytes = 0
         while True:
+            # The header is a three-byte length and the sequence number.
             length = int.from_bytes(header[:3], "little")
             if header[3] != self.sequence:
                 raise mysql_error(ErrorCode.NET_PACKETS_OUT_OF_ORDER)
-            self.sequence = self.sequence + 1 & 0xFF
-            total += length
-            if total > max_bytes:
+            self.sequence = (self.sequence + 1) & 0xFF
+
+            total_bytes += length
+            if total_bytes > max_bytes:
                 raise PacketTooLarge
-            parts.append(await self._soon(length))
+            parts.append(await self._read_with_timeout(length))
+
+            # A full packet means that the payload continues in the next one.
             if length < MAX_PAYLOAD:
                 return parts[0] if len(parts) == 1 else b"".join(parts)
-            header = await self._soon(4)
+            header = await self._read_with_timeout(4)
 
-    async def _soon(self, length: int) -> bytes:
+    async def _read_with_timeout(self, length: int) -> bytes:
         try:
             async with asyncio.timeout(self._read_timeout_s):
                 return await self._exactly(length)
@@ -176,7 +181,7 @@ class PacketStream:
     def put_frames(self, frames: Frames) -> None:
         """Append already framed packets to the write buffer, and advance the sequence number."""
         self._buffer += frames.data
-        self.sequence = self.sequence + frames.packets & 0xFF
+        self.sequence = (self.sequence + frames.packets) & 0xFF
 
     async def write_frames(self, frames: Frames) -> None:
         """Write already framed packets, waiting if the buffer is full and the client is not reading.
@@ -189,8 +194,10 @@ class PacketStream:
         if len(self._buffer) + len(frames.data) < WRITE_BUFFER_BYTES:
             self.put_frames(frames)
             return
+
+        # Send the buffered packets first, and then the new ones without copying them into the buffer.
         self._release()
-        self.sequence = self.sequence + frames.packets & 0xFF
+        self.sequence = (self.sequence + frames.packets) & 0xFF
         self._write(frames.data)
         await self._drain()
 
@@ -242,13 +249,17 @@ class PacketStream:
         Closing a socket with unread data resets the connection, which could destroy an error that was just
         sent.
         """
-        discarded = 0
+        discarded_bytes = 0
         try:
             if not self._writer.is_closing() and self._writer.can_write_eof():
                 self._writer.write_eof()
+
             async with asyncio.timeout(timeout_s):
-                while discarded < _MAX_LINGER_BYTES and (piece := await self._reader.read(1 << 16)):
-                    discarded += len(piece)
+                while discarded_bytes < _MAX_LINGER_BYTES:
+                    piece = await self._reader.read(1 << 16)
+                    if not piece:
+                        break
+                    discarded_bytes += len(piece)
         except (TimeoutError, OSError):
             return
 

@@ -58,22 +58,29 @@ def read_explain(source: Statement) -> Explain | None:
         SqlSyntaxError: If the statement is malformed (1064).
     """
     cursor = Cursor(source, 1)
-    chosen, analyze = None, False
+    requested_format: PlanFormat | None = None
+    analyze = False
     while True:
         if cursor.accept("ANALYZE"):
             analyze = True
         elif cursor.accept("FORMAT"):
             if not cursor.symbol("="):
                 raise cursor.problem()
-            chosen = _format(cursor.name())
+            requested_format = _format(cursor.name())
         elif not cursor.accept_any("EXTENDED", "PARTITIONS"):
             break
     if cursor.finished:
         raise cursor.problem()
+
     if source.value(cursor.at) == "(" or cursor.word in QUERY_WORDS:
-        default = PlanFormat.TREE if analyze else PlanFormat.TRADITIONAL
-        return Explain(read_statement(cursor.rest(), source.modes), chosen or default, analyze)
-    if source.word(cursor.at + 1) not in ("", "LIKE") or cursor.at > 1:
+        query = read_statement(cursor.rest(), source.modes)
+        default_format = PlanFormat.TREE if analyze else PlanFormat.TRADITIONAL
+        return Explain(query, requested_format or default_format, analyze)
+
+    # What follows is either a table name or a statement that cannot be explained. Options apply only to a
+    # statement, and a single word is a table name even if it could start one.
+    has_options = cursor.at > 1
+    if source.word(cursor.at + 1) not in ("", "LIKE") or has_options:
         reject_unsupported(source, cursor.at)
     if cursor.accept("FOR", "CONNECTION"):
         raise Unsupported("This version of MySQL doesn't yet support 'EXPLAIN FOR CONNECTION'")
@@ -122,16 +129,24 @@ def format_plan(steps: Sequence[tuple[str, str]], requested: PlanFormat, key: st
 
 def _classic(steps: Sequence[tuple[str, str]], key: str) -> list[tuple[object, ...]]:
     """Return traditional EXPLAIN rows: one per scanned or filtered table, then one per other step."""
-    tables: dict[str, list[str]] = {}
-    others: list[str] = []
+    details_by_table: dict[str, list[str]] = {}
+    other_steps: list[str] = []
     for step, detail in steps:
         kind, _, table = step.partition(" ")
         if kind in ("scan", "filter", "access") and table:
-            tables.setdefault(table, []).append(detail if kind == "scan" else f"{kind}: {detail}")
+            description = detail if kind == "scan" else f"{kind}: {detail}"
+            details_by_table.setdefault(table, []).append(description)
         else:
-            others.append(f"{step}: {detail}")
-    read: list[tuple[object, ...]] = [
-        (1, "SIMPLE", table, None, "range", key, key, None, None, None, None, "; ".join(details))
-        for table, details in tables.items()
-    ]
-    return read + [(1, "SIMPLE", *[None] * 9, other) for other in others]
+            other_steps.append(f"{step}: {detail}")
+
+    rows: list[dict[str, object]] = []
+    for table, details in details_by_table.items():
+        extra = "; ".join(details)
+        rows.append({"table": table, "type": "range", "possible_keys": key, "key": key, "Extra": extra})
+    for description in other_steps:
+        rows.append({"Extra": description})
+
+    # The columns that a row does not mention are NULL.
+    for row in rows:
+        row.update(id=1, select_type="SIMPLE")
+    return [tuple(row.get(header) for header in _HEADERS) for row in rows]

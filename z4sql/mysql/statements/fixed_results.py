@@ -24,7 +24,8 @@ async def _one_batch(batch: pa.RecordBatch | None) -> AsyncGenerator[pa.RecordBa
 
 def result_set(columns: Sequence[ResultColumn], rows: Sequence[Sequence[object]]) -> ResultSet:
     """Return a result set that holds `rows`. Each value must match the type of its column."""
-    return ResultSet(tuple(columns), _one_batch(build_batch(columns, rows) if rows else None))
+    batch = build_batch(columns, rows) if rows else None
+    return ResultSet(tuple(columns), _one_batch(batch))
 
 
 def text_columns(*names: str, nullable: bool = True) -> tuple[ResultColumn, ...]:

@@ -156,9 +156,8 @@ class Front:
         Raises:
             SqlError: If the statement is invalid, is not permitted or fails.
         """
-        return await self.meter.counted(
-            sql, self._finish_statement(session, self._execute_text(session, sql))
-        )
+        execution = self._execute_text(session, sql)
+        return await self.meter.counted(sql, self._finish_statement(session, execution))
 
     async def prepare(self, session: Session, sql: str) -> PreparedStatement:
         """Parse and validate `sql`, and return it as a prepared statement.
@@ -170,7 +169,7 @@ class Front:
         """
         session.started_s = time.monotonic()
         with _record_errors(session):
-            return await self._prepared(session, sql)
+            return await self._prepare(session, sql)
 
     async def execute_prepared(
         self, session: Session, statement: PreparedStatement, parameters: Sequence[Parameter]
@@ -180,18 +179,18 @@ class Front:
         Raises:
             SqlError: If the parameters are invalid or the statement fails.
         """
-        result = self._with_prepared_names(session, statement, parameters)
-        return await self.meter.counted(statement.sql, self._finish_statement(session, result))
+        execution = self._bind_and_execute(session, statement, parameters)
+        return await self.meter.counted(statement.sql, self._finish_statement(session, execution))
 
-    async def _finish_statement(self, session: Session, result: Awaitable[Result]) -> Result:
-        """Await a statement's `result`, update the session, and convert it to the client's character set."""
+    async def _finish_statement(self, session: Session, execution: Awaitable[Result]) -> Result:
+        """Await a statement's result, update the session, and convert it to the client's character set."""
         self._statements += 1
         session.started_s = time.monotonic()
         with _record_errors(session):
-            found = await result
-            session.row_count = 0 if isinstance(found, Ok) else -1
-            encode_for_client(found, session.variable("character_set_results"))
-            return found
+            result = await execution
+            session.row_count = 0 if isinstance(result, Ok) else -1
+            encode_for_client(result, session.variable("character_set_results"))
+            return result
 
     def field_list(self, session: Session, table: str) -> tuple[ResultColumn, ...]:
         """Return the columns of `table` in the session's default database, for COM_FIELD_LIST.
@@ -208,7 +207,8 @@ class Front:
     def statistics(self, session: Session) -> str:
         """Return the response to COM_STATISTICS, with the counters that SHOW STATUS reports to `session`."""
         status = dict(self.server_state(session).status(of_session=False))
-        uptime_s, statements = int(status["Uptime"]), int(status["Questions"])
+        uptime_s = int(status["Uptime"])
+        statements = int(status["Questions"])
         rate = statements / max(1, uptime_s)
         return (
             f"Uptime: {uptime_s}  Threads: {status['Threads_connected']}  Questions: {statements}  "
@@ -216,8 +216,12 @@ class Front:
         )
 
     async def _execute_text(self, session: Session, sql: str) -> Result:
-        repeated = await self._serve_cached(session, sql)
-        return repeated or await self._execute(session, await self._read(session, sql))
+        cached_result = await self._serve_cached(session, sql)
+        if cached_result is not None:
+            return cached_result
+
+        source = await self._read(session, sql)
+        return await self._execute(session, source)
 
     async def _read(self, session: Session, sql: str) -> Statement:
         try:
@@ -227,27 +231,35 @@ class Front:
             raise
 
     async def _execute(self, session: Session, source: Statement) -> Result:
+        # A statement clears the diagnostics of its predecessor. One that reads them, such as SHOW WARNINGS,
+        # clears them only if it fails.
         reads_warnings = reads_diagnostics(session.named_statements.meant(source))
         if not reads_warnings:
             session.diagnostics = NO_DIAGNOSTICS
+
         try:
             return await self._dispatch(session, source)
         except SqlError:
-            session.diagnostics = NO_DIAGNOSTICS if reads_warnings else session.diagnostics
+            if reads_warnings:
+                session.diagnostics = NO_DIAGNOSTICS
             raise
         except RecursionError:
             raise nesting_error() from None
 
-    async def _prepared(self, session: Session, sql: str) -> PreparedStatement:
+    async def _prepare(self, session: Session, sql: str) -> PreparedStatement:
         source = await read(sql, session)
-        return PreparedStatement.of(sql, source, await self._describe(session, source, placeholders(source)))
+        columns = await self._describe(session, source, placeholders(source))
+        return PreparedStatement.of(sql, source, columns)
 
-    async def _with_prepared_names(
+    async def _bind_and_execute(
         self, session: Session, statement: PreparedStatement, parameters: Sequence[Parameter]
     ) -> Result:
+        """Execute a prepared statement as text. Its columns keep the names that they got at prepare time."""
         text = statement.text(parameters)
-        # The text is empty if the statement consists only of a comment.
-        result = await self._execute_text(session, text) if text else Ok()
+        if not text:
+            return Ok()  # The statement consists only of a comment.
+
+        result = await self._execute_text(session, text)
         if isinstance(result, ResultSet) and statement.names:
             result.columns = as_prepared(result.columns, statement.names)
         return result
@@ -261,7 +273,9 @@ class Front:
         statements = session.named_statements
         statements.deallocate(name)
         statements.require_capacity(text)
-        statements.add(name, await self._prepared(session, text))
+
+        statement = await self._prepare(session, text)
+        statements.add(name, statement)
 
     async def _dispatch(self, session: Session, source: Statement) -> Result:
         verb = classify_statement(source)
@@ -271,19 +285,22 @@ class Front:
             case Verb.EXPLAIN:
                 return await self._explain(session, source)
             case Verb.SHOW:
-                return await self._run_listing(session, source, self._show(session, source).show())
+                listing = self._show(session, source).show()
+                return await self._run_listing(session, source, listing)
             case Verb.CHECK:
                 return self._show(session, source).check()
             case Verb.SET if source.word(1) == "STATEMENT":
                 return await self._set_for_statement(session, source)
             case Verb.SET:
-                return Ok(await self._set(session, source))
+                warning_count = await self._set(session, source)
+                return Ok(warning_count)
             case Verb.USE:
                 self.use_database(session, parse_use(source))
             case Verb.KILL:
                 await self._kill(session, source)
             case Verb.DO:
-                await self._execute_command(session, "SELECT " + Cursor(source, 1).rest())
+                expressions = Cursor(source, 1).rest()
+                await self._run_and_discard(session, "SELECT " + expressions)
                 return Ok(session.diagnostics.count)
             case Verb.HELP:
                 return help_statement(source, self._catalog)
@@ -291,12 +308,13 @@ class Front:
                 await self._prepare_named(session, source)
             case Verb.EXECUTE:
                 name, values = read_execute(source, session.user_variables)
-                return await self._with_prepared_names(
-                    session, session.named_statements.get(name, "EXECUTE"), values
-                )
+                statement = session.named_statements.get(name, "EXECUTE")
+                return await self._bind_and_execute(session, statement, values)
             case Verb.DEALLOCATE:
                 name = read_deallocate(source)
-                session.named_statements.get(name, "DEALLOCATE PREPARE")
+                session.named_statements.get(
+                    name, "DEALLOCATE PREPARE"
+                )  # This raises if the name is unknown.
                 session.named_statements.deallocate(name)
             case Verb.NO_OPERATION | Verb.NOTHING:
                 pass
@@ -308,8 +326,10 @@ class Front:
         """Run a query and return its rows, or store its row in the variables of its INTO clause."""
         query = await self._parse_query(session, source)
         result = await self._query(session, source, query)
-        if (variables := query.meta.get(INTO)) is None:
+        variables = query.meta.get(INTO)
+        if variables is None:
             return result
+
         await assign_row(session.user_variables, variables, result)
         session.diagnostics = Diagnostics.of(result.warnings)
         return Ok(session.diagnostics.count)
@@ -319,11 +339,14 @@ class Front:
 
         The cache also matches a query that differs only in its values. Return None if `text` must be parsed.
         """
-        if (known := self._runner.find_cached(text, session.reading_modes)) is None:
+        cached = self._runner.find_cached(text, session.reading_modes)
+        if cached is None:
             return None
+
+        # The context captures the previous statement's warning count, so create it before clearing that.
         context = self._context(session)
         session.diagnostics = NO_DIAGNOSTICS
-        result = await self._runner.run_cached(known, context)
+        result = await self._runner.run_cached(cached, context)
         if isinstance(result, CacheMiss):
             return None
 
@@ -335,25 +358,30 @@ class Front:
     ) -> ResultSet:
         """Run a query on any kind of table. SHOW, SET, DO and KILL also run their internal queries here."""
         parsed = parsed or await self._parse_query(session, source)
-        query, initial = split_initial(parsed)
-        for select in initial:
-            await self._execute_command(session, select)
+        query, initializers = split_initial(parsed)
+        for select in initializers:
+            await self._run_and_discard(session, select)
         query, window = without_limit(query, source)
+
         context = self._context(session, source.hints)
-        view = self.server_state(session)
-        verbatim = (
+        server_state = self.server_state(session)
+        system_rows = partial(static_rows, view=server_state, catalog=self._catalog)
+
+        # `_serve_cached` skips this method and `_select`, so a query that needs their steps is not cached.
+        is_cacheable = (
             query is parsed and not source.hints and ":=" not in source.text and INTO not in parsed.meta
         )
-        result = await self._runner.run(
-            query, source.text, context, lambda table: static_rows(table, view, self._catalog), cache=verbatim
-        )
-        set_by = assigned_columns(query, len(result.columns))
+        result = await self._runner.run(query, source.text, context, system_rows, cache=is_cacheable)
 
-        def on_last_batch(batch: pa.RecordBatch) -> None:
-            for at, name in set_by:
-                session.user_variables[name] = cell_value(batch.column(at), result.columns[at])
+        # A column such as `@a := id` leaves the value of the last row in its variable.
+        assignments = assigned_columns(query, len(result.columns))
 
-        result.batches = self._track_result(session, result, window, on_last_batch if set_by else None)
+        def assign_variables(last_batch: pa.RecordBatch) -> None:
+            for index, name in assignments:
+                session.user_variables[name] = cell_value(last_batch.column(index), result.columns[index])
+
+        on_last_batch = assign_variables if assignments else None
+        result.batches = self._track_result(session, result, window, on_last_batch)
         return result
 
     async def _run_listing(self, session: Session, source: Statement, listing: str | ResultSet) -> ResultSet:
@@ -364,9 +392,12 @@ class Front:
         """
         if isinstance(listing, ResultSet):
             return listing
+
         try:
-            return await self._query(session, await read(listing, session))
+            query = await read(listing, session)
+            return await self._query(session, query)
         except SqlSyntaxError:
+            # The client never saw the generated SELECT, so report the position in its own statement.
             raise source.problem(find_condition(source)) from None
 
     async def _values(self, session: Session, expressions: Sequence[str]) -> list[Scalar]:
@@ -375,15 +406,19 @@ class Front:
         Raises:
             SqlError: If the SELECT fails.
         """
-        found_rows = session.found_rows
+        saved_found_rows = session.found_rows
+        select_list = ", ".join(f"({expression})" for expression in expressions)
+        source = await read(f"SELECT {select_list} LIMIT 1", session)
+        result = await self._query(session, source)
+
         values: list[Scalar] = []
-        text = ", ".join(f"({expression})" for expression in expressions)
-        result = await self._query(session, await read(f"SELECT {text} LIMIT 1", session))
         async for batch in result.batches:
             values = [
                 cell_value(cells, column) for cells, column in zip(batch.columns, result.columns, strict=True)
             ]
-        session.found_rows = found_rows
+
+        # An internal query must not change FOUND_ROWS().
+        session.found_rows = saved_found_rows
         return values
 
     def _track_result(
@@ -400,40 +435,52 @@ class Front:
                 counted.
             on_last_batch: A callback that receives the last non-empty batch after all batches have been read.
         """
-        rows, last = 0, None
+        total_rows = 0
+        last_batch: pa.RecordBatch | None = None
 
-        def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
-            nonlocal rows, last
-            before, rows = rows, rows + batch.num_rows
+        def on_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
+            nonlocal total_rows, last_batch
+            rows_before = total_rows
+            total_rows += batch.num_rows
+
             if window is not None:
-                first, end = (min(max(edge - before, 0), batch.num_rows) for edge in window)
-                batch = batch.slice(first, end - first)
+                # Convert the window to positions in this batch. The slice is empty if they do not overlap.
+                window_start, window_end = window
+                start = min(max(window_start - rows_before, 0), batch.num_rows)
+                end = min(max(window_end - rows_before, 0), batch.num_rows)
+                batch = batch.slice(start, end - start)
+
             if on_last_batch is not None and batch.num_rows:
-                last = batch
+                last_batch = batch
             return batch
 
-        def ended(error: BaseException | None) -> None:
+        def on_end(error: BaseException | None) -> None:
+            # A cancellation or an internal error leaves the session unchanged.
             if error is not None and not isinstance(error, SqlError):
                 return
-            if error is None and on_last_batch is not None and last is not None:
-                on_last_batch(last)
-            session.found_rows = rows
+
+            if error is None and on_last_batch is not None and last_batch is not None:
+                on_last_batch(last_batch)
+
+            session.found_rows = total_rows
             if result.warnings.count:
                 session.diagnostics = Diagnostics.of(result.warnings)
             if error is not None:
                 session.diagnostics = session.diagnostics.with_error(error)
 
-        return ObservedBatches(result.batches, passed, ended)
+        return ObservedBatches(result.batches, on_batch, on_end)
 
-    async def _execute_command(self, session: Session, query: str) -> None:
-        result = await self._query(session, await read(query, session))
+    async def _run_and_discard(self, session: Session, query: str) -> None:
+        """Run `query` to its end for its side effects, and discard its rows."""
+        source = await read(query, session)
+        result = await self._query(session, source)
         async for _ in result.batches:
             continue
 
     async def _set(self, session: Session, source: Statement) -> int:
         """Execute a SET statement and return the number of warnings."""
-        warned = await set_statement(source, session, partial(self._values, session))
-        session.diagnostics = session.diagnostics.with_conditions(warned)
+        warnings = await set_statement(source, session, partial(self._values, session))
+        session.diagnostics = session.diagnostics.with_conditions(warnings)
         return session.diagnostics.count
 
     async def _set_for_statement(self, session: Session, source: Statement) -> Result:
@@ -452,11 +499,14 @@ class Front:
     async def _explain(self, session: Session, source: Statement) -> ResultSet:
         explain = read_explain(source)
         if explain is None:
-            return await self._run_listing(session, source, self._show(session, source).describe())
+            listing = self._show(session, source).describe()
+            return await self._run_listing(session, source, listing)
+
         query = await self._parse_query(session, explain.query)
-        await self._query_columns(session, explain.query)
+        await self._query_columns(session, explain.query)  # This raises if the query is invalid.
         context = self._context(session, explain.query.hints)
         steps = await self._runner.explain(query, explain.query.text, context, explain.analyze)
+
         plan_output = format_plan(steps, explain.format, self._catalog.scan_key)
         if explain.format is not PlanFormat.TREE:
             plan_output.warnings.precede([rewritten_query_note(query)])
@@ -474,9 +524,10 @@ class Front:
         query_only = cursor.accept_any("QUERY", "CONNECTION") == "QUERY"
         (value,) = await self._values(session, [cursor.rest()])
         by_user = None if self._is_administrator(session) else session.user
+
         if isinstance(value, str) and re.fullmatch(r" *[0-9]{1,20} *", value):
             value = int(value)  # DBeaver binds the ID as a string.
-        connection_id = value if isinstance(value, int) else 0
+        connection_id = value if isinstance(value, int) else 0  # No connection has the ID 0.
         self._connections.kill(connection_id, query_only=query_only, by_user=by_user)
 
     async def _describe(
@@ -489,12 +540,17 @@ class Front:
         Raises:
             SqlError: If the statement has an error that no parameter values can fix.
         """
-        classify_statement(source)
-        bound = read_statement(bind_defaults(source), source.modes) if source.tokens else source
+        classify_statement(source)  # This raises if the statement is not supported.
+        bound = source
+        if source.tokens:
+            bound = read_statement(bind_defaults(source), source.modes)
+
         try:
             return await self._columns(session, bound)
         except SqlError as error:
-            if error.code in _NOT_PREPARABLE and (not offsets or error.code != ErrorCode.NOT_SUPPORTED_YET):
+            # A construct may be unsupported with the default values, but supported with the actual ones.
+            may_depend_on_values = bool(offsets) and error.code == ErrorCode.NOT_SUPPORTED_YET
+            if error.code in _NOT_PREPARABLE and not may_depend_on_values:
                 raise
         except RecursionError:
             raise nesting_error() from None
@@ -512,7 +568,8 @@ class Front:
             case Verb.HELP:
                 return help_statement(source, self._catalog).columns
             case Verb.SET if source.word(1) == "STATEMENT":
-                return await self._columns(session, split_set_statement(source)[1])
+                _, statement = split_set_statement(source)
+                return await self._columns(session, statement)
             case Verb.EXPLAIN:
                 explain = read_explain(source)
                 if explain is not None:
@@ -526,10 +583,12 @@ class Front:
     async def _listed_columns(self, session: Session, listing: str | ResultSet) -> tuple[ResultColumn, ...]:
         if isinstance(listing, ResultSet):
             return listing.columns
-        return await self._query_columns(session, await read(listing, session))
+        query = await read(listing, session)
+        return await self._query_columns(session, query)
 
     async def _query_columns(self, session: Session, source: Statement) -> tuple[ResultColumn, ...]:
-        query, _ = split_initial(await self._parse_query(session, source))
+        parsed = await self._parse_query(session, source)
+        query, _ = split_initial(parsed)
         context = self._context(session, source.hints)
         return await self._runner.describe(query, source.text, context)
 
@@ -545,10 +604,13 @@ class Front:
         return await run_off_loop_if_long(source.text, session, parse_query, source)
 
     def _context(self, session: Session, hints: Sequence[str] = ()) -> StatementContext:
+        # If several comments have a MAX_EXECUTION_TIME hint, the last one applies.
         hinted_ms = 0
         for hint in hints:
             found = _TIME_HINT.search(hint)
-            hinted_ms = int(found[1]) if found is not None else hinted_ms
+            if found is not None:
+                hinted_ms = int(found[1])
+
         context = session.context(self._now_us(), hinted_time_ms=hinted_ms, grant=self._grant(session))
         return replace(context, position=self._position)
 
@@ -573,6 +635,7 @@ class Front:
     def server_state(self, session: Session) -> ServerState:
         """Return the server state that `session` is permitted to see, for generating system table rows."""
         user = self._users.by_name(session.user)
+        reads_all_rows = user is not None and (user.is_admin or user.grant.everything)
         return ServerState(
             session,
             self._connections,
@@ -580,7 +643,7 @@ class Front:
             everything=self._is_administrator(session),
             uptime_s=self._uptime_s(),
             statements=self._statements,
-            is_restricted=user is None or not (user.is_admin or user.grant.everything),
+            is_restricted=not reads_all_rows,
         )
 
     def _uptime_s(self) -> int:
@@ -607,7 +670,8 @@ def _record_errors(session: Session) -> Iterator[None]:
     try:
         yield
     except SqlError as error:
-        session.diagnostics, session.row_count = session.diagnostics.with_error(error), -1
+        session.diagnostics = session.diagnostics.with_error(error)
+        session.row_count = -1
         raise
 
 
@@ -622,14 +686,21 @@ def without_limit(query: exp.Expression, source: Statement) -> tuple[exp.Express
         unchanged, with None as the range.
     """
     limit = query.args.get("limit")
-    if limit is None or not any(source.word(at) == "SQL_CALC_FOUND_ROWS" for at in range(1, 8)):
+    if limit is None:
         return query, None
+
+    # The option is among the modifiers that directly follow SELECT.
+    if not any(source.word(at) == "SQL_CALC_FOUND_ROWS" for at in range(1, 8)):
+        return query, None
+
     offset = query.args.get("offset")
-    skipped = 0 if offset is None else int(offset.expression.name)
+    start = 0 if offset is None else int(offset.expression.name)
+    end = start + int(limit.expression.name)
+
     query = query.copy()
     query.set("limit", None)
     query.set("offset", None)
-    return query, (skipped, skipped + int(limit.expression.name))
+    return query, (start, end)
 
 
 def help_statement(source: Statement, catalog: ServerCatalog) -> ResultSet:
@@ -640,6 +711,7 @@ def help_statement(source: Statement, catalog: ServerCatalog) -> ResultSet:
     cursor = Cursor(source, 1)
     wanted = cursor.name() if source.word(1) else cursor.string()
     cursor.end()
+
     topics = catalog.find_help_topics(wanted)
     if len(topics) == 1:
         return result_set(text_columns(*HelpTopic._fields), topics)

@@ -35,27 +35,29 @@ class Meter:
 
         A statement that returns rows is recorded when its last batch has been consumed or its stream fails.
         """
-        started_s, rows = time.perf_counter(), 0
+        started_s = time.perf_counter()
+        rows = 0
         result: Result | None = None
 
-        def passed(batch: pa.RecordBatch) -> pa.RecordBatch:
+        def on_batch(batch: pa.RecordBatch) -> pa.RecordBatch:
             nonlocal rows
             rows += batch.num_rows
             return batch
 
-        def ended(error: BaseException | None) -> None:
+        def on_end(error: BaseException | None) -> None:
             scanned_rows = result.scanned_rows() if isinstance(result, ResultSet) else 0
             self._record(sql, error, time.perf_counter() - started_s, rows, scanned_rows)
 
         try:
             result = await work
         except BaseException as error:
-            ended(error)
+            on_end(error)
             raise
+
         if isinstance(result, ResultSet):
-            result.batches = ObservedBatches(result.batches, passed, ended)
+            result.batches = ObservedBatches(result.batches, on_batch, on_end)
         else:
-            ended(None)
+            on_end(None)
         return result
 
     def _record(self, sql: str, error: BaseException | None, took_s: float, rows: int, scanned: int) -> None:
@@ -68,10 +70,12 @@ class Meter:
             scanned: The number of rows that it scanned.
         """
         found = _FIRST_WORD.match(sql)
-        word = found[1].lower() if found else ""
-        self._statements[word if word in _WORDS else "other", _outcome(error)] += 1
+        first_word = found[1].lower() if found else ""
+        verb = first_word if first_word in _WORDS else "other"
+        self._statements[verb, _outcome(error)] += 1
         self._rows += rows
         self._scanned_rows += scanned
+
         # Round to two significant digits, so that the report stays small however many statements ran.
         self._durations_ms[float(f"{took_s * 1e3:.2g}")] += 1
 
@@ -85,13 +89,18 @@ class Meter:
         """
         if not self._statements:
             return None
+
         metrics: dict[str, object] = {
-            "statements": [[*key, count] for key, count in self._statements.items()],
-            "took_ms": [*self._durations_ms.items()],
+            "statements": [[verb, outcome, count] for (verb, outcome), count in self._statements.items()],
+            "took_ms": list(self._durations_ms.items()),
             "rows": self._rows,
             "scanned_rows": self._scanned_rows,
         }
-        self._statements, self._durations_ms, self._rows, self._scanned_rows = Counter(), Counter(), 0, 0
+
+        self._statements = Counter()
+        self._durations_ms = Counter()
+        self._rows = 0
+        self._scanned_rows = 0
         return metrics
 
 

@@ -58,11 +58,17 @@ class PreparedStatement:
         """Create a prepared statement from the text `sql`, its tokenized form and its result columns."""
         offsets = placeholders(source)
         names = prepared_names(source) if offsets else {}
+
         # Drop the tokens of a long statement, because they take many times as much memory as its text.
-        stored = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
-        prepared_columns = as_prepared(columns, names)
+        stored_source = source if len(source.text) <= _MAX_TEXT else replace(source, tokens=[])
         return cls(
-            sql, len(offsets), prepared_columns, stored, offsets, find_limit_placeholders(source), names
+            sql=sql,
+            parameter_count=len(offsets),
+            columns=as_prepared(columns, names),
+            source=stored_source,
+            offsets=offsets,
+            counts=find_limit_placeholders(source),
+            names=names,
         )
 
     def text(self, values: Sequence[Parameter]) -> str:
@@ -81,12 +87,14 @@ def placeholders(source: Statement) -> tuple[int, ...]:
 
 def find_limit_placeholders(source: Statement) -> tuple[bool, ...]:
     """Return, for each ``?``, whether it is in a LIMIT clause and must therefore be an integer."""
-    pieces = [index for index, piece in enumerate(source.tokens) if piece.token_type is T.PLACEHOLDER]
-    return tuple(
-        source.word(index - 1) in ("LIMIT", "OFFSET")
-        or (source.value(index - 1) == "," and source.word(index - 3) == "LIMIT")
-        for index in pieces
-    )
+    in_limit: list[bool] = []
+    for index, token in enumerate(source.tokens):
+        if token.token_type is T.PLACEHOLDER:
+            # The forms are "LIMIT ?", "OFFSET ?" and "LIMIT x, ?".
+            follows_keyword = source.word(index - 1) in ("LIMIT", "OFFSET")
+            follows_offset = source.value(index - 1) == "," and source.word(index - 3) == "LIMIT"
+            in_limit.append(follows_keyword or follows_offset)
+    return tuple(in_limit)
 
 
 def bind(text: str, offsets: Sequence[int], parameters: Sequence[Parameter], counts: Sequence[bool]) -> str:
@@ -103,22 +111,28 @@ def bind(text: str, offsets: Sequence[int], parameters: Sequence[Parameter], cou
     """
     if len(offsets) != len(parameters):
         raise mysql_error(ErrorCode.WRONG_ARGUMENTS, "EXECUTE")
+
     # Checked first because EXECUTE can pass the same long variable for every placeholder.
-    if sum(len(value) for value in parameters if isinstance(value, (str, bytes))) > MAX_TEXT_BYTES:
+    total_length = sum(len(value) for value in parameters if isinstance(value, (str, bytes)))
+    if total_length > MAX_TEXT_BYTES:
         raise mysql_error(ErrorCode.NET_PACKET_TOO_LARGE, MAX_TEXT_BYTES)
+
     parts: list[str] = []
-    after = 0
+    copied_until = 0
     for index, (offset, value) in enumerate(zip(offsets, parameters, strict=True)):
         written = _count(value) if counts[index] else literal(value)
-        parts += [text[after:offset], _pad_literal(written, text, offset)]
-        after = offset + 1
-    return "".join(parts) + text[after:]
+        parts.append(text[copied_until:offset])
+        parts.append(_pad_literal(written, text, offset))
+        copied_until = offset + 1
+    parts.append(text[copied_until:])
+    return "".join(parts)
 
 
 def bind_defaults(source: Statement) -> str:
     """Return the statement's text with NULL for each placeholder, or 1 for those in a LIMIT clause."""
     counts = find_limit_placeholders(source)
-    return bind(source.text, placeholders(source), [1 if counted else None for counted in counts], counts)
+    defaults = [1 if is_in_limit else None for is_in_limit in counts]
+    return bind(source.text, placeholders(source), defaults, counts)
 
 
 def _count(value: Parameter) -> str:
@@ -142,9 +156,14 @@ def _pad_literal(written: str, text: str, offset: int) -> str:
 
     For example, ``-?`` with the value -1 would otherwise produce ``--``, which can start a comment.
     """
-    before = " " if offset and (text[offset - 1].isalnum() or text[offset - 1] in "_$-@'\"") else ""
-    after = text[offset + 1 : offset + 2]
-    return before + written + (" " if after.isalnum() or (after and after in "_$'\"") else "")
+    preceding = text[offset - 1] if offset else ""
+    if preceding and (preceding.isalnum() or preceding in "_$-@'\""):
+        written = " " + written
+
+    following = text[offset + 1 : offset + 2]
+    if following and (following.isalnum() or following in "_$'\""):
+        written += " "
+    return written
 
 
 def literal(value: Parameter) -> str:
@@ -182,7 +201,8 @@ def literal(value: Parameter) -> str:
             return f"'{value.isoformat()}'"
         case timedelta():
             us = value // MICROSECOND
-            return f"'{time_text(us, 6 if us % 1_000_000 else 0).decode()}'"
+            fraction_digits = 6 if us % 1_000_000 else 0
+            return f"'{time_text(us, fraction_digits).decode()}'"
         case _:
             assert_never(value)
 
@@ -198,17 +218,31 @@ def prepared_names(source: Statement) -> dict[int, str]:
     except SqlError:
         # The error is reported when the statement is executed.
         return {}
+
+    # The first SELECT of a UNION names the columns.
     while isinstance(query, (exp.Subquery, exp.SetOperation)):
         query = query.this
     if not isinstance(query, exp.Select):
         return {}
-    columns = range(len(query.expressions))
-    stars = [position for position in columns if query.expressions[position].is_star] or [len(columns)]
-    # The number of columns that `*` expands to is unknown here, so later items are indexed from the end.
-    positions = {position: position for position in range(stars[0])}
-    positions |= {position: position - len(columns) for position in range(stars[-1] + 1, len(columns))}
-    names = {counted: column_header(query, position) for position, counted in positions.items()}
-    return {position: name for position, name in names.items() if "?" in name}
+
+    item_count = len(query.expressions)
+    stars = [position for position, item in enumerate(query.expressions) if item.is_star]
+
+    names: dict[int, str] = {}
+    for position in range(item_count):
+        # The number of columns that `*` expands to is unknown here, so later items are indexed from the end.
+        # An item between two stars has no known index.
+        if not stars or position < stars[0]:
+            column_index = position
+        elif position > stars[-1]:
+            column_index = position - item_count
+        else:
+            continue
+
+        name = column_header(query, position)
+        if "?" in name:
+            names[column_index] = name
+    return names
 
 
 def as_prepared(columns: Sequence[ResultColumn], names: Mapping[int, str]) -> tuple[ResultColumn, ...]:
@@ -236,7 +270,10 @@ def read_prepare(source: Statement, variables: Mapping[str, Parameter]) -> tuple
         raise cursor.problem()
     text = _value(cursor, variables) if cursor.symbol("@") else cursor.string()
     cursor.end()
-    return name, "NULL" if text is None else str(text)
+
+    if text is None:
+        return name, "NULL"
+    return name, str(text)
 
 
 def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple[str, list[Parameter]]:
@@ -247,6 +284,7 @@ def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple
     """
     cursor = Cursor(source, 1)
     name = cursor.name()
+
     values: list[Parameter] = []
     if cursor.accept("USING"):
         while True:
@@ -255,6 +293,7 @@ def read_execute(source: Statement, variables: Mapping[str, Parameter]) -> tuple
             values.append(_value(cursor, variables))
             if not cursor.symbol(","):
                 break
+
     cursor.end()
     return name, values
 
@@ -275,7 +314,8 @@ def read_deallocate(source: Statement) -> str:
 
 def _value(cursor: Cursor, variables: Mapping[str, Parameter]) -> Parameter:
     """Parse the variable name after an ``@``, and return its value, or None if it was never set."""
-    return variables.get((cursor.string() if cursor.is_string else cursor.name()).lower())
+    name = cursor.string() if cursor.is_string else cursor.name()
+    return variables.get(name.lower())
 
 
 def require_capacity(texts_bytes: Sequence[int], text_bytes: int, max_statements: int) -> None:

@@ -137,7 +137,8 @@ class NamedStatements:
             SqlError: If there would be too many statements (1461) or their total length would be too large
                 (3170).
         """
-        require_capacity([len(one.sql) for one in self._statements.values()], len(text), MAX_STATEMENTS)
+        text_lengths = [len(statement.sql) for statement in self._statements.values()]
+        require_capacity(text_lengths, len(text), MAX_STATEMENTS)
 
     def add(self, name: str, statement: PreparedStatement) -> None:
         self._statements[name.lower()] = statement
@@ -212,8 +213,12 @@ class Session:
     def _update_settings(self) -> None:
         """Recompute the settings that are derived from system variables."""
         self._time_zone = time_zone(str(self.variable("time_zone")))
-        self._collation = find_collation(str(self.variable("collation_connection"))) or Collation.AI_CI
-        self.reading_modes = MODES.intersection(str(self.variable("sql_mode")).split(","))
+
+        collation_name = str(self.variable("collation_connection"))
+        self._collation = find_collation(collation_name) or Collation.AI_CI
+
+        modes = str(self.variable("sql_mode")).split(",")
+        self.reading_modes = MODES.intersection(modes)
         """The enabled `sql_mode` flags that affect how SQL text is parsed."""
 
     def reset(self) -> None:
@@ -225,7 +230,8 @@ class Session:
         self.user_variables.clear()
         self.named_statements.clear()
         self.diagnostics = NO_DIAGNOSTICS
-        self.found_rows, self.row_count = 0, -1
+        self.found_rows = 0
+        self.row_count = -1
 
     def server_variable(self, name: str) -> Value:
         """Return the value of the system variable ``@@global.name``.
@@ -296,19 +302,26 @@ class Session:
             hinted_time_ms: The value of a MAX_EXECUTION_TIME hint, or 0 if there is none.
             grant: The rows that the user is permitted to read.
         """
+        # `SET timestamp` fixes the time that statements see, unless it is 0.
         fixed_us = round(float(self._set.get("timestamp") or 0) * 1_000_000)
-        started_s = (fixed_us or now_us) / 1_000_000
-        values = {**self._set, "pseudo_thread_id": self.connection_id, "timestamp": started_s}
-        values |= {name: self.variable(name) for name in ("error_count", "warning_count")}
+        if fixed_us:
+            now_us = fixed_us
 
-        def variable(name: str) -> Value:
-            scope, _, plain = name.rpartition(".")
-            known = variable_in(scope, plain)
-            of_session = known.name in values and scope != "global"
-            return values[known.name] if of_session else self.server_variable(plain)
+        session_values = dict(self._set)
+        session_values["pseudo_thread_id"] = self.connection_id
+        session_values["timestamp"] = now_us / 1_000_000
+        session_values["error_count"] = self.variable("error_count")
+        session_values["warning_count"] = self.variable("warning_count")
+
+        def variable(qualified_name: str) -> Value:
+            scope, _, name = qualified_name.rpartition(".")
+            known = variable_in(scope, name)
+            if known.name in session_values and scope != "global":
+                return session_values[known.name]
+            return self.server_variable(name)
 
         return StatementContext(
-            now_us=fixed_us or now_us,
+            now_us=now_us,
             time_zone=self._time_zone,
             database=self.database,
             user=self.user,
@@ -328,22 +341,36 @@ class Session:
     @property
     def remaining_s(self) -> float | None:
         """The seconds left until the current statement's time limit, or None if there is no limit."""
-        time_ms = self._time_ms(0)
-        return time_ms / 1000 - (time.monotonic() - self.started_s) if time_ms else None
+        limit_ms = self._time_limit_ms(hinted_time_ms=0)
+        if not limit_ms:
+            return None
 
-    def _time_ms(self, hinted_time_ms: int) -> int:
-        wanted_ms = hinted_time_ms or int(self.variable("max_execution_time") or 0)
-        wanted_ms = wanted_ms or int(float(self.variable("max_statement_time") or 0) * 1000)
-        longest_ms = self._limits.execution_time_ms
-        return min(wanted_ms, longest_ms) if wanted_ms and longest_ms else wanted_ms or longest_ms
+        elapsed_s = time.monotonic() - self.started_s
+        return limit_ms / 1000 - elapsed_s
+
+    def _time_limit_ms(self, hinted_time_ms: int) -> int:
+        """Return a statement's time limit, or 0 if there is none."""
+        # The first of these that is set applies: the hint, MySQL's variable, MariaDB's variable in seconds.
+        requested_ms = hinted_time_ms
+        if not requested_ms:
+            requested_ms = int(self.variable("max_execution_time") or 0)
+        if not requested_ms:
+            requested_ms = int(float(self.variable("max_statement_time") or 0) * 1000)
+
+        # A client can lower the server's limit, but cannot raise it.
+        server_ms = self._limits.execution_time_ms
+        if requested_ms and server_ms:
+            return min(requested_ms, server_ms)
+        return requested_ms or server_ms
 
     def _current_limits(self, hinted_time_ms: int) -> ResourceLimits:
-        server = self._limits
-        time_ms = self._time_ms(hinted_time_ms)
+        time_ms = self._time_limit_ms(hinted_time_ms)
         spent_ms = int((time.monotonic() - self.started_s) * 1000)
         if time_ms and spent_ms > _READ_SOON_MS:
             # The time spent parsing a long statement counts toward its limit.
             time_ms = max(1, time_ms - spent_ms)
+
+        server = self._limits
         select_limit = int(self.variable("sql_select_limit") or 0)
         return ResourceLimits(
             execution_time_ms=time_ms,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from sqlglot.tokenizer_core import TokenType as T
@@ -44,12 +45,12 @@ class _Assignment:
     """One pending assignment of a SET statement.
 
     Attributes:
-        checked: A function that validates the value and returns a callback that assigns it.
+        validate: A function that validates the value and returns a callback that assigns it.
         value: The constant to assign if `expression` is empty.
         expression: The SQL text of the expression to evaluate.
     """
 
-    checked: Callable[[Scalar], Callable[[], None]]
+    validate: Callable[[Scalar], Callable[[], None]]
     value: Scalar = None
     expression: str = ""
 
@@ -72,17 +73,29 @@ async def set_statement(source: Statement, session: Session, evaluate: Evaluate)
     if word == "TRANSACTION" or (word in _SCOPES and source.word(2) == "TRANSACTION"):
         _transaction(source, session)
         return []
+
     reader = _Reader(source, session)
     assignments = reader.assignments()
-    expressions = [one.expression for one in assignments if one.expression]
-    try:
-        values = iter(await evaluate(expressions) if expressions else ())
-    except SqlSyntaxError:
-        raise syntax_error(source.text, source.text.index(expressions[0])) from None
-    prepared = [one.checked(next(values) if one.expression else one.value) for one in assignments]
-    for assign in prepared:
+
+    expressions = [assignment.expression for assignment in assignments if assignment.expression]
+    results: Sequence[Scalar] = ()
+    if expressions:
+        try:
+            results = await evaluate(expressions)
+        except SqlSyntaxError:
+            # The client never saw the generated SELECT, so report the position in its own statement.
+            raise syntax_error(source.text, source.text.index(expressions[0])) from None
+
+    # Validate every value before assigning the first.
+    remaining_results = iter(results)
+    setters: list[Callable[[], None]] = []
+    for assignment in assignments:
+        value = next(remaining_results) if assignment.expression else assignment.value
+        setters.append(assignment.validate(value))
+
+    for assign in setters:
         assign()
-    return reader.warned
+    return reader.warnings
 
 
 def split_set_statement(source: Statement) -> tuple[Statement, Statement]:
@@ -92,13 +105,16 @@ def split_set_statement(source: Statement) -> tuple[Statement, Statement]:
         SqlSyntaxError: If the statement is malformed (1064).
     """
     end = len(source.tokens)
-    at = next((index for index in range(2, end) if source.word(index) == "FOR"), end)
-    if not 2 < at < end - 1 or source.word(at + 1) == "SET":
-        raise source.problem(at)
-    return (
-        read_statement("SET SESSION " + source.written(2, at), source.modes),
-        read_statement(source.written(at + 1), source.modes),
-    )
+    for_index = next((index for index in range(2, end) if source.word(index) == "FOR"), end)
+
+    has_settings = for_index > 2
+    has_statement = for_index + 1 < end
+    if not has_settings or not has_statement or source.word(for_index + 1) == "SET":
+        raise source.problem(for_index)
+
+    settings = read_statement("SET SESSION " + source.written(2, for_index), source.modes)
+    statement = read_statement(source.written(for_index + 1), source.modes)
+    return settings, statement
 
 
 def _transaction(source: Statement, session: Session) -> None:
@@ -108,9 +124,12 @@ def _transaction(source: Statement, session: Session) -> None:
     """
     if source.word(1) in _GLOBAL_SCOPES:
         raise access_denied("SUPER or SYSTEM_VARIABLES_ADMIN")
-    found = _TRANSACTION.fullmatch(" ".join(map(source.value, range(1, len(source.tokens)))))
+
+    words = [source.value(index) for index in range(1, len(source.tokens))]
+    found = _TRANSACTION.fullmatch(" ".join(words))
     if found is None:
         raise source.problem(2)
+
     level = _LEVEL.search(found[0])
     if level is not None:
         session.set_variable("transaction_isolation", level[1].replace(" ", "-"))
@@ -123,7 +142,7 @@ class _Reader:
         self._source = source
         self._session = session
         self._cursor = Cursor(source, 1)
-        self.warned: list[RaisedCondition] = []
+        self.warnings: list[RaisedCondition] = []
         """The warnings raised while the values were validated."""
 
     def assignments(self) -> list[_Assignment]:
@@ -138,16 +157,28 @@ class _Reader:
         if cursor.accept("NAMES"):
             return self._names()
         if cursor.symbol("@"):
-            return [self._user()]
-        is_assigned = self._source.value(cursor.at + 1) in _ASSIGNS
-        if not is_assigned and (cursor.accept("CHARSET") or cursor.accept("CHARACTER", "SET")):
-            chosen = self._character_set()
-            return [self._keep(name, chosen) for name in ("character_set_client", "character_set_results")]
-        is_marked = cursor.symbol("@@")
-        scope = "" if self._source.value(cursor.at + 1) in _ASSIGNS else cursor.accept_any(*_SCOPES)
-        if scope and is_marked and not cursor.symbol("."):
+            return [self._user_variable()]
+
+        # A word that is followed by "=" is the name of a variable, even if it is also a keyword.
+        if not self._is_at_assigned_name() and (
+            cursor.accept("CHARSET") or cursor.accept("CHARACTER", "SET")
+        ):
+            charset = self._character_set()
+            return [
+                self._validated("character_set_client", charset),
+                self._validated("character_set_results", charset),
+            ]
+
+        # The forms are "name", "SESSION name", "@@name" and "@@SESSION.name".
+        has_at_signs = cursor.symbol("@@")
+        scope = "" if self._is_at_assigned_name() else cursor.accept_any(*_SCOPES)
+        if scope and has_at_signs and not cursor.symbol("."):
             raise cursor.problem()
-        return [self._system(scope)]
+        return [self._system_variable(scope)]
+
+    def _is_at_assigned_name(self) -> bool:
+        """Return True if ``=`` or ``:=`` follows the token at the cursor."""
+        return self._source.value(self._cursor.at + 1) in _ASSIGNS
 
     def _name(self) -> str:
         """Consume a name, which may be a reserved word, and return it in lowercase."""
@@ -160,46 +191,55 @@ class _Reader:
     def _text(self) -> str:
         return self._cursor.string().lower() if self._cursor.is_string else self._name()
 
-    def _system(self, scope: str) -> _Assignment:
+    def _system_variable(self, scope: str) -> _Assignment:
+        """Parse ``name = value`` for a system variable."""
         name = self._name()
         if self._cursor.symbol("."):
             raise mysql_error(ErrorCode.UNKNOWN_SYSTEM_VARIABLE, f"{name}.{self._name()}")
-        value = self._assigned()
+        value_tokens = self._value_tokens()
+
         variable = system_variable(name)
         if scope in _GLOBAL_SCOPES:
             raise access_denied("SUPER or SYSTEM_VARIABLES_ADMIN")
         variable.require_settable()
 
-        def check(requested: Scalar) -> Callable[[], None]:
-            value = validate_variable(variable, requested)
-            self.warned.extend(clamp_warning(variable, requested, value))
-            return lambda: self._session.set_variable(variable.name, value)
+        def validate(requested: Scalar) -> Callable[[], None]:
+            stored = validate_variable(variable, requested)
+            self.warnings.extend(clamp_warning(variable, requested, stored))
+            return partial(self._session.set_variable, variable.name, stored)
 
-        word = self._source.name(value[0]) if len(value) == 1 else ""
+        word = self._source.name(value_tokens.start) if len(value_tokens) == 1 else ""
         if word.upper() == "DEFAULT":
-            return _Assignment(lambda _: lambda: self._session.unset_variable(variable.name))
+            unset = partial(self._session.unset_variable, variable.name)
+            return _Assignment(validate=lambda _: unset)
         if word and word.upper() not in _CONSTANTS:
             # A bare word, such as ON, is treated as a string.
-            return _Assignment(check, word)
-        return self._assignment(check, value)
+            return _Assignment(validate, word)
+        return self._assignment(validate, value_tokens)
 
-    def _user(self) -> _Assignment:
+    def _user_variable(self) -> _Assignment:
+        """Parse ``name = value`` after the ``@`` of a user variable."""
         name = self._text()
 
-        def check(value: Scalar) -> Callable[[], None]:
-            return lambda: self._session.user_variables.__setitem__(name, value)
+        def validate(value: Scalar) -> Callable[[], None]:
+            def assign() -> None:
+                self._session.user_variables[name] = value
 
-        return self._assignment(check, self._assigned())
+            return assign
 
-    def _assigned(self) -> range:
+        return self._assignment(validate, self._value_tokens())
+
+    def _value_tokens(self) -> range:
         """Consume ``= expression``, and return the range of the expression's token indexes.
 
         The expression ends at the first comma outside parentheses.
         """
-        cursor, depth = self._cursor, 0
+        cursor = self._cursor
         if not (cursor.symbol("=") or cursor.symbol(":=")):
             raise cursor.problem()
+
         start = cursor.at
+        depth = 0
         while not cursor.finished:
             kind = self._source.tokens[cursor.at].token_type
             if kind is T.L_PAREN:
@@ -209,38 +249,47 @@ class _Reader:
             elif kind is T.COMMA and depth == 0:
                 break
             cursor.at += 1
+
         if cursor.at == start:
             raise cursor.problem()
         return range(start, cursor.at)
 
-    def _assignment(self, check: Callable[[Scalar], Callable[[], None]], value: range) -> _Assignment:
-        token, word = self._source.tokens[value[0]], self._source.word(value[0])
-        if len(value) == 1:
+    def _assignment(self, validate: Callable[[Scalar], Callable[[], None]], tokens: range) -> _Assignment:
+        """Return the assignment of the value in `tokens`. A simple constant needs no evaluation."""
+        if len(tokens) == 1:
+            token = self._source.tokens[tokens.start]
             if token.token_type is T.STRING:
-                return _Assignment(check, token.text)
+                return _Assignment(validate, token.text)
             if token.token_type is T.NUMBER and token.text.isdigit() and len(token.text) <= _SMALL_DIGITS:
-                return _Assignment(check, int(token.text))
+                return _Assignment(validate, int(token.text))
+
+            word = self._source.word(tokens.start)
             if word in _CONSTANTS:
-                return _Assignment(check, _CONSTANTS[word])
-        return _Assignment(check, expression=self._source.written(value.start, value.stop))
+                return _Assignment(validate, _CONSTANTS[word])
+
+        return _Assignment(validate, expression=self._source.written(tokens.start, tokens.stop))
 
     def _names(self) -> list[_Assignment]:
         """Parse SET NAMES and return its assignments. See "SET NAMES Statement" in the MySQL manual."""
-        chosen = self._character_set()
-        collation = default_collation(chosen)
+        charset = self._character_set()
+        collation = default_collation(charset)
         if self._cursor.accept("COLLATE"):
-            collation, of = resolve_collation(self._text())
-            if of != chosen:
-                raise mysql_error(ErrorCode.COLLATION_CHARSET_MISMATCH, collation, chosen)
-        names = ("character_set_client", "character_set_connection", "character_set_results")
+            collation, collation_charset = resolve_collation(self._text())
+            if collation_charset != charset:
+                raise mysql_error(ErrorCode.COLLATION_CHARSET_MISMATCH, collation, charset)
+
         return [
-            *(self._keep(name, chosen) for name in names),
-            self._keep("collation_connection", collation),
+            self._validated("character_set_client", charset),
+            self._validated("character_set_connection", charset),
+            self._validated("character_set_results", charset),
+            self._validated("collation_connection", collation),
         ]
 
     def _character_set(self) -> str:
-        wanted = self._text()
-        return "utf8mb4" if wanted == "default" else character_set(wanted)
+        name = self._text()
+        return "utf8mb4" if name == "default" else character_set(name)
 
-    def _keep(self, name: str, value: str) -> _Assignment:
-        return _Assignment(lambda _: lambda: self._session.set_variable(name, value))
+    def _validated(self, name: str, value: str) -> _Assignment:
+        """Return the assignment of a value that needs no further validation to a system variable."""
+        assign = partial(self._session.set_variable, name, value)
+        return _Assignment(validate=lambda _: assign)

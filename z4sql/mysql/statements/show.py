@@ -69,9 +69,13 @@ class _Listing:
         If `first_header` is not empty, it replaces the header of the first column.
         """
         items = []
-        for at, pair in enumerate(self.columns):
+        for index, pair in enumerate(self.columns):
             header, _, column = pair.partition("=")
-            items.append(f"{column or header} AS {quoted(first_header or header if at == 0 else header)}")
+            column = column or header
+            if index == 0 and first_header:
+                header = first_header
+            items.append(f"{column} AS {quoted(header)}")
+
         where = f" WHERE {' AND '.join(conditions)}" if conditions else ""
         return f"SELECT {', '.join(items)} FROM {self.table}{where}"  # noqa: S608 - names of the catalog
 
@@ -82,10 +86,16 @@ class _Listing:
 
 
 def _listings() -> dict[str, _Listing]:
+    """Load ``listings.toml``. The name of each section lists its statements, separated by bars."""
+    sections = tomllib.loads(Path(__file__).with_name("listings.toml").read_text())
+
     listings: dict[str, _Listing] = {}
-    for names, found in tomllib.loads(Path(__file__).with_name("listings.toml").read_text()).items():
-        columns = tuple(" ".join(found.pop("columns").split()).split(", "))
-        listings |= dict.fromkeys(names.split(" | "), _Listing(columns=columns, **found))
+    for statements, fields in sections.items():
+        # The list of columns may span several lines.
+        column_list = " ".join(fields.pop("columns").split())
+        listing = _Listing(columns=tuple(column_list.split(", ")), **fields)
+        for statement in statements.split(" | "):
+            listings[statement] = listing
     return listings
 
 
@@ -141,22 +151,27 @@ class Show:
                 statement requires a privilege that is not granted (1227).
         """
         cursor = self._cursor
-        extended, full = cursor.accept("EXTENDED"), cursor.accept("FULL")
-        if (extended and cursor.word not in _WITH_EXTENDED) or (full and cursor.word not in _WITH_FULL):
-            raise self._cursor.problem()
+        extended = cursor.accept("EXTENDED")
+        full = cursor.accept("FULL")
         word = cursor.word
+        if (extended and word not in _WITH_EXTENDED) or (full and word not in _WITH_FULL):
+            raise cursor.problem()
+
         for words, listing in _LISTINGS.items():
             if words not in _SPECIAL and cursor.accept(*words.split()):
                 return self._listing(word, listing)
+
+        return self._show_special(word, full=full)
+
+    def _show_special(self, word: str, *, full: bool) -> str | ResultSet:
+        """Handle a SHOW statement that needs more than its entry in `_LISTINGS`. The cursor is at `word`."""
+        cursor = self._cursor
         match word:
             case "TABLES":
                 cursor.accept("TABLES")
                 database = self._from_database()
-                return self._filter_listing(
-                    _LISTINGS["FULL TABLES" if full else "TABLES"],
-                    {"TABLE_SCHEMA": database},
-                    f"Tables_in_{database}",
-                )
+                listing = _LISTINGS["FULL TABLES" if full else "TABLES"]
+                return self._filter_listing(listing, {"TABLE_SCHEMA": database}, f"Tables_in_{database}")
             case _ if word in _COLUMN_WORDS:
                 return self._of_table(_LISTINGS["FULL COLUMNS" if full else "COLUMNS"])
             case _ if word in _INDEX_WORDS:
@@ -165,7 +180,8 @@ class Show:
                 cursor.accept("PROCESSLIST")
                 cursor.end()
                 info = "Info" if full else "Info=LEFT(INFO, 100)"
-                return _Listing("information_schema.PROCESSLIST", (*_PROCESSLIST, info)).select([])
+                listing = _Listing("information_schema.PROCESSLIST", (*_PROCESSLIST, info))
+                return listing.select([])
             case "CREATE":
                 return self._create()
             case "GLOBAL" | "SESSION" | "LOCAL" | "VARIABLES" | "STATUS":
@@ -183,14 +199,17 @@ class Show:
                 return self._profiles()
             case "PROCEDURE" | "FUNCTION":
                 raise self._code()
+            case _ if word in _ADMINISTRATION_WORDS:
+                raise _administration_error(cursor)
             case _:
-                raise _administration_error(cursor) if word in _ADMINISTRATION_WORDS else cursor.problem()
+                raise cursor.problem()
 
     def describe(self) -> str:
         """Parse ``DESCRIBE table [column | 'pattern']``, and return an equivalent SELECT."""
         cursor = self._cursor
         table = self.table(*cursor.table_name())
         conditions = _equal({"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
+
         if not cursor.finished:
             if cursor.is_string:
                 pattern = self._source.written(cursor.at)
@@ -198,6 +217,7 @@ class Show:
             else:
                 pattern = _text(cursor.name())
             conditions.append(f"COLUMN_NAME LIKE {pattern}")
+
         cursor.end()
         return _LISTINGS["COLUMNS"].select(conditions)
 
@@ -210,15 +230,20 @@ class Show:
         cursor = self._cursor
         if not cursor.accept_any("TABLE", "TABLES"):
             raise self._source.problem(1)
+
         tables: list[TableDefinition] = []
         cursor.listed(lambda: tables.append(self.table(*cursor.table_name())))
         names = [f"{table.database}.{table.name}" for table in tables]
+
+        # The options have no effect.
         while cursor.accept_any("QUICK", "FAST", "MEDIUM", "EXTENDED", "CHANGED", "FOR", "UPGRADE"):
             pass
         cursor.end()
+
         if self._source.word(0) == "CHECKSUM":
-            sums = (ResultColumn("Table", TEXT), ResultColumn("Checksum", INT))
-            return result_set(sums, [(name, None) for name in names])
+            checksum_columns = (ResultColumn("Table", TEXT), ResultColumn("Checksum", INT))
+            return result_set(checksum_columns, [(name, None) for name in names])
+
         columns = text_columns("Table", "Op", "Msg_type", "Msg_text")
         return result_set(columns, [(name, "check", "status", "OK") for name in names])
 
@@ -230,10 +255,10 @@ class Show:
             UnknownDatabase: If the database does not exist (1049).
             UnknownTable: If the table does not exist (1146).
         """
-        where = self._database(database)
-        found = self._catalog.table(where, name)
+        database = self._database(database)
+        found = self._catalog.table(database, name)
         if found is None:
-            raise UnknownTable(f"Table '{where}.{name}' doesn't exist")
+            raise UnknownTable(f"Table '{database}.{name}' doesn't exist")
         return found
 
     def _database(self, name: str | None) -> str:
@@ -245,11 +270,16 @@ class Show:
         return chosen
 
     def _from_database(self) -> str:
-        return self._database(self._cursor.name() if self._cursor.accept_any("FROM", "IN") else None)
+        """Parse an optional ``FROM database``, and return that database or the session's default."""
+        name = self._cursor.name() if self._cursor.accept_any("FROM", "IN") else None
+        return self._database(name)
 
     def _listing(self, word: str, listing: _Listing) -> str:
         """Parse the rest of a SHOW statement and return its SELECT. `word` is the first word after SHOW."""
-        equal = {listing.schema: self._from_database()} if listing.schema else {}
+        equal: dict[str, str] = {}
+        if listing.schema:
+            equal[listing.schema] = self._from_database()
+
         if word in ("PROCEDURE", "FUNCTION"):
             equal["ROUTINE_TYPE"] = word
         if word in _UNFILTERED:
@@ -259,15 +289,22 @@ class Show:
             if self._cursor.accept_any("FROM", "IN"):
                 self._database(self._cursor.name())
             equal["TABLE_NAME"] = ""
-        return self._filter_listing(listing, equal, "Database" if listing is _LISTINGS["DATABASES"] else "")
+
+        first_header = "Database" if listing is _LISTINGS["DATABASES"] else ""
+        return self._filter_listing(listing, equal, first_header)
 
     def _of_table(self, listing: _Listing) -> str:
+        """Parse ``{COLUMNS | INDEX} FROM table [FROM database]`` and its filter, and return the SELECT."""
         cursor = self._cursor
         cursor.at += 1
         if not cursor.accept_any("FROM", "IN"):
-            raise self._cursor.problem()
+            raise cursor.problem()
+
         database, name = cursor.table_name()
-        table = self.table(cursor.name() if cursor.accept_any("FROM", "IN") else database, name)
+        if cursor.accept_any("FROM", "IN"):
+            database = cursor.name()
+
+        table = self.table(database, name)
         return self._filter_listing(listing, {"TABLE_SCHEMA": table.database, "TABLE_NAME": table.name})
 
     def _filter_listing(self, listing: _Listing, equal: dict[str, str], first_header: str = "") -> str:
@@ -277,60 +314,88 @@ class Show:
             equal: Additional filters, as the required value of each column.
             first_header: A replacement for the first column's header. A LIKE pattern is appended to it.
         """
-        cursor, conditions = self._cursor, _equal(equal)
+        cursor = self._cursor
+        conditions = _equal(equal)
+
         if cursor.accept("LIKE"):
-            at = cursor.at
+            pattern_index = cursor.at
             pattern = cursor.string()
             cursor.end()
-            conditions.append(f"{listing.tested_column} LIKE {self._source.written(at)}")
-            return listing.select(conditions, f"{first_header} ({pattern})" if first_header else "")
+            conditions.append(f"{listing.tested_column} LIKE {self._source.written(pattern_index)}")
+            if first_header:
+                first_header = f"{first_header} ({pattern})"
+            return listing.select(conditions, first_header)
+
         listed = listing.select(conditions, first_header)
         if not cursor.accept("WHERE"):
             cursor.end()
             return listed
+
+        # The client's condition refers to the headers, so apply it to the listing as a derived table.
         headers = [quoted(pair.partition("=")[0]) for pair in listing.columns]
-        headers[0] = quoted(first_header) if first_header else headers[0]
+        if first_header:
+            headers[0] = quoted(first_header)
         select_list = ", ".join(f"{header} AS {header}" for header in headers)
         return f"SELECT {select_list} FROM ({listed}) AS listed WHERE ({self._condition()})"  # noqa: S608 - the client's own query
 
     def _condition(self) -> str:
         """Return the rest of the statement as a condition, quoting ``charset``, which is also a keyword."""
-        at, text = self._cursor.at, self._cursor.rest()
-        first = self._source.tokens[at].start
-        for index in range(len(self._source.tokens) - 1, at - 1, -1):
+        tokens = self._source.tokens
+        first_index = self._cursor.at
+        text = self._cursor.rest()
+        text_offset = tokens[first_index].start
+
+        # Replace from the end, so that the offsets of earlier tokens stay valid.
+        for index in reversed(range(first_index, len(tokens))):
             if self._source.word(index) == "CHARSET":
-                token = self._source.tokens[index]
-                text = f"{text[: token.start - first]}`charset`{text[token.end + 1 - first :]}"
+                start = tokens[index].start - text_offset
+                end = tokens[index].end + 1 - text_offset
+                text = f"{text[:start]}`charset`{text[end:]}"
         return text
 
     def _variables(self) -> str:
+        """Parse ``[GLOBAL | SESSION] {VARIABLES | STATUS}`` and its filter, and return the SELECT."""
         scope = self._cursor.accept_any("GLOBAL", "SESSION", "LOCAL")
         kind = self._cursor.accept_any("VARIABLES", "STATUS")
         if not kind:
             raise self._source.problem(self._cursor.at)
-        table = f"performance_schema.{'global' if scope == 'GLOBAL' else 'session'}_{kind.lower()}"
-        return self._filter_listing(_Listing(table, ("Variable_name", "Value=VARIABLE_VALUE")), {})
+
+        prefix = "global" if scope == "GLOBAL" else "session"
+        table = f"performance_schema.{prefix}_{kind.lower()}"
+        listing = _Listing(table, ("Variable_name", "Value=VARIABLE_VALUE"))
+        return self._filter_listing(listing, {})
 
     def _diagnostics(self) -> ResultSet:
+        """Return the result of ``SHOW [COUNT(*)] {WARNINGS | ERRORS}``."""
         cursor = self._cursor
         if cursor.accept("COUNT"):
-            if not (cursor.symbol("(") and cursor.symbol("*") and cursor.symbol(")")):
-                raise self._cursor.problem()
-            kind = cursor.accept_any("WARNINGS", "ERRORS")
-            cursor.end()
-            if not kind:
-                raise self._cursor.problem()
-            header = f"@@session.{kind.lower().removesuffix('s')}_count"
-            return result_set((ResultColumn(header, UINT),), [(self._session.variable(header[10:]),)])
+            return self._diagnostics_count()
+
+        kind = cursor.accept_any("WARNINGS", "ERRORS")
         diagnostics = self._session.diagnostics
-        reported = (
-            diagnostics.errors if cursor.accept_any("WARNINGS", "ERRORS") == "ERRORS" else diagnostics.rows
-        )
-        skipped, wanted = cursor.limit()
-        rows = [(one.level, int(one.code), one.message) for one in reported]
+        conditions = diagnostics.errors if kind == "ERRORS" else diagnostics.rows
+
+        offset, limit = cursor.limit()
+        end = None if limit is None else offset + limit
+        rows = [(condition.level, int(condition.code), condition.message) for condition in conditions]
+
         level, message = text_columns("Level", "Message", nullable=False)
         columns = (level, ResultColumn("Code", UINT, nullable=False), message)
-        return result_set(columns, rows[skipped:] if wanted is None else rows[skipped : skipped + wanted])
+        return result_set(columns, rows[offset:end])
+
+    def _diagnostics_count(self) -> ResultSet:
+        """Return the result of ``SHOW COUNT(*) {WARNINGS | ERRORS}``. The cursor is after COUNT."""
+        cursor = self._cursor
+        if not (cursor.symbol("(") and cursor.symbol("*") and cursor.symbol(")")):
+            raise cursor.problem()
+        kind = cursor.accept_any("WARNINGS", "ERRORS")
+        cursor.end()
+        if not kind:
+            raise cursor.problem()
+
+        variable = "error_count" if kind == "ERRORS" else "warning_count"
+        column = ResultColumn(f"@@session.{variable}", UINT)
+        return result_set((column,), [(self._session.variable(variable),)])
 
     def _profiles(self) -> ResultSet:
         """Return the empty result of SHOW PROFILES.
@@ -362,6 +427,7 @@ class Show:
         kind = cursor.accept_any("TABLE", "VIEW", "DATABASE", "SCHEMA", "USER", *NO_SUCH_PROGRAM)
         if not kind:
             raise self._cursor.problem()
+
         if kind in ("DATABASE", "SCHEMA"):
             if_not_exists = cursor.accept("IF", "NOT", "EXISTS")
             name = cursor.name()
@@ -369,10 +435,12 @@ class Show:
             return create_database(self._database(name).lower(), if_not_exists=if_not_exists)
         if kind == "USER":
             return show_create_user(cursor, self._session)
+
         database, name = cursor.table_name()
         cursor.end()
         if kind in NO_SUCH_PROGRAM:
             raise NO_SUCH_PROGRAM[kind](name)
+
         table = self.table(database, name)
         if isinstance(table, ViewDefinition) and table.view:
             return _create_view(table)
@@ -383,7 +451,8 @@ class Show:
 
 def find_condition(source: Statement) -> int:
     """Return the index of the first token after WHERE in a SHOW statement."""
-    return next(at for at in range(len(source.tokens)) if source.word(at) == "WHERE") + 1
+    where_index = next(index for index in range(len(source.tokens)) if source.word(index) == "WHERE")
+    return where_index + 1
 
 
 def _equal(values: dict[str, str]) -> list[str]:
@@ -413,6 +482,7 @@ def _administration_error(cursor: Cursor) -> SqlError:
             if name.upper() not in _ENGINE_NAMES:
                 return mysql_error(ErrorCode.UNKNOWN_STORAGE_ENGINE, name)
             return access_denied("PROCESS")
+
     for words, privileges in _PRIVILEGES.items():
         if cursor.accept(*words):
             return access_denied(privileges)
@@ -466,8 +536,11 @@ def create_table(table: TableDefinition) -> str:
         names = ",".join(quoted(column) for column in columns)
         if name == "PRIMARY":
             lines.append(f"  PRIMARY KEY ({names})")
+        elif unique:
+            lines.append(f"  UNIQUE KEY {quoted(name)} ({names})")
         else:
-            lines.append(f"  {'UNIQUE ' if unique else ''}KEY {quoted(name)} ({names})")
+            lines.append(f"  KEY {quoted(name)} ({names})")
+
     body = ",\n".join(lines)
     options = "ENGINE=InnoDB DEFAULT CHARSET=utf8mb4 COLLATE=utf8mb4_0900_ai_ci"
     comment = f" COMMENT={_text(table.comment)}" if table.comment else ""
@@ -508,16 +581,19 @@ def show_grants(cursor: Cursor, session: Session, users: UserDirectory, database
             # Ignored, because roles are part of the account in z4.
             cursor.listed(lambda: _account(cursor, session))
     cursor.end()
-    found = users.by_name(name)
+
+    user = users.by_name(name)
     if name != session.user:
-        own = users.by_name(session.user)
-        if own is None or not own.is_admin:
+        # Check the permission first, so that the error does not reveal whether the user exists.
+        requester = users.by_name(session.user)
+        if requester is None or not requester.is_admin:
             raise mysql_error(ErrorCode.TABLEACCESS_DENIED_ERROR, session.user, session.host, "'user'")
-        if found is None:
+        if user is None:
             raise mysql_error(ErrorCode.NONEXISTING_GRANT, name)
+
     account = f"{quoted(name)}@`%`"
     lines = [(f"GRANT USAGE ON *.* TO {account}",)]
-    if found is None or found.can_read:
+    if user is None or user.can_read:
         # Metabase reads the second row to determine which tables it may sync.
         lines.append((f"GRANT SELECT ON {quoted(database)}.* TO {account}",))
     return result_set((ResultColumn(f"Grants for {name}@%", LONG_TEXT),), lines)
@@ -535,6 +611,7 @@ def show_create_user(cursor: Cursor, session: Session) -> ResultSet:
     cursor.end()
     if name != session.user:
         raise mysql_error(ErrorCode.DBACCESS_DENIED_ERROR, session.user)
+
     text = (
         f"CREATE USER {quoted(name)}@`%` IDENTIFIED WITH 'caching_sha2_password' REQUIRE NONE "
         "PASSWORD EXPIRE DEFAULT ACCOUNT UNLOCK PASSWORD HISTORY DEFAULT PASSWORD REUSE INTERVAL DEFAULT "
@@ -549,6 +626,7 @@ def _account(cursor: Cursor, session: Session) -> str:
         if cursor.symbol("(") and not cursor.symbol(")"):
             raise cursor.problem()
         return session.user
+
     name = _name(cursor)
     if cursor.symbol("@"):
         _name(cursor)

@@ -26,8 +26,8 @@ from z4sql.mysql.values.types import (
     arrow_type,
 )
 
-Row = Sequence[object]
-"""The values of a row's leading columns. The remaining columns are NULL."""
+Row = dict[str, object] | Sequence[object]
+"""A row's values by column name, or the values of its leading columns. The remaining columns are NULL."""
 
 _CREATED = datetime(2025, 1, 1)
 _SYSTEM_COLLATION = "utf8mb3_general_ci"
@@ -47,6 +47,7 @@ def static_rows(definition: TableDefinition, view: ServerState, catalog: ServerC
     """
     if definition.database == catalog.database:
         raise KeyError(definition.name)
+
     generate = _SERVER_STATE_TABLES.get((definition.database, definition.name.lower()))
     if generate is None:
         return _fixed_rows(definition, catalog)
@@ -56,15 +57,20 @@ def static_rows(definition: TableDefinition, view: ServerState, catalog: ServerC
 @cache
 def _fixed_rows(definition: TableDefinition, catalog: ServerCatalog) -> pa.Table:
     generate = _FIXED.get((definition.database, definition.name.lower()))
-    return _to_arrow(definition, [] if generate is None else list(generate(catalog)))
+    if generate is None:
+        return _to_arrow(definition, [])
+    return _to_arrow(definition, list(generate(catalog)))
 
 
 def _to_arrow(definition: TableDefinition, rows: Sequence[Row]) -> pa.Table:
-    columns = [
-        pa.array([row[index] if index < len(row) else None for row in rows], arrow_type(column.type))
-        for index, column in enumerate(definition.columns)
-    ]
-    return pa.Table.from_arrays(columns, names=[column.name for column in definition.columns])
+    names = [column.name for column in definition.columns]
+    named_rows = [row if isinstance(row, dict) else dict(zip(names, row, strict=False)) for row in rows]
+
+    arrays = []
+    for column in definition.columns:
+        values = [row.get(column.name) for row in named_rows]
+        arrays.append(pa.array(values, arrow_type(column.type)))
+    return pa.Table.from_arrays(arrays, names=names)
 
 
 def get_column_collation(column: ColumnDefinition, table: TableDefinition) -> str | None:
@@ -79,147 +85,260 @@ def _all_tables(catalog: ServerCatalog) -> Iterator[TableDefinition]:
         yield from catalog.tables(database)
 
 
+def _table_identity(table: TableDefinition) -> dict[str, object]:
+    """Return the columns that identify `table` in most tables of ``information_schema``."""
+    return {"TABLE_CATALOG": "def", "TABLE_SCHEMA": table.database, "TABLE_NAME": table.name}
+
+
 def _schemata(catalog: ServerCatalog) -> Iterator[Row]:
     for database in catalog.databases():
-        system = database == "information_schema"
-        character_set = "utf8mb3" if system else "utf8mb4"
-        collation = _SYSTEM_COLLATION if system else Collation.AI_CI.value
-        yield "def", database, character_set, collation, None, "NO"
+        is_system = database == "information_schema"
+        yield {
+            "CATALOG_NAME": "def",
+            "SCHEMA_NAME": database,
+            "DEFAULT_CHARACTER_SET_NAME": "utf8mb3" if is_system else "utf8mb4",
+            "DEFAULT_COLLATION_NAME": _SYSTEM_COLLATION if is_system else Collation.AI_CI.value,
+            "DEFAULT_ENCRYPTION": "NO",
+        }
 
 
 _ENGINES_OF_SYSTEM = {"information_schema": None, "performance_schema": "PERFORMANCE_SCHEMA"}
 _ROW_FORMATS = {"InnoDB": "Dynamic", "PERFORMANCE_SCHEMA": "Dynamic", None: None}
-_NO_VOLUME = (0, 0, 0, 0, 0, 0)
+_ZERO_SIZES = dict.fromkeys(
+    ("TABLE_ROWS", "AVG_ROW_LENGTH", "DATA_LENGTH", "MAX_DATA_LENGTH", "INDEX_LENGTH", "DATA_FREE"), 0
+)
 
 
 def _tables(catalog: ServerCatalog) -> Iterator[Row]:
     for table in _all_tables(catalog):
-        named = ("def", table.database, table.name)
         if table.view and table.database != "information_schema":
-            yield *named, "VIEW", *(None,) * 10, _CREATED, *(None,) * 5, "VIEW"
+            yield {
+                **_table_identity(table),
+                "TABLE_TYPE": "VIEW",
+                "CREATE_TIME": _CREATED,
+                "TABLE_COMMENT": "VIEW",
+            }
             continue
+
         engine = _ENGINES_OF_SYSTEM.get(table.database, "InnoDB")
         collation = None if table.view else _TABLE_COLLATIONS.get(table.database, Collation.AI_CI.value)
-        yield (
-            *(*named, "SYSTEM VIEW" if table.view else "BASE TABLE", engine, 10, _ROW_FORMATS[engine]),
-            *(*_NO_VOLUME, None, _CREATED, None, None, collation, None, "", table.comment),
-        )
+        yield {
+            **_table_identity(table),
+            "TABLE_TYPE": "SYSTEM VIEW" if table.view else "BASE TABLE",
+            "ENGINE": engine,
+            "VERSION": 10,
+            "ROW_FORMAT": _ROW_FORMATS[engine],
+            **_ZERO_SIZES,
+            "CREATE_TIME": _CREATED,
+            "TABLE_COLLATION": collation,
+            "CREATE_OPTIONS": "",
+            "TABLE_COMMENT": table.comment,
+        }
 
 
 def _partitions(catalog: ServerCatalog) -> Iterator[Row]:
     """Yield the rows of INFORMATION_SCHEMA.PARTITIONS. As in MySQL, an unpartitioned table has one row."""
     for table in _all_tables(catalog):
         if not table.view:
-            times = (_CREATED, None, None)
-            yield "def", table.database, table.name, *(None,) * 10, *_NO_VOLUME, *times, None, "", "", None
+            yield {
+                **_table_identity(table),
+                **_ZERO_SIZES,
+                "CREATE_TIME": _CREATED,
+                "PARTITION_COMMENT": "",
+                "NODEGROUP": "",
+            }
 
 
 _DIGITS = {"tinyint": 3, "smallint": 5, "mediumint": 7, "int": 10, "bigint": 19, "double": 22, "float": 12}
 _COUNTED_IN_CHARACTERS = frozenset({"char", "varchar", "enum", "set"})
 
 
-def _column_row(table: TableDefinition, column: ColumnDefinition, position: int) -> Row:
-    data_type = column.data_type
-    characters = octets = digits = scale = fraction = None
-    collation = get_column_collation(column, table)
+def _columns(catalog: ServerCatalog) -> Iterator[Row]:
+    for table in _all_tables(catalog):
+        for position, column in enumerate((*table.columns, *table.computed), 1):
+            collation = get_column_collation(column, table)
+            character_set = None if collation is None else collation.partition("_")[0]
+            yield {
+                **_table_identity(table),
+                "COLUMN_NAME": column.name,
+                "ORDINAL_POSITION": position,
+                "IS_NULLABLE": "YES" if column.nullable else "NO",
+                "DATA_TYPE": column.data_type,
+                **_type_sizes(column, collation),
+                "CHARACTER_SET_NAME": character_set,
+                "COLLATION_NAME": collation,
+                "COLUMN_TYPE": column.column_type,
+                "COLUMN_KEY": column.key,
+                "EXTRA": "INVISIBLE" if table.is_invisible(column) else "",
+                "PRIVILEGES": "select",
+                "COLUMN_COMMENT": column.comment,
+                "GENERATION_EXPRESSION": "",
+            }
+
+
+def _type_sizes(column: ColumnDefinition, collation: str | None) -> dict[str, int]:
+    """Return the lengths and precisions in INFORMATION_SCHEMA.COLUMNS that apply to the column's type."""
+    length = column.type.length
     match column.type.kind:
-        case Kind.STRING:
-            characters = octets = column.type.length
-            if data_type in _COUNTED_IN_CHARACTERS:
-                octets *= 3 if collation == _SYSTEM_COLLATION else 4
-        case Kind.BINARY:
-            characters = octets = column.type.length
+        case Kind.STRING if column.data_type in _COUNTED_IN_CHARACTERS:
+            character_bytes = 3 if collation == _SYSTEM_COLLATION else 4
+            return {"CHARACTER_MAXIMUM_LENGTH": length, "CHARACTER_OCTET_LENGTH": length * character_bytes}
+        case Kind.STRING | Kind.BINARY:
+            return {"CHARACTER_MAXIMUM_LENGTH": length, "CHARACTER_OCTET_LENGTH": length}
         case Kind.BOOL | Kind.INT | Kind.UINT:
-            digits, scale = _DIGITS[data_type], 0
+            digits = _DIGITS[column.data_type]
             if column.column_type == "bigint unsigned":
                 digits += 1
+            return {"NUMERIC_PRECISION": digits, "NUMERIC_SCALE": 0}
         case Kind.DOUBLE:
-            digits = _DIGITS[data_type]
+            return {"NUMERIC_PRECISION": _DIGITS[column.data_type]}
         case Kind.DECIMAL:
-            digits, scale = column.type.length, column.type.scale
+            return {"NUMERIC_PRECISION": length, "NUMERIC_SCALE": column.type.scale}
         case Kind.DATETIME | Kind.TIMESTAMP | Kind.TIME:
-            fraction = column.type.scale
+            return {"DATETIME_PRECISION": column.type.scale}
         case Kind.NULL | Kind.JSON | Kind.DATE:
-            pass
+            return {}
         case _ as unknown:
             assert_never(unknown)
-    return (
-        *("def", table.database, table.name, column.name, position, None),
-        *("YES" if column.nullable else "NO", data_type, characters, octets, digits, scale, fraction),
-        *(None if collation is None else collation.partition("_")[0], collation, column.column_type),
-        *(column.key, "INVISIBLE" if table.is_invisible(column) else "", "select", column.comment, "", None),
-    )
 
 
 def _statistics(catalog: ServerCatalog) -> Iterator[Row]:
     for table in catalog.tables(catalog.database):
         for name, unique, columns in table.keys:
             for position, column in enumerate(columns, 1):
-                yield (
-                    *(
-                        "def",
-                        table.database,
-                        table.name,
-                        int(not unique),
-                        table.database,
-                        name,
-                        position,
-                        column,
-                    ),
-                    *("A", 0, None, None, "", "BTREE", "", "", "YES", None),
-                )
+                yield {
+                    **_table_identity(table),
+                    "NON_UNIQUE": int(not unique),
+                    "INDEX_SCHEMA": table.database,
+                    "INDEX_NAME": name,
+                    "SEQ_IN_INDEX": position,
+                    "COLUMN_NAME": column,
+                    "COLLATION": "A",
+                    "CARDINALITY": 0,
+                    "NULLABLE": "",
+                    "INDEX_TYPE": "BTREE",
+                    "COMMENT": "",
+                    "INDEX_COMMENT": "",
+                    "IS_VISIBLE": "YES",
+                }
 
 
 def _key_column_usage(catalog: ServerCatalog) -> Iterator[Row]:
     for table in catalog.tables(catalog.database):
         for name, unique, columns in table.keys:
-            if unique:
-                for position, column in enumerate(columns, 1):
-                    yield "def", table.database, name, "def", table.database, table.name, column, position
+            if not unique:
+                continue
+            for position, column in enumerate(columns, 1):
+                yield {
+                    "CONSTRAINT_CATALOG": "def",
+                    "CONSTRAINT_SCHEMA": table.database,
+                    "CONSTRAINT_NAME": name,
+                    **_table_identity(table),
+                    "COLUMN_NAME": column,
+                    "ORDINAL_POSITION": position,
+                }
 
 
 def _table_constraints(catalog: ServerCatalog) -> Iterator[Row]:
     for table in catalog.tables(catalog.database):
         for name, unique, _ in table.keys:
             if unique:
-                yield "def", table.database, name, table.database, table.name, "PRIMARY KEY", "YES"
+                yield {
+                    "CONSTRAINT_CATALOG": "def",
+                    "CONSTRAINT_SCHEMA": table.database,
+                    "CONSTRAINT_NAME": name,
+                    "TABLE_SCHEMA": table.database,
+                    "TABLE_NAME": table.name,
+                    "CONSTRAINT_TYPE": "PRIMARY KEY",
+                    "ENFORCED": "YES",
+                }
 
 
 def _plugins(_: ServerCatalog) -> Iterator[Row]:
     for name in ("mysql_native_password", "caching_sha2_password"):
-        yield name, "1.0", "ACTIVE", "AUTHENTICATION", "2.1", None, None, "z4", "", "GPL", "FORCE"
+        yield {
+            "PLUGIN_NAME": name,
+            "PLUGIN_VERSION": "1.0",
+            "PLUGIN_STATUS": "ACTIVE",
+            "PLUGIN_TYPE": "AUTHENTICATION",
+            "PLUGIN_TYPE_VERSION": "2.1",
+            "PLUGIN_AUTHOR": "z4",
+            "PLUGIN_DESCRIPTION": "",
+            "PLUGIN_LICENSE": "GPL",
+            "LOAD_OPTION": "FORCE",
+        }
 
 
 def _views(catalog: ServerCatalog) -> Iterator[Row]:
     for view in catalog.tables(catalog.database):
         if isinstance(view, ViewDefinition) and view.view:
-            named = ("def", view.database, view.name, view.select, "NONE", "NO")
-            yield *named, VIEW_DEFINER.replace("`", ""), "INVOKER", "utf8mb4", Collation.AI_CI.value
+            yield {
+                **_table_identity(view),
+                "VIEW_DEFINITION": view.select,
+                "CHECK_OPTION": "NONE",
+                "IS_UPDATABLE": "NO",
+                "DEFINER": VIEW_DEFINER.replace("`", ""),
+                "SECURITY_TYPE": "INVOKER",
+                "CHARACTER_SET_CLIENT": "utf8mb4",
+                "COLLATION_CONNECTION": Collation.AI_CI.value,
+            }
 
 
 def _processlist(view: ServerState) -> Iterator[Row]:
-    for one in view.processes():
-        yield (
-            *(one.connection_id, one.user, one.host, one.database),
-            *(one.command, int(one.time_s), one.state, one.info, "PRIMARY"),
-        )
+    for process in view.processes():
+        yield {
+            "ID": process.connection_id,
+            "USER": process.user,
+            "HOST": process.host,
+            "DB": process.database,
+            "COMMAND": process.command,
+            "TIME": int(process.time_s),
+            "STATE": process.state,
+            "INFO": process.info,
+            "EXECUTION_ENGINE": "PRIMARY",  # Only the table in performance_schema has this column.
+        }
 
 
 def _threads(view: ServerState) -> Iterator[Row]:
-    for one in view.processes():
-        yield (
-            *(one.connection_id, "thread/sql/one_connection", "FOREGROUND", one.connection_id),
-            *(one.user, one.host, one.database, one.command, int(one.time_s), one.state, one.info),
-            *(None, None, "YES", "YES", "TCP/IP", None, None, "PRIMARY", 0, 0, 0, 0, "NO"),
-        )
+    for process in view.processes():
+        yield {
+            "THREAD_ID": process.connection_id,
+            "NAME": "thread/sql/one_connection",
+            "TYPE": "FOREGROUND",
+            "PROCESSLIST_ID": process.connection_id,
+            "PROCESSLIST_USER": process.user,
+            "PROCESSLIST_HOST": process.host,
+            "PROCESSLIST_DB": process.database,
+            "PROCESSLIST_COMMAND": process.command,
+            "PROCESSLIST_TIME": int(process.time_s),
+            "PROCESSLIST_STATE": process.state,
+            "PROCESSLIST_INFO": process.info,
+            "INSTRUMENTED": "YES",
+            "HISTORY": "YES",
+            "CONNECTION_TYPE": "TCP/IP",
+            "EXECUTION_ENGINE": "PRIMARY",
+            "CONTROLLED_MEMORY": 0,
+            "MAX_CONTROLLED_MEMORY": 0,
+            "TOTAL_MEMORY": 0,
+            "MAX_TOTAL_MEMORY": 0,
+            "TELEMETRY_ACTIVE": "NO",
+        }
 
 
 def _sys_processlist(view: ServerState) -> Iterator[Row]:
-    for one in view.processes():
-        yield (
-            *(one.connection_id, one.connection_id, f"{one.user}@{one.host}", one.database),
-            *(one.command, one.state, int(one.time_s), one.info, "PRIMARY", *(None,) * 9, "NO"),
-        )
+    for process in view.processes():
+        yield {
+            "thd_id": process.connection_id,
+            "conn_id": process.connection_id,
+            "user": f"{process.user}@{process.host}",
+            "db": process.database,
+            "command": process.command,
+            "state": process.state,
+            "time": int(process.time_s),
+            "current_statement": process.info,
+            "execution_engine": "PRIMARY",
+            "full_scan": "NO",
+        }
 
 
 def grantee(user: str) -> str:
@@ -229,10 +348,14 @@ def grantee(user: str) -> str:
 
 
 def _user(view: ServerState) -> Iterator[Row]:
-    denied = ("N",) * 28
-    limits = (0, 0, 0, 0)
-    password = ("caching_sha2_password", "", "N", None, None, "N")
-    yield "%", view.user, "Y", *denied, *("",) * 4, *limits, *password, "N", "N", None, None, None, None
+    """Yield the session's own row of ``mysql.user``, in which only ``Select_priv`` is granted."""
+    privileges = ("Y",) + ("N",) * 28
+    tls_requirements = ("", "", "", "")
+    resource_limits = (0, 0, 0, 0)
+    # From `plugin` to `account_locked`.
+    authentication = ("caching_sha2_password", "", "N", None, None, "N")
+    role_privileges = ("N", "N")
+    yield "%", view.user, *privileges, *tls_requirements, *resource_limits, *authentication, *role_privileges
 
 
 _FIXED: dict[tuple[str, str], Callable[[ServerCatalog], Iterable[Row]]] = {
@@ -241,11 +364,7 @@ _FIXED: dict[tuple[str, str], Callable[[ServerCatalog], Iterable[Row]]] = {
     ("information_schema", "collation_character_set_applicability"): lambda _: (
         row[:2] for row in COLLATIONS
     ),
-    ("information_schema", "columns"): lambda catalog: (
-        _column_row(table, column, position)
-        for table in _all_tables(catalog)
-        for position, column in enumerate((*table.columns, *table.computed), 1)
-    ),
+    ("information_schema", "columns"): _columns,
     ("information_schema", "engines"): lambda catalog: [
         ("InnoDB", "DEFAULT", catalog.engine_comment, "NO", "NO", "NO")
     ],
@@ -354,24 +473,27 @@ class ServerState:
 
     def status(self, *, of_session: bool) -> Sequence[tuple[str, str]]:
         """Return the (name, value) rows of SHOW SESSION STATUS or SHOW GLOBAL STATUS."""
-        known = self.processes() if self.is_restricted else self.connections.list()
-        running = sum(one.info is not None for one in known)
-        own = self.session.attributes if of_session else {}
-        reported: dict[str, object] = {
+        connections = self.processes() if self.is_restricted else self.connections.list()
+        running_count = sum(connection.info is not None for connection in connections)
+        statement_count = 0 if self.is_restricted else self.statements
+        uptime_s = max(self.uptime_s, 1)  # Clients divide by the uptime.
+        attributes = self.session.attributes if of_session else {}
+
+        status: dict[str, object] = {
             **dict.fromkeys(_NEVER_COUNTED, 0),
-            **dict.fromkeys(
-                ("Com_select", "Queries", "Questions"), 0 if self.is_restricted else self.statements
-            ),
-            # Clients divide by the uptime.
-            **dict.fromkeys(("Uptime", "Uptime_since_flush_status"), max(self.uptime_s, 1)),
+            "Com_select": statement_count,
             "Compression": "OFF",
-            "Connections": max((one.connection_id for one in known), default=0),
-            "Ssl_cipher": own.get(SSL_CIPHER, ""),
-            "Ssl_version": own.get(SSL_VERSION, ""),
-            "Threads_connected": len(known),
-            "Threads_running": max(1, running),
+            "Connections": max((connection.connection_id for connection in connections), default=0),
+            "Queries": statement_count,
+            "Questions": statement_count,
+            "Ssl_cipher": attributes.get(SSL_CIPHER, ""),
+            "Ssl_version": attributes.get(SSL_VERSION, ""),
+            "Threads_connected": len(connections),
+            "Threads_running": max(1, running_count),
+            "Uptime": uptime_s,
+            "Uptime_since_flush_status": uptime_s,
         }
-        return [(name, str(value)) for name, value in sorted(reported.items())]
+        return [(name, str(value)) for name, value in sorted(status.items())]
 
     def user_variables(self) -> Sequence[tuple[str, str | None]]:
         return [

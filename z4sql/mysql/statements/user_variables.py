@@ -37,10 +37,13 @@ class UserVariables(UserDict[str, Scalar]):
         Raises:
             SqlError: If the total size would exceed `MAX_BYTES` (3170). The variables are left unchanged.
         """
-        added = _size(name, value) - (_size(name, self.data[name]) if name in self.data else 0)
-        if added > 0 and self._bytes + added > MAX_BYTES:
+        added_bytes = _size(name, value)
+        if name in self.data:
+            added_bytes -= _size(name, self.data[name])
+
+        if added_bytes > 0 and self._bytes + added_bytes > MAX_BYTES:
             raise mysql_error(ErrorCode.CAPACITY_EXCEEDED, MAX_BYTES, name)
-        self._bytes += added
+        self._bytes += added_bytes
         self.data[name] = value
 
     def __delitem__(self, name: str) -> None:
@@ -49,9 +52,14 @@ class UserVariables(UserDict[str, Scalar]):
 
 
 def _size(name: str, value: Scalar) -> int:
-    # Python stores a non-ASCII string with up to four bytes per character.
-    held = _NUMBER_BYTES if not isinstance(value, str) else len(value) if value.isascii() else 4 * len(value)
-    return _VARIABLE_BYTES + len(name) + held
+    if not isinstance(value, str):
+        value_bytes = _NUMBER_BYTES
+    elif value.isascii():
+        value_bytes = len(value)
+    else:
+        # Python stores a non-ASCII string with up to four bytes per character.
+        value_bytes = 4 * len(value)
+    return _VARIABLE_BYTES + len(name) + value_bytes
 
 
 _TEMPORAL: Final = frozenset({Kind.DATE, Kind.DATETIME, Kind.TIMESTAMP, Kind.TIME})
@@ -61,9 +69,12 @@ def cell_value(column: pa.Array, result_column: ResultColumn) -> Scalar:
     """Return the last value of `column` as a user variable stores it: a number, a string or None."""
     cell = column[-1].as_py()
     if cell is not None and result_column.type.kind in _TEMPORAL:
-        return bytes(render_text(column.slice(len(column) - 1), result_column.type)[0].as_py()).decode()
+        last_cell = column.slice(len(column) - 1)
+        text = render_text(last_cell, result_column.type)[0].as_py()
+        return bytes(text).decode()
     if isinstance(cell, str) and result_column.type.kind is Kind.DECIMAL:
         return Decimal(cell)
+
     match cell:
         case bool():
             return int(cell)
@@ -88,13 +99,18 @@ async def assign_row(variables: UserVariables, names: tuple[str, ...], result: R
     """
     if len(result.columns) != len(names):
         raise mysql_error(ErrorCode.WRONG_NUMBER_OF_COLUMNS_IN_SELECT)
+
     row: pa.RecordBatch | None = None
     async for batch in result.batches:
-        if batch.num_rows > 1 or (row is not None and batch.num_rows):
+        if not batch.num_rows:
+            continue
+        if batch.num_rows > 1 or row is not None:
             raise mysql_error(ErrorCode.TOO_MANY_ROWS)
-        row = batch if batch.num_rows else row
+        row = batch
+
     if row is None:
         result.warnings.precede([_NO_ROW])
         return
+
     for name, column, result_column in zip(names, row.columns, result.columns, strict=True):
         variables[name] = cell_value(column, result_column)

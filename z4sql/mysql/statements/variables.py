@@ -66,6 +66,7 @@ def validate_variable(variable: Variable, value: Scalar) -> Value:
         return _word(name, value)
     if name in _FIXED and value != variable.default:
         raise _wrong_value(name, value)
+
     match name:
         case "sql_mode":
             return _sql_mode(value)
@@ -77,7 +78,7 @@ def validate_variable(variable: Variable, value: Scalar) -> Value:
             # Only English month and day names are supported.
             raise mysql_error(ErrorCode.UNKNOWN_LOCALE, value)
         case _:
-            return _default_value(variable, value)
+            return _like_default(variable, value)
 
 
 def clamp_warning(variable: Variable, requested: Scalar, stored: Value) -> list[RaisedCondition]:
@@ -90,14 +91,13 @@ def clamp_warning(variable: Variable, requested: Scalar, stored: Value) -> list[
         return []
     if requested == stored or variable.boolean:
         return []
-    return [
-        RaisedCondition(
-            ErrorCode.TRUNCATED_WRONG_VALUE, f"Truncated incorrect {variable.name} value: '{requested}'"
-        )
-    ]
+
+    message = f"Truncated incorrect {variable.name} value: '{requested}'"
+    return [RaisedCondition(ErrorCode.TRUNCATED_WRONG_VALUE, message)]
 
 
-def _default_value(variable: Variable, value: Scalar) -> Value:
+def _like_default(variable: Variable, value: Scalar) -> Value:
+    """Convert `value` to the type of the variable's default, and clamp a number to the variable's range."""
     least, greatest = RANGES.get(variable.name, _ANY)
     match variable.default:
         case int():
@@ -135,14 +135,17 @@ def _switch(name: str, value: Scalar) -> Value:
 
 
 def _word(name: str, value: Scalar) -> Value:
+    """Return the word of an enumerated variable that `value` selects, by index or by name."""
     words = WORDS[name]
     if isinstance(value, int):
         if 0 <= value < len(words):
             return words[value]
         raise _wrong_value(name, value)
-    for one in words:
-        if str(value).casefold() == one.casefold():
-            return one
+
+    for word in words:
+        if str(value).casefold() == word.casefold():
+            return word
+
     if name.endswith("storage_engine") and value is not None:
         raise mysql_error(ErrorCode.UNKNOWN_STORAGE_ENGINE, value)
     raise _wrong_value(name, value)
@@ -153,7 +156,8 @@ def _time_zone(value: Scalar) -> Value:
         raise _wrong_value("time_zone", value)
     if not isinstance(value, str):
         raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "time_zone")
-    time_zone(value)
+
+    time_zone(value)  # This raises if the time zone is unknown.
     return "SYSTEM" if value.upper() == "SYSTEM" else value
 
 
@@ -180,7 +184,8 @@ def _character_set(name: str, value: Scalar) -> Value:
 def _collation(name: str, value: Scalar) -> Value:
     if value is None:
         raise _wrong_value(name, value)
-    return resolve_collation(value)[0]
+    canonical_name, _ = resolve_collation(value)
+    return canonical_name
 
 
 def _sql_mode(value: Scalar) -> Value:
@@ -188,25 +193,28 @@ def _sql_mode(value: Scalar) -> Value:
 
     See "Server SQL Modes" in the MySQL manual.
     """
+    if value is None:
+        raise _wrong_value("sql_mode", value)
+
     if isinstance(value, int):
-        wanted = [mode or "?" for bit, mode in enumerate(_MODES) if value >> bit & 1]
         if value >> len(_MODES):
             raise _wrong_value("sql_mode", value)
+        # An unused bit becomes "?", which is rejected below.
+        requested = [mode or "?" for bit, mode in enumerate(_MODES) if value & (1 << bit)]
     elif isinstance(value, str):
-        wanted = [written.strip() for written in value.split(",") if written.strip()]
+        requested = [written.strip() for written in value.split(",") if written.strip()]
     else:
-        raise (
-            _wrong_value("sql_mode", value)
-            if value is None
-            else mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "sql_mode")
-        )
-    chosen: set[str] = set()
-    for written in wanted:
+        raise mysql_error(ErrorCode.WRONG_TYPE_FOR_VAR, "sql_mode")
+
+    enabled: set[str] = set()
+    for written in requested:
         mode = written.upper()
         if mode in _UNSUPPORTED_MODES or mode not in _MODES:
             raise _wrong_value("sql_mode", written)
-        chosen |= {mode, *_COMBINED.get(mode, ())}
-    return ",".join(mode for mode in _MODES if mode in chosen)
+        enabled.add(mode)
+        enabled.update(_COMBINED.get(mode, ()))
+
+    return ",".join(mode for mode in _MODES if mode in enabled)
 
 
 def time_zone(name: str) -> tzinfo:

@@ -80,7 +80,8 @@ class Retries:
         self._deadline_s = time.monotonic() + timeout_s - spent_s
         self._attempt_timeout_s = timeout_s if self._runs_once else _FIRST_ATTEMPT_TIMEOUT_S
         self._attempt_start_s = 0.0
-        self._extra_s, self._has_timed_out = extra_s, False
+        self._extra_s = extra_s
+        self._has_timed_out = False
         self._wait_s = self._unused_wait_s = wait_s
         self._backoff_s = 0.0
         self._error: Z4Error | None = None
@@ -119,14 +120,21 @@ class Retries:
     def on_failure(self, failure: AttemptFailed) -> None:
         """Record a failed attempt, and raise the call's `Z4Error` if it must not be retried."""
         self._is_uncertain = self._is_uncertain or (self.is_write and failure.may_have_executed)
+
+        # After a slow attempt, the next one gets more time.
         elapsed_s = time.monotonic() - self._attempt_start_s
         if elapsed_s > self._attempt_timeout_s / 2:
             self._attempt_timeout_s *= 2
+
+        # The time for which a peer may hold the request does not count toward the timeout.
         waited_s = min(elapsed_s, self._unused_wait_s)
         self._unused_wait_s -= waited_s
         self._deadline_s += waited_s
-        self._error, self._has_timed_out = failure.to_error(), failure.is_timeout
+
+        self._error = failure.to_error()
+        self._has_timed_out = failure.is_timeout
         self._extend_deadline()
+
         if not failure.is_retryable:
             # These errors depend on the peer, so another peer may have executed an earlier attempt.
             is_local = isinstance(self._error, Overloaded) or failure.reason == UPGRADE_INCOMPLETE
@@ -134,15 +142,16 @@ class Retries:
         if self._is_uncertain and self._runs_once:
             cause = self._error if failure.reason else None
             raise self.error(cause) from cause
+
+        # If time runs out, report a timeout, unless the peer gave a reason for being unavailable.
         if not (failure.reason and failure.code is Code.UNAVAILABLE):
             self._error = self._discovery.timeout_error(self._timeout_s, failure.message)
 
     def error(self, cause: Z4Error | None = None) -> Z4Error:
         """Return the exception to raise when the call has timed out or was aborted by the error `cause`."""
         if self._is_uncertain:
-            return OutcomeUnknown(
-                _OUTCOME_UNKNOWN + (f" ({cause})" if cause else ""), reason="OUTCOME_UNKNOWN"
-            )
+            detail = f" ({cause})" if cause else ""
+            return OutcomeUnknown(_OUTCOME_UNKNOWN + detail, reason="OUTCOME_UNKNOWN")
         return cause or self._error or self._discovery.search_error(self._timeout_s)
 
 
@@ -182,8 +191,11 @@ class BulkCall:
         except (OutcomeUnknown, Overloaded, Unavailable) as error:
             if not self.count and not isinstance(error, OutcomeUnknown):
                 raise
+
+            # A failure in the last tenth of the call's time counts as a timeout.
             has_timed_out = time.monotonic() >= deadline_s - left_s / 10
-            raise self._build_error("ran out of time" if has_timed_out else "was interrupted") from error
+            cause = "ran out of time" if has_timed_out else "was interrupted"
+            raise self._build_error(cause) from error
 
     def _build_error(self, cause: str) -> OutcomeUnknown:
         error = OutcomeUnknown(
@@ -323,10 +335,15 @@ class ClusterConnection(ABC):
     async def find_peer(self, retries: Retries, address: str = "") -> str:
         """Back off, and return the address for a call's next attempt. Raise its error if time runs out."""
         while True:
-            if (delay_s := retries.next_backoff_s()) and not self._is_closed:
+            delay_s = retries.next_backoff_s()
+            if delay_s and not self._is_closed:
                 await self._transport.sleep(delay_s)
-            if self._is_closed or not retries.remaining_s:
-                raise retries.error(Closed() if self._is_closed else None)
+
+            if self._is_closed:
+                raise retries.error(Closed())
+            if not retries.remaining_s:
+                raise retries.error()
+
             try:
                 endpoint = address or await self.leader(retries.remaining_s)
             except (ClusterMismatch, Closed) as error:
@@ -342,7 +359,8 @@ class ClusterConnection(ABC):
         """Raise the call's error if the peer at `address` would ignore an option of `request`."""
         if find_upgrade_error(path, request, self._versions.get(address, 0)):
             # The peer may have been upgraded since the last probe.
-            if isinstance(outcome := await self._probe_peer(address, retries.start_attempt()), AttemptFailed):
+            outcome = await self._probe_peer(address, retries.start_attempt())
+            if isinstance(outcome, AttemptFailed):
                 raise AttemptFailed(outcome.code, outcome.message, was_sent=False)
             if error := find_upgrade_error(path, request, self._versions[address]):
                 raise retries.error(error)
@@ -352,11 +370,13 @@ class ClusterConnection(ABC):
         deadline_s = time.monotonic() + timeout_s
         metadata = await self._read_metadata(address, self.cluster_id, timeout_s)
         timeout_s = max(0.0, deadline_s - time.monotonic())
+
         reason, kind = current_reason.get()
         if reason and (DECLARATIONS[path].audit or kind in AUTOMATIC_KINDS):
             metadata = (*(metadata or ()), (REASON_HEADER, quote(reason)), (REASON_KIND_HEADER, kind.value))
         if path == Rpc.CREATE_TASKS:
             metadata = (*(metadata or ()), (PRODUCER_HEADER, describe_producer()))
+
         return _parse(address, response, await self._transport.send(address, path, data, metadata, timeout_s))
 
     async def _read_metadata(self, address: str, cluster_id: str, timeout_s: float) -> Metadata | None:
@@ -377,14 +397,16 @@ class ClusterConnection(ABC):
         If the client's only endpoint may be a load balancer, the probe reconnects a few times to find a peer
         that has a leader.
         """
-        discovery, deadline_s = self.discovery, time.monotonic() + timeout_s
+        discovery = self.discovery
+        deadline_s = time.monotonic() + timeout_s
         while True:
             outcome = await self._probe_peer(address, max(0.0, deadline_s - time.monotonic()))
             if len(discovery.endpoints) > 1 or not discovery.may_be_balanced(address):
                 return outcome
-            is_last = (
-                self._skipped_peers >= _MAX_SKIPPED_PEERS or deadline_s - time.monotonic() < timeout_s / 2
-            )
+
+            # The search for a better peer stops after a few peers, or after half of the timeout.
+            has_skipped_enough = self._skipped_peers >= _MAX_SKIPPED_PEERS
+            is_last = has_skipped_enough or deadline_s - time.monotonic() < timeout_s / 2
             self._skipped_peers += 1
             if isinstance(outcome, ProbeResult):
                 if is_last or await self._has_leader(address, outcome.info, timeout_s / 2):
@@ -411,12 +433,15 @@ class ClusterConnection(ABC):
         address has reported the expected cluster ID. A failure is returned as a copy without its traceback,
         which would keep a gRPC channel alive.
         """
-        deadline_s, info = time.monotonic() + timeout_s, pb.ClusterInfo()
+        deadline_s = time.monotonic() + timeout_s
         try:
             identity = _parse(address, pb.ClusterId, await self._request_identity(address, timeout_s))
         except AttemptFailed as failure:
             return replace(failure)
-        if address in self._discovery.endpoints or identity.cluster_id == self.cluster_id != "":
+
+        info = pb.ClusterInfo()
+        is_own_cluster = identity.cluster_id != "" and identity.cluster_id == self.cluster_id
+        if address in self._discovery.endpoints or is_own_cluster:
             try:
                 metadata = await self._read_metadata(address, "", max(0.0, deadline_s - time.monotonic()))
                 timeout_s = max(0.0, deadline_s - time.monotonic())
@@ -428,6 +453,7 @@ class ClusterConnection(ABC):
                 # A caller without the `read` role can still make other calls.
                 if failure.is_retryable:
                     return replace(failure)
+
         self._versions[address] = identity.max_cluster_version
         if info.cluster_version and self.discovery.may_be_balanced(address):
             # The next connection may lead to a peer that has not been upgraded yet.
@@ -447,15 +473,18 @@ class ClusterConnection(ABC):
         Returns:
             True if a stream may be opened again.
         """
-        code, discovery = failure.code, self.discovery
+        code = failure.code
+        discovery = self.discovery
         if code is Code.UNAUTHENTICATED and has_response and isinstance(self.access.token, TokenFile):
             # The token file may have been updated since the stream was opened.
             return True
         if code in _PERMANENT_CODES:
             return False
+
         is_balanced = len(discovery.endpoints) == 1 and discovery.may_be_balanced(endpoint)
         if failure.is_timeout and discovery.progressing == endpoint and not is_balanced:
             return True  # Any other peer would only forward the call to the same slow leader.
+
         discovery.failed = endpoint
         if discovery.current == endpoint:
             discovery.current = None

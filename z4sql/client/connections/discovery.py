@@ -135,10 +135,12 @@ class Discovery:
         remedy = "check the endpoints and the TLS settings, and that the peers are running"
         failures = map(self.failures.get, self.endpoints)
         if all(failure and isinstance(failure.cause, ConnectionRefusedError) for failure in failures):
-            cause, remedy = "connection refused", "check the endpoints, and that the peers are running"
+            cause = "connection refused"
+            remedy = "check the endpoints, and that the peers are running"
             # A client that has reached its cluster before must not be directed to a new, empty one.
             if not self.cluster_id and all(map(is_loopback, self.endpoints)):
                 remedy = "start a local peer with `z4 dev`, or set the endpoints of your cluster"
+
         peers = ", ".join(sorted(self.endpoints))
         detail = f" ({cause})" if cause else ""
         return Unavailable(f"no response from {peers} within {timeout_s:g} s{detail}: {remedy}")
@@ -162,9 +164,12 @@ class Discovery:
         is avoided only if the rejections persist, because brief rejections are normal during an election.
         """
         with self.lock:
-            if address != self._rejecting[0]:
-                self._rejecting = address, time.monotonic()
-            is_persistent = address == self.leader and time.monotonic() - self._rejecting[1] > _REJECTING_S
+            rejecting_address, since_s = self._rejecting
+            if address != rejecting_address:
+                since_s = time.monotonic()
+                self._rejecting = address, since_s
+
+            is_persistent = address == self.leader and time.monotonic() - since_s > _REJECTING_S
             if is_persistent or address not in self.endpoints:
                 self._avoided.add(address)
 
@@ -182,14 +187,14 @@ class Discovery:
             ClusterMismatch: The endpoints belong to more than one cluster.
         """
         self.problem = ""
+
         # A member of a replaced cluster responds until it finds the new cluster, after each of its restarts.
-        replaced = {
-            cluster_id
-            for address, result in results.items()
-            if address in self.endpoints
-            for cluster_id in result.replaced_cluster_ids
-        }
+        replaced: set[str] = set()
+        for address, result in results.items():
+            if address in self.endpoints:
+                replaced.update(result.replaced_cluster_ids)
         results = {address: one for address, one in results.items() if one.cluster_id not in replaced}
+
         endpoint_results = {
             address: result for address, result in results.items() if address in self.endpoints
         }
@@ -200,12 +205,15 @@ class Discovery:
                 f"the endpoints belong to different clusters ({text}). "
                 "Pass the endpoints of one cluster only."
             )
+
+        # The client adopts a cluster only if its own has not responded and no response is awaited.
         members = self._find_members(results)
         if not members:
             if awaited:
                 return None
             self._adopt(endpoint_results)
             members = self._find_members(results)
+
         self._verified = self._verified.difference(results).union(members)
         if not members:
             # A peer without a cluster can still explain why it has none.
@@ -242,15 +250,20 @@ class Discovery:
     def _choose_member(self, members: Mapping[str, pb.ClusterInfo], awaited: Collection[str]) -> str | None:
         for info in members.values():
             self._advertised.update(item.service_address for item in info.members if item.service_address)
+
         for address, info in members.items():
             # The leader is recognized by name, because a tunnel may lead to it under another address.
             if info.leader_id and info.leader_id == info.server_id and address not in self._avoided:
-                self.leader, self._progress = address, (address, time.monotonic())
+                self.leader = address
+                self._progress = address, time.monotonic()
                 self._avoided.clear()
                 return address
+
+        # Wait if no peer knows the leader, or if the leader's own response may still arrive.
         leaders = {info.leader_service_address for info in members.values()} - {""}
         if awaited and (not leaders or not leaders.isdisjoint(awaited)):
             return None
+
         # Every peer forwards calls to the leader.
         usable = [address for address in members if address not in self._avoided]
         if not usable:
@@ -303,20 +316,27 @@ class Search:
         Returns:
             The address and the timeout of its probe, or None if the search is over.
         """
-        discovery, pending = self._discovery, self._find_pending()
+        discovery = self._discovery
+        pending = self._find_pending()
         leaders = {result.info.leader_service_address for result in self.results.values()}
+
         if self.choice is not None:
+            # Once a peer is chosen, only the leader is worth another probe.
             info = self.results[self.choice].info
             pending = [] if info.leader_id == info.server_id else list(leaders.intersection(pending))
             timeout_s = _SHORTCUT_TIMEOUT_S
             if pending == [discovery.leader] and discovery.leader not in discovery.failures:
+                timeout_s = _SLOW_LEADER_TIMEOUT_S
                 # Other threads must not use the follower until this probe has failed.
-                timeout_s, discovery.current = _SLOW_LEADER_TIMEOUT_S, None
+                discovery.current = None
         elif self.results:
             timeout_s = _PROBE_GRACE_S
+
         if not pending or remaining_s <= 0 or (self.is_decided and discovery.mismatch):
             return None
-        trusted, failures = discovery.trusted(pending), discovery.failures
+
+        # The key lists the drawbacks of an address, starting with the most serious one.
+        trusted = discovery.trusted(pending)
         address = min(
             pending,
             key=lambda one: (
@@ -324,14 +344,20 @@ class Search:
                 one not in trusted,
                 one == discovery.failed,
                 one not in leaders,
-                one in failures,
+                one in discovery.failures,
             ),
         )
         self._started.add(address)
+
         if not (self.results or address in trusted or discovery.direct):
             # Behind a load balancer, all advertised addresses may be unreachable, so they share one timeout.
             timeout_s /= len(discovery.addresses)
-        return address, min(timeout_s, remaining_s / (len(trusted | {address}) + bool(self.results)))
+
+        # This address shares the remaining time with the trusted ones, and with the call if a peer responded.
+        shares = len(trusted | {address})
+        if self.results:
+            shares += 1
+        return address, min(timeout_s, remaining_s / shares)
 
     def update(self, outcomes: Mapping[str, ProbeResult | AttemptFailed]) -> None:
         """Record the probes that have finished, if any, and choose an address unless it is better to wait."""
@@ -346,14 +372,17 @@ class Search:
                 discovery.failures.pop(address, None)
                 if address == discovery.failed:
                     discovery.failed = ""
+
             # After a mismatch, a slow endpoint must not look like the end of the problem.
             if not discovery.mismatch:
                 self._grace_end_s = min(self._grace_end_s, time.monotonic() + _PROBE_GRACE_S)
+
             awaited = self._find_awaited()
             try:
                 choice = discovery.choose(self.results, awaited)
             except ClusterMismatch as error:
-                choice, discovery.mismatch = None, str(error)
+                choice = None
+                discovery.mismatch = str(error)
             else:
                 if awaited and (choice is None or discovery.mismatch):
                     return

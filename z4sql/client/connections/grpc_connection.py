@@ -119,7 +119,8 @@ class GrpcConnection(ClusterConnection):
         """In the child of a fork, stop using the parent's channels and event loop."""
         if self._pid != os.getpid():
             _inherited.append((self._transport.detach_channels(), self._probes, self._search_task))
-            self._pid, self._loop = os.getpid(), None
+            self._pid = os.getpid()
+            self._loop = None
 
     def bind_loop(self) -> None:
         """Bind the connection to the running event loop, and discard the channels of a loop that has stopped.
@@ -136,7 +137,10 @@ class GrpcConnection(ClusterConnection):
                 "cannot use this AsyncClient because another event loop is using it; create one for each "
                 "loop, or use the thread-safe Client"
             )
-        self._loop, self._search_task, self._probes = loop, None, {}
+
+        self._loop = loop
+        self._search_task = None
+        self._probes = {}
         self._transport.detach_channels()
 
     async def leader(self, timeout_s: float) -> str | None:
@@ -192,17 +196,21 @@ class GrpcConnection(ClusterConnection):
         if self._is_closed:
             raise Closed
         claim_grpc()
+
         if self._search_task is None or self._search_task.done() or self._search_done.is_set():
             if self._search_task is not None:
                 self._search_task.cancel()
             found = self._search_done = asyncio.Event()
             self._search_task = asyncio.create_task(self._search(found))
             self._search_task.add_done_callback(lambda _: found.set())
+
+        # Callers share the search, so a caller's timeout or cancellation does not stop it.
         try:
             async with asyncio.timeout(timeout_s):
                 await self._search_done.wait()
         except TimeoutError:
             return None
+
         if self.discovery.mismatch:
             raise ClusterMismatch(self.discovery.mismatch)
         return self.discovery.current
@@ -210,7 +218,8 @@ class GrpcConnection(ClusterConnection):
     async def _search(self, found: asyncio.Event) -> None:
         """Probe all known addresses concurrently, and set `found` once the search is decided."""
         await self._transport.reload_credentials(_REFRESH_TIMEOUT_S)
-        search, probes = Search(self.discovery), self._probes
+        search = Search(self.discovery)
+        probes = self._probes
         while not self._is_closed:
             await self._transport.close_retired()
             for address in search.start_all():
@@ -218,8 +227,10 @@ class GrpcConnection(ClusterConnection):
                     probes[address] = asyncio.create_task(self.probe(address, _PROBE_TIMEOUT_S))
             if not probes:
                 return
+
             wait_s = min(search.wait_s, _PROBE_TIMEOUT_S)
             await asyncio.wait(probes.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+
             finished = {address: probes.pop(address) for address in list(probes) if probes[address].done()}
             search.update({address: one.result() for address, one in finished.items() if not one.cancelled()})
             if search.is_decided:

@@ -80,11 +80,15 @@ class _SequentialConnection(ClusterConnection):
         Raises:
             ClusterMismatch: The endpoints belong to different clusters.
         """
-        search, deadline_s = Search(self.discovery), time.monotonic() + timeout_s
-        while not self._is_closed and (
-            step := search.start_next(probe_timeout_s, deadline_s - time.monotonic())
-        ):
-            search.update({step[0]: await self.probe(*step)})
+        search = Search(self.discovery)
+        deadline_s = time.monotonic() + timeout_s
+        while not self._is_closed:
+            step = search.start_next(probe_timeout_s, deadline_s - time.monotonic())
+            if step is None:
+                break
+            address, step_timeout_s = step
+            search.update({address: await self.probe(address, step_timeout_s)})
+
         if search.is_decided and (mismatch := self.discovery.mismatch):
             raise ClusterMismatch(mismatch)
         return search
@@ -121,6 +125,8 @@ class AsyncHttpConnection(_SequentialConnection):
             finally:
                 state.search_done = None
                 done.set()
+
+        # Another caller is already searching.
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await state.search_done.wait()
@@ -130,17 +136,25 @@ class AsyncHttpConnection(_SequentialConnection):
         self, path: str, request: Message | bytes, response: type[R], timeout_s: float, **options: Any
     ) -> R:
         """Send a unary call without exhausting the process's sockets. See `ClusterConnection.call`."""
-        state, started_s = self._loops.get(), time.monotonic() - options.pop("spent_s", 0.0)
+        state = self._loops.get()
+        started_s = time.monotonic() - options.pop("spent_s", 0.0)
+
         # Creates do not wait for a burst of other calls.
         sockets = state.creates if path == Rpc.CREATE_TASKS else state.calls
         has_socket = False
         if isinstance(request, pb.WaitTaskRequest):
             # A long poll that gets no socket waits here instead, and then reads the task once.
-            if has_socket := await acquire_within(state.long_polls, request.wait_ms / 1000):
+            has_socket = await acquire_within(state.long_polls, request.wait_ms / 1000)
+            if has_socket:
                 sockets = state.long_polls
-            request.wait_ms = max(1, request.wait_ms - int((time.monotonic() - started_s) * 1000))
-        if not (has_socket or await acquire_within(sockets, started_s + timeout_s - time.monotonic())):
+            waited_ms = int((time.monotonic() - started_s) * 1000)
+            request.wait_ms = max(1, request.wait_ms - waited_ms)
+
+        if not has_socket:
+            has_socket = await acquire_within(sockets, started_s + timeout_s - time.monotonic())
+        if not has_socket:
             raise self.discovery.search_error(timeout_s)
+
         try:
             spent_s = time.monotonic() - started_s
             return await super().call(path, request, response, timeout_s, spent_s=spent_s, **options)
@@ -191,9 +205,13 @@ class BlockingConnection(_SequentialConnection):
             Closed: `close` was called.
             Z4Error: The cluster rejected the watch.
         """
-        path, last_id = f"/v1/watch?{urlencode({'prefix': prefix, 'shard': shard})}", ""
+        query = urlencode({"prefix": prefix, "shard": shard})
+        path = f"/v1/watch?{query}"
+        last_id = ""
         while True:
-            retries, has_response = Retries(self.discovery, Rpc.WATCH_KEYS, timeout_s), False
+            # The timeout starts again after each connection that has delivered an event.
+            retries = Retries(self.discovery, Rpc.WATCH_KEYS, timeout_s)
+            has_response = False
             while not has_response:
                 endpoint = run_blocking(self.find_peer(retries))
                 headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
@@ -203,7 +221,8 @@ class BlockingConnection(_SequentialConnection):
                         endpoint, path, headers, retries.start_attempt(), _WATCH_IDLE_S
                     ) as lines:
                         for event in _read_events(lines):
-                            has_response, last_id = True, event.get("id", last_id)
+                            has_response = True
+                            last_id = event.get("id", last_id)
                             if event.get("event", "error") != "error":
                                 yield _decode_change(event["event"], json.loads(event["data"]))
                 except AttemptFailed as failure:

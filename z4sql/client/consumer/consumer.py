@@ -61,6 +61,7 @@ class AsyncConsumer:
         """
         if self._stream_task is not None:
             raise RuntimeError("cannot enter a consumer twice; create a new one with consume()")
+
         self._stream_task = asyncio.create_task(self._stream.run(self._timeout_s), name="z4 consumer")
         self._stream_task.add_done_callback(self._on_stream_done)
         self._leases.stalls.tick(asyncio.get_running_loop().time())
@@ -73,6 +74,7 @@ class AsyncConsumer:
             self._stream_task.cancel()
             self._monitor_task.cancel()
             raise
+
         if not has_started:
             await self.close()
             problem = self._stream.problem or self._connection.discovery.search_failure
@@ -87,7 +89,8 @@ class AsyncConsumer:
 
         Time during which this process is paused does not count.
         """
-        remaining_s, started = self._timeout_s, self._stream.started
+        started = self._stream.started
+        remaining_s = self._timeout_s
         while remaining_s > 0 and not started.is_set():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(remaining_s, POLL_S)):
@@ -107,7 +110,8 @@ class AsyncConsumer:
         Raises:
             Z4Error: The cluster rejected the consumer permanently.
         """
-        outbox, inbox = self._outbox, self._stream.inbox
+        outbox = self._outbox
+        inbox = self._stream.inbox
         while True:
             if self._failure is not None:
                 raise self._failure
@@ -115,6 +119,8 @@ class AsyncConsumer:
                 raise StopAsyncIteration
             if (delivery := inbox.take()) is not None:
                 return delivery
+
+            # Even after a drain or at the limit, a verification may still return a task to the inbox.
             if (outbox.is_draining or outbox.credit.remaining == 0) and not inbox.verifications:
                 raise StopAsyncIteration
             self._leases.changed.clear()

@@ -38,7 +38,8 @@ class Credit:
 
     def reset(self, open_leases: int) -> None:
         """Reset the counters for a new stream, on which the consumer has not yet requested any tasks."""
-        self.freed, self._unused = self._size - open_leases, 0
+        self.freed = self._size - open_leases
+        self._unused = 0
 
     def resize(self, change: int) -> None:
         """Allow `change` more open leases. A reduction takes effect as leases end."""
@@ -48,7 +49,8 @@ class Credit:
     def grant(self) -> int:
         """Return the number of additional tasks to request from the leader, and record them as requested."""
         granted = int(max(0, min(self.freed, self.remaining - self._unused)))
-        self.freed, self._unused = min(self.freed, 0), self._unused + granted
+        self.freed = min(self.freed, 0)
+        self._unused += granted
         return granted
 
     def use(self, count: int) -> None:

@@ -29,7 +29,8 @@ class Inbox:
 
     def receive(self, messages: Sequence[pb.Delivery]) -> None:
         """Buffer the tasks from one response of the leader, and start tracking their leases."""
-        leases, now_s = self._leases, asyncio.get_running_loop().time()
+        leases = self._leases
+        now_s = asyncio.get_running_loop().time()
         leases.outbox.credit.use(len(messages))
         for message in messages:
             delivery, is_valid = leases.add(message, now_s)
@@ -57,8 +58,12 @@ class Inbox:
         """
         for revocation in revocations:
             reason = revocation.reason
-            is_timeout = (revocation.kind or classify(ErrorKind, reason)) == ErrorKind.TIMED_OUT
-            self._leases.revoke(revocation.lease_token, TimedOut(reason) if is_timeout else reason)
+            kind = revocation.kind or classify(ErrorKind, reason)
+            if kind == ErrorKind.TIMED_OUT:
+                reason = TimedOut(reason)
+            self._leases.revoke(revocation.lease_token, reason)
+
+        # Refill the queues, because `_append` drops the revoked deliveries.
         queues, self.queues = self.queues, {}
         for delivery in chain(*queues.values()):
             self._append(delivery)

@@ -164,9 +164,8 @@ class AsyncDelivery:
             InvalidArgument: `delay` is negative or longer than 366 days.
             RuntimeError: The task is already settled.
         """
-        return await self._settle(
-            self._build_nack(error, delay, FailureReport(traceback, log, error_type, fingerprint, error_kind))
-        )
+        report = FailureReport(traceback, log, error_type, fingerprint, error_kind)
+        return await self._settle(self._build_nack(error, delay, report))
 
     async def dead(
         self,
@@ -194,11 +193,8 @@ class AsyncDelivery:
         Raises:
             RuntimeError: The task is already settled.
         """
-        return await self._settle(
-            self._build_nack(
-                error, None, FailureReport(traceback, log, error_type, fingerprint, error_kind), dead=True
-            )
-        )
+        report = FailureReport(traceback, log, error_type, fingerprint, error_kind)
+        return await self._settle(self._build_nack(error, None, report, dead=True))
 
     async def release(self) -> Outcome:
         """Return the task unprocessed. Its due time is unchanged, and the attempt does not count.
@@ -309,17 +305,23 @@ class AsyncDelivery:
         self._check_unsettled()
         if not self._leases.is_open(self):
             return Outcome.STALE
-        lease_s, requested_s = lease_ms / 1000 or self._first_lease_s, asyncio.get_running_loop().time()
+
+        # A duration of 0 requests the lease's original duration.
+        lease_s = lease_ms / 1000 or self._first_lease_s
+        requested_s = asyncio.get_running_loop().time()
         # A late response to an extension that timed out looks like the response to this one.
-        sent_s = self._extension_sent_s = min(self._extension_sent_s, lease_clock_s())
+        sent_s = min(self._extension_sent_s, lease_clock_s())
+        self._extension_sent_s = sent_s
         # An extension can also shorten the lease, even if its response is lost.
         self.lost.deadline_s = min(self.lost.deadline_s, lease_clock_s() + lease_s * SAFE_FRACTION)
-        outcome = await self._leases.outbox.submit(
-            pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
-        )
+
+        extension = pb.Extension(lease_token=self.token, lease_ms=lease_ms, **reported)
+        outcome = await self._leases.outbox.submit(extension)
         if outcome is Outcome.DONE:
-            self._received_s, self._lease_s = requested_s, lease_s
-            self.lost.deadline_s, self._extension_sent_s = sent_s + lease_s * SAFE_FRACTION, math.inf
+            self._received_s = requested_s
+            self._lease_s = lease_s
+            self.lost.deadline_s = sent_s + lease_s * SAFE_FRACTION
+            self._extension_sent_s = math.inf
         elif outcome is Outcome.STALE:
             self.lost.set()
         return outcome
@@ -349,7 +351,12 @@ class AsyncDelivery:
 
     async def _settle(self, message: pb.Ack | pb.Nack) -> Outcome:
         self._check_unsettled()
-        outcome = await self._leases.outbox.submit(message) if self._leases.remove(self) else Outcome.STALE
+        if self._leases.remove(self):
+            outcome = await self._leases.outbox.submit(message)
+        else:
+            outcome = Outcome.STALE
+
+        # The outbox also sets `dead` if the leader reports that the nack has made the task dead.
         self.is_dead = isinstance(message, pb.Nack) and message.dead and outcome is Outcome.DONE
         return outcome
 
@@ -418,7 +425,11 @@ class LeaseTable:
         """
         delivery = AsyncDelivery(self, Task._from_message(message.task), message.lease_token, now_s)
         self.open[delivery.token] = delivery
-        return delivery, now_s - self.stalls.previous_tick_s <= max(STALL_S, delivery._lease_s / 3)
+
+        # After a stall, the message may have been waiting since the tick before the last one.
+        max_age_s = now_s - self.stalls.previous_tick_s
+        is_valid = max_age_s <= max(STALL_S, delivery._lease_s / 3)
+        return delivery, is_valid
 
     def is_open(self, delivery: AsyncDelivery) -> bool:
         """Return True if `delivery` is in the table."""
@@ -525,19 +536,23 @@ class LeaseRenewer:
         if not self._delivery.lost.is_set():
             self._is_reported = False
             return
+
         self._extend()
-        leases = self._delivery._leases
+
         # After a stall, the leader's response is worth a short wait: it extends the leases of started tasks.
+        leases = self._delivery._leases
         is_recovering = leases.stalls.is_recovering(self._loop.time(), self._late_s)
-        if not self._is_reported and not (
-            is_recovering and self._delivery.token in leases.outbox.started_tokens
-        ):
-            self._is_reported = True
-            log.warning("lease_unconfirmed task=%s: the lease may have expired", self._delivery.task.id)
-            self._holder.on_lease_lost(INTERRUPTED)
+        is_started = self._delivery.token in leases.outbox.started_tokens
+        if self._is_reported or (is_recovering and is_started):
+            return
+
+        self._is_reported = True
+        log.warning("lease_unconfirmed task=%s: the lease may have expired", self._delivery.task.id)
+        self._holder.on_lease_lost(INTERRUPTED)
 
     def _schedule_extension(self) -> asyncio.TimerHandle:
-        now_s, due_s = self._loop.time(), self._delivery._received_s + self._delivery._lease_s * _EXTEND_AT
+        now_s = self._loop.time()
+        due_s = self._delivery._received_s + self._delivery._lease_s * _EXTEND_AT
         self._extend_at_s = min(max(due_s, now_s), now_s + _MAX_TIMER_S)
         return self._loop.call_later(self._extend_at_s - now_s, self._extend)
 
@@ -546,10 +561,11 @@ class LeaseRenewer:
             return
         if self._loop.time() - self._extend_at_s > self._delivery._lease_s * _EXTEND_AT:
             self._late_s = self._loop.time()
+
+        # Check the lease at its deadline, in case the extension is not confirmed by then.
         self._timer.cancel()
-        self._timer = self._loop.call_later(
-            min(self._delivery.lost.remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S), self.check
-        )
+        check_after_s = min(self._delivery.lost.remaining_s() + _TIMER_SLACK_S, _MAX_TIMER_S)
+        self._timer = self._loop.call_later(check_after_s, self.check)
         self._extending = asyncio.create_task(self._extend_until_confirmed())
 
     async def _extend_until_confirmed(self) -> None:
@@ -563,5 +579,6 @@ class LeaseRenewer:
                 await asyncio.sleep(_RETRY_S)
             elif self._delivery.lost.deadline_s > lease_clock_s():
                 self._timer.cancel()
-                self._timer, self._extending = self._schedule_extension(), None
+                self._timer = self._schedule_extension()
+                self._extending = None
                 return

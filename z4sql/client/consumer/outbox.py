@@ -120,9 +120,11 @@ class Outbox:
             start: The stream's first message, which this method updates.
             held: The tokens of the consumer's open leases.
         """
+        # The oldest request of each lease is sent on this stream, even if an earlier stream has sent it.
         self._unsent = deque(requests[0] for requests in self.pending.values())
         for first in self._unsent:
             first.is_resent = first.is_sent
+
         self.credit.reset(len(held))
         start.session_stream += 1
         # The leader releases all other leases of this session, because their deliveries never arrived.
@@ -134,6 +136,7 @@ class Outbox:
         self._unsent_starts.clear()
         self._starts_sent = asyncio.Event()
         await call.write(request.SerializeToString())
+
         while True:
             self.wake.clear()
             while self._unsent or self.credit.freed > 0 or self._unsent_starts or drain != self.is_draining:
@@ -141,12 +144,15 @@ class Outbox:
                 if drain != self.is_draining:
                     request.drain = drain = True
                 self._add_unsent(request)
+
+                # Start reports that arrive during the write wait for the next message.
                 self._unsent_starts.clear()
                 starts_sent, self._starts_sent = self._starts_sent, asyncio.Event()
                 try:
                     await call.write(request.SerializeToString())
                 finally:
                     starts_sent.set()
+
             if self.is_closing and not self.pending:
                 await call.done_writing()
                 return
@@ -156,7 +162,8 @@ class Outbox:
         """Move as many queued acks, nacks and extensions into `request` as fit into one message."""
         size = 0
         for _ in range(min(len(self._unsent), _MAX_ITEMS_PER_MESSAGE)):
-            (unsent := self._unsent.popleft()).add_to(request)
+            unsent = self._unsent.popleft()
+            unsent.add_to(request)
             if isinstance(unsent.message, pb.Ack):
                 size += len(unsent.message.result)
             else:
@@ -173,8 +180,12 @@ class Outbox:
     def on_settlement(self, settlement: pb.Settlement) -> None:
         """Complete the pending ack, nack or extension to which `settlement` is the leader's response."""
         requests = self.pending.get(settlement.lease_token)
-        if not requests or not (request := requests[0]).is_sent:
+        if not requests:
             return
+        request = requests[0]
+        if not request.is_sent:
+            return
+
         if settlement.status == 0:
             step = request.message.step if isinstance(request.message, pb.Extension) else ""
             if settlement.HasField("lease_until") != request.is_extension or settlement.step != step:
@@ -184,6 +195,7 @@ class Outbox:
                 request.message.dead = True  # `AsyncDelivery.is_dead` reads this.
             request.resolve(Outcome.DONE)
         elif settlement.status == _FAILED_PRECONDITION:
+            # The first copy of a resent ack or nack may be what ended the lease.
             is_uncertain = request.is_resent and not request.is_extension
             request.resolve(Outcome.UNKNOWN if is_uncertain else Outcome.STALE)
         elif not request.outcome.done():

@@ -29,11 +29,14 @@ class StallDetector:
         """Record that a periodic check runs at `now_s`."""
         if now_s - self.last_tick_s > STALL_S:
             self._stall_end_s = now_s
-        self.previous_tick_s, self.last_tick_s = min(self.last_tick_s, now_s), now_s
+        self.previous_tick_s = min(self.last_tick_s, now_s)  # `last_tick_s` is infinite at first.
+        self.last_tick_s = now_s
 
     def is_recovering(self, now_s: float, stall_end_s: float) -> bool:
         """Return True if the event loop was recently blocked, so that responses may still be unread.
 
         `stall_end_s` is the time at which the caller itself last saw the loop resume.
         """
-        return now_s - max(stall_end_s, self._stall_end_s) < SUSPECT_S or now_s - self.last_tick_s > STALL_S
+        has_just_resumed = now_s - max(stall_end_s, self._stall_end_s) < SUSPECT_S
+        is_tick_overdue = now_s - self.last_tick_s > STALL_S
+        return has_just_resumed or is_tick_overdue

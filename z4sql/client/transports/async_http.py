@@ -38,7 +38,9 @@ class AsyncHttpTransport(http.HttpTransport):
         """Send one request. See `Transport.send`."""
         timeout_s = min(timeout_s, http.MAX_TIMEOUT_S)
         data = http.format_request(address, path, request, metadata, timeout_s)
-        pool, is_reusable = self._pool, False
+
+        pool = self._pool
+        is_reusable = False
         connection = pool.take(address)
         try:
             async with asyncio.timeout(timeout_s):
@@ -46,11 +48,14 @@ class AsyncHttpTransport(http.HttpTransport):
                     deadline_s = time.monotonic() + timeout_s
                     opened = await call_in_thread(self._open, connection.key, deadline_s)
                     connection.sock, opened.sock = opened.sock, None
-                if self._is_closed or (active := connection.sock) is None:
+
+                active = connection.sock
+                if self._is_closed or active is None:
                     raise ConnectionAbortedError("the client is closed")
                 connection.was_sent = True
                 await _write(active, data)
                 body, reply = await _read_response(active)
+
             is_reusable = reply is None or not reply.will_close
             if reply is not None and reply.status != HTTPStatus.OK:
                 raise self._on_failure(connection, http.decode_failure(reply, body))
@@ -103,7 +108,8 @@ async def _write(active: socket.socket, data: bytes) -> None:
 
 async def _read_response(active: socket.socket) -> tuple[bytes, HTTPResponse | None]:
     """Return the body of the response, and its head unless it is a peer's usual one."""
-    received, for_writing = bytearray(), False
+    received = bytearray()
+    for_writing = False  # TLS may have to write before it can read.
     while True:
         await _wait_until_ready(active, for_writing=for_writing)
         is_closed = for_writing = False
@@ -117,6 +123,8 @@ async def _read_response(active: socket.socket) -> tuple[bytes, HTTPResponse | N
             is_closed = True
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
             for_writing = isinstance(error, ssl.SSLWantWriteError)
+
+        # Parse any other response from its start. `BlockingIOError` means that it is still incomplete.
         if is_closed or not http.USUAL_HEAD.match(received):
             stream = http.ResponseStream(cast("socket.socket", _ExhaustedSocket(is_closed)), bytes(received))
             with suppress(BlockingIOError), HTTPResponse(cast("socket.socket", stream)) as reply:
@@ -125,7 +133,8 @@ async def _read_response(active: socket.socket) -> tuple[bytes, HTTPResponse | N
 
 
 async def _wait_until_ready(active: socket.socket, *, for_writing: bool) -> None:
-    loop, number = asyncio.get_running_loop(), active.fileno()
+    loop = asyncio.get_running_loop()
+    number = active.fileno()
     ready: asyncio.Future[None] = loop.create_future()
 
     def on_ready() -> None:

@@ -93,17 +93,24 @@ class GrpcTransport:
             while (winner := next((call for call in calls if call.done()), None)) is None:
                 if self._is_closed:
                     raise AttemptFailed(Code.CANCELLED, str(Closed()), was_sent=False)
-                channel = self._dial(address) if calls else self._channel(address)
+
                 if calls:
+                    # An additional channel counts as retired, so that it is closed unless it wins.
+                    channel = self._dial(address)
                     self._retired.add(channel)
-                calls.append(self._start(channel, path, b"", None, max(0.0, deadline_s - loop.time())))
-                calls[-1].add_done_callback(lambda _: finished.set())
+                else:
+                    channel = self._channel(address)
+                call = self._start(channel, path, b"", None, max(0.0, deadline_s - loop.time()))
+                calls.append(call)
+                call.add_done_callback(lambda _: finished.set())
+
                 with suppress(TimeoutError):
                     async with asyncio.timeout(_RACE_INTERVAL_S):
                         await finished.wait()
         finally:
             for call in calls:
                 call.cancel()
+
         if (channel := self._calls.get(winner)) in self._retired:
             self._retired.remove(channel)
             self.disconnect(address)
@@ -138,6 +145,7 @@ class GrpcTransport:
         try:
             reply: bytes = await call
         except grpc.aio.AioRpcError as error:
+            # If another call to the address has succeeded meanwhile, the channel still works.
             is_slow = address and decode_failure(error).is_timeout and self._responses[address] > responses
             if decode_failure(error).is_retryable and not is_slow:
                 self.retire(call)
@@ -198,7 +206,9 @@ class GrpcTransport:
     def load_credentials(self) -> None:
         """Read the TLS files. This call blocks, and must precede the first request."""
         if self._tls is not None:
-            self._tls_fingerprint, self._pems = stat_tls_files(self._tls), read_tls_files(self._tls)
+            fingerprint = stat_tls_files(self._tls)
+            self._pems = read_tls_files(self._tls)
+            self._tls_fingerprint = fingerprint
 
     async def reload_credentials(self, timeout_s: float) -> None:
         """Reload the TLS files if they have changed. If they are unusable, keep the old credentials."""
@@ -215,7 +225,9 @@ class GrpcTransport:
     def detach_channels(self) -> object:
         """Stop using the channels without closing them, and return them."""
         channels = self._channels, self._retired, self._calls
-        self._channels, self._retired, self._calls = {}, set(), WeakKeyDictionary()
+        self._channels = {}
+        self._retired = set()
+        self._calls = WeakKeyDictionary()
         return channels
 
     async def close(self) -> None:
@@ -260,9 +272,11 @@ def decode_failure(error: Any) -> AttemptFailed:
     failure = AttemptFailed(Code[error.code().name], message, was_sent=not message.startswith(_NEVER_SENT))
     if not failure.was_sent and "Connection refused" in message:
         failure.cause = ConnectionRefusedError()
+
     # The generated classes for `google.rpc.Status` and its details would need another dependency.
     status = next((value for key, value in error.trailing_metadata() or () if key == _DETAILS_KEY), b"")
     for detail in map(AnyMessage.FromString, _read_fields(status, _STATUS_DETAILS_FIELD)):
+        # Field 1 is the reason of an `ErrorInfo`, and the field violations of a `BadRequest`.
         for first in _read_fields(detail.value, 1)[:1]:
             if detail.TypeName() == "google.rpc.ErrorInfo":
                 failure.reason = first.decode()

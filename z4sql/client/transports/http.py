@@ -126,7 +126,10 @@ class _Pool:
                 connection.close()
         except LookupError:
             connection = Connection(key)
-        connection.was_sent, connection.checked_s, connection.used_s = False, 0.0, time.monotonic()
+
+        connection.was_sent = False
+        connection.checked_s = 0.0
+        connection.used_s = time.monotonic()
         self.busy.add(connection)
         return connection
 
@@ -176,16 +179,25 @@ class HttpTransport:
     ) -> bytes:
         """Send one request. See `Transport.send`."""
         timeout_s = min(timeout_s, MAX_TIMEOUT_S)
-        pool, deadline_s, is_reusable = self._pool, time.monotonic() + timeout_s, False
+        pool = self._pool
+        deadline_s = time.monotonic() + timeout_s
         data = format_request(address, path, request, metadata, timeout_s)
+
+        is_reusable = False
         connection = pool.take(address)
         try:
             active = self._write(connection, data, deadline_s)
             received = active.recv(_PART_BYTES)
+
+            # A peer's usual response needs no parser if it has arrived in one piece.
             head = USUAL_HEAD.match(received)
-            if head is not None and len(body := received[head.end() :]) == int(head[1]):
-                is_reusable = True
-                return body
+            if head is not None:
+                body = received[head.end() :]
+                content_length = int(head[1])
+                if len(body) == content_length:
+                    is_reusable = True
+                    return body
+
             with _read_head(active, received, deadline_s) as reply:
                 body = reply.read()
             is_reusable = not reply.will_close
@@ -258,7 +270,8 @@ class HttpTransport:
         Yields:
             The response, whose status is 200.
         """
-        pool, deadline_s = self._pool, time.monotonic() + min(timeout_s, MAX_TIMEOUT_S)
+        pool = self._pool
+        deadline_s = time.monotonic() + min(timeout_s, MAX_TIMEOUT_S)
         data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
         connection = pool.take(address)
         try:
@@ -297,12 +310,17 @@ class HttpTransport:
     def _connect(self, connection: Connection, deadline_s: float) -> socket.socket:
         """Open the socket of `connection`. All steps share the time until `deadline_s`."""
         context = None if self._tls is None else self._load_context(self._tls)
-        host, _, port = connection.key[0].rpartition(":")
+        address, _ = connection.key
+        host, _, port = address.rpartition(":")
         host = host.strip("[]")
+
+        # A name may resolve to several peers, of which the first may be unusable. The candidates are
+        # therefore shuffled within each address family.
         candidates = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
-        # A name may resolve to several peers, of which the first may be unusable.
-        families = [candidate[0] for candidate in candidates]
+        families = [family for family, *_ in candidates]
         candidates = sorted(candidates, key=lambda one: (families.index(one[0]), os.urandom(4)))
+
+        # Each candidate gets an equal share of the time that remains.
         errors: list[OSError] = []
         for index, (family, kind, protocol, _, target) in enumerate(candidates):
             try:
@@ -316,6 +334,7 @@ class HttpTransport:
         else:
             # A name such as localhost may also resolve to an address family that is disabled.
             raise max(errors, key=lambda error: isinstance(error, ConnectionRefusedError))
+
         active.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if context is not None:
             active.settimeout(_remaining_s(deadline_s))
@@ -392,6 +411,7 @@ def _pool_key(address: str) -> tuple[str, int]:
 
 def describe_failure(address: str, error: OSError | HTTPException, *, was_sent: bool) -> AttemptFailed:
     """Return the `AttemptFailed` exception for an error of the socket or of the protocol."""
+    # An HTTP/2 frame starts with a length of three bytes.
     if isinstance(error, BadStatusLine) and str(error)[3:9] == _HTTP2_SETTINGS:
         message = f"{address} accepts only HTTP/2; configure the proxy to pass HTTP/1.1 too"
         return AttemptFailed(Code.UNAVAILABLE, message, was_sent=False)

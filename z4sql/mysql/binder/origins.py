@@ -116,10 +116,11 @@ def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
     elif isinstance(node, exp.Query):
         block = get_block(selects(node)[0])
         query = node.copy()
-        while isinstance(query, exp.Subquery):
-            query = query.this
     else:
         return None
+
+    while isinstance(query, exp.Subquery):
+        query = query.this
 
     # Keep the CTEs in the order of their definitions, because one can reference an earlier one.
     needed = _find_referenced_ctes(query, block)

@@ -40,19 +40,30 @@ class CapturedLifespan:
         if self._lifespan is None:
             yield None
             return
+
         with ExitStack() as call:
-            with self._lock, ExitStack() as stack:
-                if (run := self._run) is None:
-                    run = LifespanRun(self._lifespan, stack.enter_context(handler_loop())[0])
+            with self._lock, ExitStack() as cleanup:
+                run = self._run
+                if run is None:
+                    loop, _ = cleanup.enter_context(handler_loop())
+                    run = LifespanRun(self._lifespan, loop)
                     wait([run.entered], STARTUP_TIMEOUT_S)
                     _check(run, run.entered)
-                    self._run, self._user_count = run, 1
-                    stack.callback(self._exit, run)
-                    (self._capture or call).push(stack.pop_all())
+
+                    # The capture counts as a user, so that an async call does not stop this run.
+                    self._run = run
+                    self._user_count = 1
+                    cleanup.callback(self._exit, run)
+
+                    # If the capture has already ended, the lifespan lasts only for this call.
+                    owner = self._capture or call
+                    owner.push(cleanup.pop_all())
             yield run.loop
 
     def _exit(self, run: LifespanRun) -> None:
-        self._run, self._user_count = None, 0
+        self._run = None
+        self._user_count = 0
+
         run.stop()
         wait([run.ended], EXIT_TIMEOUT_S)
         _check(run, run.ended)
@@ -63,7 +74,11 @@ class CapturedLifespan:
         if self._lifespan is None:
             yield None
             return
-        run = self._run = self._run or LifespanRun(self._lifespan, asyncio.get_running_loop())
+
+        # Overlapping calls share one run, and the last of them stops it.
+        if self._run is None:
+            self._run = LifespanRun(self._lifespan, asyncio.get_running_loop())
+        run = self._run
         self._user_count += 1
         try:
             await asyncio.wait([asyncio.wrap_future(run.entered)], timeout=STARTUP_TIMEOUT_S)
@@ -80,7 +95,11 @@ class CapturedLifespan:
 
 def _check(run: LifespanRun, stage: Future[Any]) -> None:
     """Raise the exception of the lifespan, or `TimeoutError` if it has not completed `stage`."""
-    if run.ended.done() and (error := run.ended.result()) is not None:
-        raise error
+    if run.ended.done():
+        error = run.ended.result()
+        if error is not None:
+            raise error
+
     if not stage.done():
-        raise TimeoutError(f"{'exiting' if stage is run.ended else 'entering'} the lifespan timed out")
+        action = "exiting" if stage is run.ended else "entering"
+        raise TimeoutError(f"{action} the lifespan timed out")

@@ -70,6 +70,7 @@ class ClusterStore:
                     'To keep it local to this function, pass using(scope="").'
                 )
                 raise
+
         task_id = await client.create(**to_arguments(replace(task, scope="")))
         if task.namespace not in self._warned_namespaces:
             self._warned_namespaces.add(task.namespace)
@@ -133,22 +134,28 @@ class _Wait:
     def next_step_s(self) -> float:
         """The time until the next check, in seconds."""
         elapsed_s = time.monotonic() - self._started_s
-        return min(max(_FIRST_CHECK_S, 3 * elapsed_s), self._timeout_s - elapsed_s)
+        remaining_s = self._timeout_s - elapsed_s
+        # The checks back off exponentially: they happen after 3, 12, 48 and 192 seconds, and so on.
+        interval_s = max(_FIRST_CHECK_S, 3 * elapsed_s)
+        return min(interval_s, remaining_s)
 
     async def _check(self) -> None:
         """Raise `WaitTimeout` if the time is up. Otherwise, log a warning if the function has no worker."""
-        status, is_unserved = "unfinished", False
-        with suppress(Z4Error):
+        status = "unfinished"
+        is_unserved = False
+
+        with suppress(Z4Error):  # These calls only add details to the message.
             connection = self._client._connection
             request = pb.GetTaskRequest(namespace=self._namespace, task_id=self._task_id)
             task = Task._from_message(
                 await connection.call(Rpc.GET_TASK, request, pb.Task, self._call_timeout_s)
             )
-            status = f"{task.state}: {task.blocked_by}" if task.blocked_by else task.state
-            if snooze := next((one for one in task.events[-1:] if one.kind == "snoozed"), None):
-                status += f". Its last attempt postponed it: {snooze.detail or 'no reason was given'}"
+            status = _describe_status(task)
+
             namespaces = AsyncNamespaces(connection, self._call_timeout_s)
-            is_unserved = task.state == "scheduled" and not await namespaces.consumers(task.namespace)
+            if task.state == "scheduled":
+                is_unserved = not await namespaces.consumers(task.namespace)
+
         if is_unserved:
             status += f". No worker serves {self._namespace}; start one with `z4-worker MODULE:app`"
         if self.next_step_s <= 0:
@@ -158,3 +165,15 @@ class _Wait:
             )
         if is_unserved:
             _log.warning("waiting for task %s, which is still %s", self._task_id, status)
+
+
+def _describe_status(task: Task) -> str:
+    """Return the state of `task`, with the reason why it is blocked or was postponed."""
+    status: str = task.state
+    if task.blocked_by:
+        status += f": {task.blocked_by}"
+
+    if task.events and task.events[-1].kind == "snoozed":
+        reason = task.events[-1].detail or "no reason was given"
+        status += f". Its last attempt postponed it: {reason}"
+    return status

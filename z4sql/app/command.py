@@ -73,10 +73,12 @@ def main(arguments: Sequence[str] | None = None) -> None:
         check_reload(vars(options))
     except ValueError as error:
         parser.error(str(error))
+
     if not options.reload:
         with ensure_exit():
             _run(options)
         return
+
     try:
         import watchfiles
     except ModuleNotFoundError:
@@ -95,15 +97,18 @@ def _run_reloaded(options: argparse.Namespace) -> None:
 
 def _run(options: argparse.Namespace) -> None:
     program = Program(partial(_load_worker, options, os.getcwd()))
+
     # The application can set another threshold when it is imported.
     gc.set_threshold(_GC_THRESHOLD)
     app = _load_app(options, os.getcwd())
     _log.info("worker_starting app=%s tasks=%s", app.name, ",".join(options.only or app.functions))
+
     try:
         worker = _build_worker(app, options, program)
     except (TypeError, ValueError, RuntimeError) as error:
         _exit_with(error)
     worker._has_reloader = options.reload
+
     gc.freeze()  # Collections need not scan the imported modules.
     running = app._serve(
         worker, options.only, apply_policies=not options.no_apply_policies, signals=True, dedicated_loop=True
@@ -139,26 +144,33 @@ def _build_worker(app: App, options: argparse.Namespace, program: Program | None
 def _load_app(options: argparse.Namespace, directory: str) -> App:
     sys.path.insert(0, directory)
     app = _import_app(options.target)
-    level = logging.INFO if logging.root.level == logging.WARNING else logging.root.level
+
+    # Python's default level, WARNING, is taken to mean that the application has not chosen one.
+    default_level = logging.INFO if logging.root.level == logging.WARNING else logging.root.level
+    level = (options.log_level or "").upper() or default_level
     # This has no effect if the application has given the root logger a handler.
-    logging.basicConfig(
-        level=(options.log_level or "").upper() or level, format=LOG_FORMAT, handlers=[FallbackHandler()]
-    )
+    logging.basicConfig(level=level, format=LOG_FORMAT, handlers=[FallbackHandler()])
     show_worker_log(options.log_level)
     return app
 
 
 def _import_app(target: str) -> App:
     module_name, _, variable = target.partition(":")
-    if not all(part.isidentifier() for part in module_name.split(".")) or module_name.endswith(".py"):
+    variable = variable or "app"
+    is_module_name = all(part.isidentifier() for part in module_name.split("."))
+    if not is_module_name or module_name.endswith(".py"):
         sys.exit(f"z4-worker: invalid target {target!r}; name a module and not a file, as in shop.tasks:app")
+
     try:
         module = import_module(module_name)
     except ModuleNotFoundError as error:
-        if not f"{module_name}.".startswith(f"{error.name}."):
+        # If the missing module is neither the target nor one of its packages, the target's import has failed.
+        is_target_missing = f"{module_name}.".startswith(f"{error.name}.")
+        if not is_target_missing:
             raise
         sys.exit(f"z4-worker: module {module_name!r} not found; run the command in your project's directory")
-    app = getattr(module, variable or "app", None)
+
+    app = getattr(module, variable, None)
     if not isinstance(app, App):
-        sys.exit(f"z4-worker: module {module_name!r} has no z4sql.app.App named {variable or 'app'!r}")
+        sys.exit(f"z4-worker: module {module_name!r} has no z4sql.app.App named {variable!r}")
     return app

@@ -83,19 +83,24 @@ class DeadHook(Invoker):
         self._namespaces = namespaces
 
     def _read(self, task: Task) -> DeadTask:
-        namespace, task_id, unique_key, error = (
-            task.metadata.get(f"parent_{name}", "") for name in ("namespace", "id", "unique_key", "error")
-        )
+        """Return the dead task that the metadata and the payload of the hook's `task` describe."""
+        namespace = task.metadata.get("parent_namespace", "")
+        task_id = task.metadata.get("parent_id", "")
+        unique_key = task.metadata.get("parent_unique_key", "")
+        error = task.metadata.get("parent_error", "")
+
         # Otherwise, a producer could make the hook decrypt the call of another function.
         if namespace not in self._namespaces:
             namespace = self._namespaces[0]
+
         call = NewTask(namespace, payload=task.payload, unique_key=unique_key)
         return DeadTask(namespace, task_id, error, self._target, call)
 
     def _unseal(self, task: Task) -> tuple[bytes, Collection[str]]:
         # The hook must also run for a task that is dead because its payload is invalid.
         with suppress(ValueError, RecursionError):
-            return b"", self._keyring.unseal(self._read(task)._call)[1]
+            _, encrypted_names = self._keyring.unseal(self._read(task)._call)
+            return b"", encrypted_names
         return b"", ()
 
 
@@ -103,12 +108,15 @@ def warn_if_disabled(client: Client, namespaces: Iterable[str]) -> None:
     """Log each namespace for which a worker that applies no policies cannot confirm the setting."""
     for name in namespaces:
         try:
-            problem = "" if client.namespaces.get(name, linearizable=True).on_dead else "it is off"
+            settings = client.namespaces.get(name, linearizable=True)
+            problem = "" if settings.on_dead else "it is off"
         except (NotFound, AccessDenied) as error:
             problem = str(error)
+
         if problem:
             logging.getLogger("z4.worker").warning(
                 "on_dead_not_confirmed namespace=%s: the hook runs only if the setting on_dead is on, but "
                 "%s; start a worker that applies policies",
-                *(name, problem),
+                name,
+                problem,
             )

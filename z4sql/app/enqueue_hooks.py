@@ -16,7 +16,8 @@ EnqueueHook = Callable[[dict[str, str]], object]
 
 def check_enqueue_hooks(hooks: Sequence[EnqueueHook]) -> tuple[EnqueueHook, ...]:
     """Return the items of `hooks`, or raise `TypeError` if one of them cannot work."""
-    for hook in (functions := list_hooks("on_enqueue", hooks)):
+    functions = list_hooks("on_enqueue", hooks)
+    for hook in functions:
         check_call("on_enqueue", hook, "metadata")
         if is_async(hook) or is_generator(inspect.unwrap(hook)):
             raise _build_kind_error(hook)
@@ -32,20 +33,28 @@ def apply_enqueue_hooks(hooks: Sequence[EnqueueHook], task: NewTask) -> NewTask:
     """
     if not is_origin_enabled.get():
         return task
+
+    # A hook may change the dictionary, or return its entries.
     metadata = dict(task.metadata)
     for hook in hooks:
-        if isinstance(returned := hook(metadata), Mapping):
+        returned = hook(metadata)
+        if isinstance(returned, Mapping):
             metadata.update(returned)
         elif inspect.isawaitable(returned):
             raise _build_kind_error(hook)
+
     added = {key: value for key, value in metadata.items() if key not in task.metadata}
     for key, value in added.items():
         if not (isinstance(key, str) and isinstance(value, str)):
             raise TypeError(f"on_enqueue: the entry {key!r} has a {type(value).__name__}; use only strings")
+
     merged = replace(task, metadata={**task.metadata, **added})
     merged.validate()
+    if not task.request_id:
+        return merged
+
     # Another request may repeat the request ID, and must then be equal except for its origin.
-    return replace(task, metadata=MetadataWithOrigin(task.metadata, added)) if task.request_id else merged
+    return replace(task, metadata=MetadataWithOrigin(task.metadata, added))
 
 
 def _build_kind_error(hook: EnqueueHook) -> TypeError:

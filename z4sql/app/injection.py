@@ -20,24 +20,47 @@ class QueuedCall:
 
     def __init__(self, function: Callable[..., Any], injected: Collection[str]) -> None:
         """Omit the parameters of `function` that `injected` names."""
-        self.stand_in = self.function = inner = function
+        self.function = function
+        self.stand_in = function
         self._first_keyword: int | None = None
         """The position of the first injected parameter, from which the arguments are passed by name."""
-        while isinstance(inner := inspect.unwrap(inner), partial):
-            inner = inner.func
-        if not (inspect.isroutine(inner) or inspect.isclass(inner)):
-            inner = type(inner).__call__
-        if not injected and inspect.unwrap(function) is inner:
-            return
+
+        original = _find_original(function)
+        if not injected and inspect.unwrap(function) is original:
+            return  # The function already has the right signature and annotations.
+
         signature = read_signature(function)
         stored = [item for item in signature.parameters.values() if item.name not in injected]
-        if all(item.kind not in (item.POSITIONAL_ONLY, item.VAR_POSITIONAL) for item in stored):
-            self._first_keyword = min(map(list(signature.parameters).index, injected), default=None)
-        self.stand_in = update_wrapper(lambda: None, inner)
+
+        # An argument after an injected parameter would take that parameter's position, so it needs its name.
+        can_pass_by_name = all(
+            item.kind not in (item.POSITIONAL_ONLY, item.VAR_POSITIONAL) for item in stored
+        )
+        if can_pass_by_name:
+            names = list(signature.parameters)
+            self._first_keyword = min((names.index(name) for name in injected), default=None)
+
+        self.stand_in = update_wrapper(lambda: None, original)
         vars(self.stand_in)["__signature__"] = signature.replace(parameters=stored)
 
     def __call__(self, bound: inspect.BoundArguments) -> Any:
         """Return the result of the function for arguments that are bound to the signature of `stand_in`."""
-        args, at = bound.args, self._first_keyword
-        named = {} if at is None else dict(list(zip(bound.signature.parameters, args, strict=False))[at:])
-        return self.function(*args[:at], **named, **bound.kwargs)
+        args = bound.args
+        first_keyword = self._first_keyword
+        if first_keyword is None:
+            return self.function(*args, **bound.kwargs)
+
+        names_and_values = list(zip(bound.signature.parameters, args, strict=False))
+        named = dict(names_and_values[first_keyword:])
+        return self.function(*args[:first_keyword], **named, **bound.kwargs)
+
+
+def _find_original(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the callable that has the annotations, inside any decorators, partials and callable objects."""
+    inner: Callable[..., Any] = inspect.unwrap(function)
+    while isinstance(inner, partial):
+        inner = inspect.unwrap(inner.func)
+
+    if not (inspect.isroutine(inner) or inspect.isclass(inner)):
+        inner = type(inner).__call__
+    return inner

@@ -39,7 +39,11 @@ class Invoker:
     def reencrypt(self, task: NewTask) -> Iterator[NewTask]:
         """Yield a prepared task as it would be encrypted with each of the application's other keys."""
         plain, names = self._keyring.unseal(task)
-        for key_id in self._keyring.key_ids[1:] if names else ():
+        if not names:
+            return
+
+        other_key_ids = self._keyring.key_ids[1:]
+        for key_id in other_key_ids:
             yield replace(task, payload=self._keyring.seal(task, plain, names, key_id))
 
     def decode_arguments(self, task: NewTask) -> inspect.BoundArguments:
@@ -82,8 +86,9 @@ class Invoker:
         return await self._encode_awaited(task, running, names)
 
     async def _encode_awaited(self, task: Task, running: Awaitable[object], names: frozenset[str]) -> bytes:
-        while inspect.iscoroutine(result := await running):
-            running = result  # An async decorator has returned the call without awaiting it.
+        result = await running
+        while inspect.iscoroutine(result):
+            result = await result  # An async decorator has returned the call without awaiting it.
         return self._encode_result(task, result, names)
 
     def _encode_result(self, task: Task, result: object, names: frozenset[str]) -> bytes:
@@ -91,6 +96,7 @@ class Invoker:
             from z4sql.client.workers.executor import check_has_run
 
             check_has_run(self.call.function, result)
+
         try:
             return encode_result(self._protect(task, self.serializer.encode_result(result), names))
         except (ValueError, InvalidArgument) as error:
@@ -113,14 +119,17 @@ class Invoker:
         """
         try:
             payload, selected = self._unseal(task)
+
             # During a deploy, the producer or an earlier attempt may encrypt more than this code does.
             has_encrypted_step = task.steps and any(is_encrypted(step.value.encode()) for step in task.steps)
             if self.encrypted or selected or has_encrypted_step:
                 from z4sql.client.workers.attempts import get_state, running_attempt
 
-                if (attempt := running_attempt.get()) is not None:
+                attempt = running_attempt.get()
+                if attempt is not None:
                     attempt.conceal_failures()
-                cipher = TaskCipher(self._keyring, task)
+
+                cipher = TaskCipher(self._keyring, task)  # This authenticates the stored steps.
                 if attempt is not None:
                     get_state(attempt).step_cipher = cipher
         except Exception as error:
@@ -142,4 +151,5 @@ class Invoker:
 def _postpone(task: Task, error: Exception) -> Snooze:
     from z4sql.client.workers.deploys import postpone_incompatible
 
-    return postpone_incompatible(task, error if isinstance(error, TypeError | ValueError) else repr(error))
+    cause = error if isinstance(error, TypeError | ValueError) else repr(error)
+    return postpone_incompatible(task, cause)

@@ -77,8 +77,11 @@ thread share one client.
 
 def convert_priority(priority: int) -> int:
     """Convert a Django priority (-100 to 100) to a z4 priority (0 to 9), with finer steps near zero."""
-    steps = sum(abs(priority) >= bound for bound in (1, 3, 10, 30, 100))
-    return 4 + steps if priority > 0 else max(4 - steps, 0)
+    # Django's default, 0, becomes 4. Each bound that the magnitude reaches moves it by one step.
+    steps = sum(1 for bound in (1, 3, 10, 30, 100) if abs(priority) >= bound)
+    if priority > 0:
+        return 4 + steps
+    return max(4 - steps, 0)
 
 
 class _TaskResult(TaskResult):
@@ -88,7 +91,8 @@ class _TaskResult(TaskResult):
 
     @property
     def return_value(self) -> Any:
-        if isinstance(value := super().return_value, dict) and len(value) == 1:
+        value = super().return_value
+        if isinstance(value, dict) and len(value) == 1:
             check_stored(json.dumps(value).encode())
         return value
 
@@ -110,12 +114,15 @@ class Z4Backend(BaseTaskBackend):
                 f"TASKS[{alias!r}] has the unknown option {min(unknown)!r}; "
                 f"the options are {', '.join(_DEFAULT_OPTIONS)}"
             )
+
         options = {**_DEFAULT_OPTIONS, **self.options}
         for name, kind in (("MAX_ATTEMPTS", int), ("NAMESPACE_PREFIX", str), ("ALIASES", Mapping)):
             if not isinstance(options[name], kind):
                 raise ImproperlyConfigured(
                     f"TASKS[{alias!r}] has an invalid {name}; expected {kind.__name__}, got {options[name]!r}"
                 )
+
+        # The arguments are the key of the cache of clients, so they must be hashable.
         endpoints = options["ENDPOINTS"]
         self.connection: dict[str, Any] = {
             "endpoints": tuple(endpoints) if isinstance(endpoints, list) else endpoints,
@@ -149,18 +156,23 @@ class Z4Backend(BaseTaskBackend):
             Z4Error: The cluster did not create the task.
         """
         result, new_task = self._prepare(task, args, kwargs)
-        if not (self._waits_for_commit and self._defer(result, new_task)):
-            self._create(result, new_task)
+        if self._waits_for_commit and self._defer(result, new_task):
+            return result
+
+        self._create(result, new_task)
         return result
 
     async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Create a task like `enqueue`, but occupy no thread while waiting for the cluster."""
         result, new_task = self._prepare(task, args, kwargs)
+
         # Only Django's thread for synchronous code can use the caller's transactions and run receivers.
-        if not (self._waits_for_commit and await sync_to_async(self._defer)(result, new_task)):
-            client = await _get_client(**self.connection).get_async()
-            await client.create(**to_arguments(new_task))
-            await sync_to_async(self._on_created)(result)
+        if self._waits_for_commit and await sync_to_async(self._defer)(result, new_task):
+            return result
+
+        client = await _get_client(**self.connection).get_async()
+        await client.create(**to_arguments(new_task))
+        await sync_to_async(self._on_created)(result)
         return result
 
     def _prepare(
@@ -168,7 +180,9 @@ class Z4Backend(BaseTaskBackend):
     ) -> tuple[TaskResult, NewTask]:
         """Return the result of a call, and the task to create."""
         self.validate_task(task)
-        result = self._build_result(task, f"{uuid.uuid4().hex}:{task.queue_name}", args, kwargs)
+        result_id = f"{uuid.uuid4().hex}:{task.queue_name}"
+        result = self._build_result(task, result_id, args, kwargs)
+
         _check_arguments(result, task.func)
         try:
             payload = to_json({"args": _normalize(args, "args"), "kwargs": _normalize(kwargs, "kwargs")})
@@ -188,6 +202,7 @@ class Z4Backend(BaseTaskBackend):
             priority=convert_priority(task.priority),
             unique_key=result.id,
         )
+
         # An error after the commit could not roll the transaction back.
         try:
             new_task.validate()
@@ -216,23 +231,31 @@ class Z4Backend(BaseTaskBackend):
             ValueError: The task has an unknown format.
         """
         client = run_blocking(_get_client(**self.connection).get_inline())
-        return self._load_result(run_blocking(self._fetch(client, result_id)))
+        stored = run_blocking(self._fetch(client, result_id))
+        return self._load_result(stored)
 
     async def aget_result(self, result_id: str) -> TaskResult:
         """Return the state of a task like `get_result`, but occupy no thread while waiting."""
-        stored = await self._fetch(await _get_client(**self.connection).get_async(), result_id)
+        client = await _get_client(**self.connection).get_async()
+        stored = await self._fetch(client, result_id)
+
         path = stored.metadata.get("task", "")
-        if self._aliases.get(path, path).rpartition(".")[0] in sys.modules:
+        module, _, _ = self._aliases.get(path, path).rpartition(".")
+        if module in sys.modules:
             return self._load_result(stored)
         return await sync_to_async(self._load_result)(stored)  # This imports the task's module.
 
     async def _fetch(self, client: AsyncClient, result_id: str) -> StoredTask:
+        """Return the task of a result. Its ID is ``KEY:QUEUE``, where the key is a UUID or the task's ID."""
         key, _, queue = str(result_id).partition(":")
+        if not (key and queue):
+            raise TaskResultDoesNotExist(result_id)
+
         # A task that a schedule or another program created has no unique key, so its ID is used instead.
-        selector: dict[str, Any] = {"unique_key": result_id} if len(key) == 32 else {"task_id": key}
+        is_uuid = len(key) == 32
+        selector: dict[str, Any] = {"unique_key": result_id} if is_uuid else {"task_id": key}
         try:
-            if key and queue:
-                return await client.get(self.prefix + queue, linearizable=True, **selector)
+            return await client.get(self.prefix + queue, linearizable=True, **selector)
         except (NotFound, InvalidArgument):
             pass
         raise TaskResultDoesNotExist(result_id)
@@ -257,6 +280,7 @@ class Z4Backend(BaseTaskBackend):
         except Exception as error:  # Importing the task's module may raise anything.
             path = stored.metadata.get("task", "")
             raise postpone_incompatible(stored, f"{path}: {type(error).__name__}: {error}") from error
+
         # The leader retries an attempt that timed out, because it does not know MAX_ATTEMPTS.
         if (
             stored.attempts > self._max_attempts
@@ -264,6 +288,7 @@ class Z4Backend(BaseTaskBackend):
         ):
             self._finish(result, TaskResultStatus.FAILED)
             raise FailedTask(stored.last_error)
+
         try:
             return self._run(result)
         except _SignatureMismatch as error:
@@ -276,28 +301,39 @@ class Z4Backend(BaseTaskBackend):
         attempt = get_state(current_attempt())
         signals.task_started.send_robust(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
+
         try:
             value = _call(attempt, result.task, [*context, *result.args], result.kwargs)
         except BaseException as error:
+            # The worker handles these cases, and Django does not see a finished task.
             verdict = failures.find_verdict(error)
             if isinstance(verdict, Retry | Snooze) or attempt.is_interrupted(error):
                 raise
             if isinstance(error, TypeError):
                 _check_decorated_call(result, error)
+
+            # `_list_errors` reads the class of the exception from the start of this text.
             path = f"{type(error).__module__}.{type(error).__qualname__}"
-            is_group = isinstance(error, BaseExceptionGroup)
-            text = f"{path}: {failures.describe_errors(error) if is_group else format_error(error)}"
+            if isinstance(error, BaseExceptionGroup):
+                text = f"{path}: {failures.describe_errors(error)}"
+            else:
+                text = f"{path}: {format_error(error)}"
+
             if result.attempts < self._max_attempts and not verdict:
                 raise failures.FailedAttempt(text) from error
+
             result.errors.append(TaskError(exception_class_path=path, traceback=traceback.format_exc()))
             self._finish(result, TaskResultStatus.FAILED)
             raise failures.FailedTask(text) from error
+
         if attempt.is_interrupted(None):
             return b""  # The worker discards this value.
+
         try:
             encoded = encode_result(dump_value(_normalize(value, "value")))
         except Exception as error:  # Iterating over the application's collection may raise anything.
             encoded = report_unstorable(attempt.task, str(error))
+
         _update(result, _return_value=parse_value(encoded))
         self._finish(result, TaskResultStatus.SUCCESSFUL)
         return encoded
@@ -326,37 +362,56 @@ class Z4Backend(BaseTaskBackend):
         )
 
     def _load_result(self, stored: StoredTask) -> TaskResult:
+        """Convert a stored task to a result, which may import the module of its function."""
         path = stored.metadata.get("task", "")
-        task = import_string(self._aliases[path]) if path in self._aliases else import_stored_name(path)
+        if path in self._aliases:
+            task = import_string(self._aliases[path])  # This path is from the settings, so it is trusted.
+        else:
+            task = import_stored_name(path)
         if not isinstance(task, Task):
             raise ImportError(f"{path} is not a task; decorate the function with @task")
+
         queue = stored.namespace.removeprefix(self.prefix)
         priority = int(stored.metadata.get("priority", task.priority))
-        call = json.loads(stored.payload or b"{}")
-        expected = {"args": list, "kwargs": dict}
-        if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
-            raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')
-        result = self._build_result(
-            task.using(priority=priority, queue_name=queue, backend=self.alias),
-            stored.unique_key if stored.unique_key.endswith(f":{queue}") else f"{stored.id}:{queue}",
-            call.get("args", []),
-            call.get("kwargs", {}),
-        )
+        args, kwargs = _parse_call(stored.payload)
+        task = task.using(priority=priority, queue_name=queue, backend=self.alias)
+
+        # `_fetch` accepts both forms of the ID.
+        if stored.unique_key.endswith(f":{queue}"):
+            result_id = stored.unique_key
+        else:
+            result_id = f"{stored.id}:{queue}"
+        result = self._build_result(task, result_id, args, kwargs)
+
+        # Django counts the attempts by their workers. A delivery has no history, and a stored task has only
+        # its recent events, so the list is padded at the start and then cut to one worker for each attempt.
         leases = [event for event in stored.events if event.kind == "leased"]
-        # A delivery has no history, and a stored task has only its recent events.
-        workers = [""] * stored.attempts + ([event.detail for event in leases] or [stored.lease_owner])
+        known_workers = [event.detail for event in leases] or [stored.lease_owner]
+        padded_workers = [""] * stored.attempts + known_workers
+        worker_ids = padded_workers[len(padded_workers) - stored.attempts :]
+        started_at = leases[0].at if leases else stored.last_attempt_at
+
         _update(
             result,
             status=_STATUSES.get(stored.state, TaskResultStatus.FAILED),
             enqueued_at=_localize(stored.created_at),
-            started_at=_localize(leases[0].at if leases else stored.last_attempt_at),
+            started_at=_localize(started_at),
             last_attempted_at=_localize(stored.last_attempt_at),
             finished_at=_localize(stored.finished_at),
-            worker_ids=workers[len(workers) - stored.attempts :],
+            worker_ids=worker_ids,
             errors=_list_errors(stored),
             _return_value=parse_value(stored.result),
         )
         return result
+
+
+def _parse_call(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Return the positional and the keyword arguments in `payload`, which may omit either or be empty."""
+    call = json.loads(payload or b"{}")
+    expected = {"args": list, "kwargs": dict}
+    if not isinstance(call, dict) or any(type(call[name]) is not expected.get(name) for name in call):
+        raise ValueError('unknown payload format; expected {"args": [...], "kwargs": {...}}')
+    return call.get("args", []), call.get("kwargs", {})
 
 
 def _call(attempt: AttemptState, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
@@ -365,19 +420,21 @@ def _call(attempt: AttemptState, task: Task, args: Sequence[object], kwargs: Map
     from z4sql.client.workers.executor import check_has_run
 
     async def call_async(call: Callable[[], Any]) -> object:
-        running = call()
-        while inspect.iscoroutine(result := await await_handler(running)):
-            running = result  # An async decorator has returned the call without awaiting it.
+        result = await await_handler(call())
+        while inspect.iscoroutine(result):
+            # An async decorator has returned the call without awaiting it.
+            result = await await_handler(result)
         return result
 
     with attempt.apply_step_verdict():
         if inspect.iscoroutinefunction(task.func):
             value = async_to_sync(call_async)(partial(task.func, *args, **kwargs))
-        elif inspect.isawaitable(returned := task.call(*args, **kwargs)):
-            # A synchronous decorator around an async function returns before that function has run.
-            value = async_to_sync(call_async)(lambda: returned)
         else:
-            value = returned
+            value = returned = task.call(*args, **kwargs)
+            if inspect.isawaitable(returned):
+                # A synchronous decorator around an async function returns before that function has run.
+                value = async_to_sync(call_async)(lambda: returned)
+
         check_has_run(task.func, value)
         return value
 
@@ -406,16 +463,21 @@ def _check_decorated_call(result: TaskResult, error: TypeError) -> None:
     This cannot be checked before the call, because a decorator may add or remove arguments.
     """
     inner = inspect.unwrap(result.task.func)
-    if inspect.isfunction(inner) and str(error).startswith(f"{inner.__qualname__}() "):
-        frames = traceback.walk_tb(error.__traceback__)
-        if all(frame.f_code is not inner.__code__ for frame, _ in frames):
-            raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from error
+    if not (inspect.isfunction(inner) and str(error).startswith(f"{inner.__qualname__}() ")):
+        return
+
+    # If the function's body has started, it accepted its arguments, and the error is from another call.
+    frames = traceback.walk_tb(error.__traceback__)
+    has_started = any(frame.f_code is inner.__code__ for frame, _ in frames)
+    if not has_started:
+        raise _SignatureMismatch(f"invalid arguments for {result.task.module_path}: {error}") from error
 
 
 def _normalize(value: object, name: str) -> Any:
     """Return `value` as Django's other backends store it, or raise `ValueError`."""
     try:
-        _check_keys(normalized := normalize_json(value), name)
+        normalized = normalize_json(value)
+        _check_keys(normalized, name)
     except TypeError as error:
         raise ValueError(f"{name}: {error}. Use plain JSON values, such as an ID") from None
     return normalized
@@ -436,21 +498,22 @@ def _check_keys(value: object, path: str) -> None:
 def _list_errors(stored: StoredTask) -> list[TaskError]:
     """Return the errors of a task's recent attempts. Only the last error includes a traceback."""
     texts = [event.detail for event in stored.events if event.kind in ("nacked", "dead")]
-    errors = [(text, text) for text in texts[:-1]]
+    errors = [_build_error(text) for text in texts[:-1]]
+
     if stored.last_error or texts:
-        text = stored.last_error or texts[-1]
-        errors.append((text, stored.traceback or text))
+        last_text = stored.last_error or texts[-1]
+        errors.append(_build_error(last_text, stored.traceback))
+
     if stored.state in ("canceled", "expired"):
-        errors.append((f"the task is {stored.state}",) * 2)
-    return [
-        StoredError(
-            exception_class_path=path[1]
-            if (path := _EXCEPTION_PATH.match(text))
-            else "z4sql.client.TaskFailed",
-            traceback=trace,
-        )
-        for text, trace in errors
-    ]
+        errors.append(_build_error(f"the task is {stored.state}"))
+    return errors
+
+
+def _build_error(text: str, trace: str = "") -> TaskError:
+    """Return the error for a text such as ``builtins.ValueError: bad``, which replaces a missing `trace`."""
+    match = _EXCEPTION_PATH.match(text)
+    class_path = match[1] if match else "z4sql.client.TaskFailed"
+    return StoredError(exception_class_path=class_path, traceback=trace or text)
 
 
 def _localize(at: datetime | None) -> datetime | None:

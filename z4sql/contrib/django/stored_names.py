@@ -25,8 +25,10 @@ def import_stored_name(path: str) -> object:
             f"cannot import {module!r} for a stored task; add its package to INSTALLED_APPS, or import the "
             "module at startup"
         )
+
     # `getattr` could run a module's `__getattr__`, which may import other modules.
-    if (found := vars(import_module(module)).get(name)) is None:
+    found = vars(import_module(module)).get(name)
+    if found is None:
         raise ImportError(f"module {module!r} does not define {name!r}")
     return found
 
@@ -34,7 +36,10 @@ def import_stored_name(path: str) -> object:
 def _is_in_project(module: str) -> bool:
     """Return True if `module` is in an installed app or in the package of the settings, and is no script."""
     packages = [config.name for config in apps.get_app_configs()]
-    packages.append((settings.SETTINGS_MODULE or "").partition(".")[0])
+    settings_package, _, _ = (settings.SETTINGS_MODULE or "").partition(".")
+    packages.append(settings_package)
+
+    # An empty part makes the name relative or invalid, and importing `__main__` would run a script.
     is_ordinary = all(part and not part.startswith("__") for part in module.split("."))
     return is_ordinary and any(f"{module}.".startswith(f"{package}.") for package in packages)
 

@@ -45,9 +45,14 @@ def _list_open_transactions() -> list[Any]:
                 RuntimeWarning,
                 stacklevel=1,
             )
+
     # TestCase opens a transaction on every database, but captureOnCommitCallbacks covers only one.
     # Only a private attribute marks those transactions.
-    real = [item for item in databases if not all(block._from_testcase for block in item.atomic_blocks)]
+    real = []
+    for database in databases:
+        is_opened_by_test = all(block._from_testcase for block in database.atomic_blocks)
+        if not is_opened_by_test:
+            real.append(database)
     return real or databases[:1]
 
 
@@ -64,6 +69,7 @@ class _PendingTask:
         self._transactions -= 1
         if self._transactions:
             return
+
         try:
             if outage is not None:
                 raise outage
@@ -91,6 +97,7 @@ class _CommitHooks:
         except Exception as error:
             if remaining is self._database.run_on_commit:
                 raise  # The transaction is still open.
+
             outage = _find_outage(error)
             for _, callback, _ in remaining:
                 if isinstance(callback, _PendingTask):

@@ -58,7 +58,9 @@ def _find_program(argv: list[str]) -> Program | None:
     path = Path(getattr(main, "__file__", None) or "")
     if argv[1:] != sys.argv[1:] or not path.is_file():
         return None
-    return Program(partial(_load_worker, getattr(main.__spec__, "name", ""), str(path.absolute())))
+
+    module = getattr(main.__spec__, "name", "")  # Only a script that was started with -m has a module name.
+    return Program(partial(_load_worker, module, str(path.absolute())))
 
 
 def _import_task_modules() -> None:
@@ -66,6 +68,26 @@ def _import_task_modules() -> None:
     for config in apps.get_app_configs():
         with suppress(Exception):  # If the module exists, the first task that needs it reports the error.
             import_module(f"{config.name}.tasks")
+
+
+def _get_backend(alias: str) -> Z4Backend:
+    """Return the backend with this alias, or raise `CommandError` unless it is a `Z4Backend`."""
+    backend = task_backends[alias] if alias in task_backends.settings else None
+    if not isinstance(backend, Z4Backend):
+        raise CommandError(f"TASKS[{alias!r}]['BACKEND'] must be {Z4Backend.__module__}.Z4Backend")
+    return backend
+
+
+def _select_namespaces(backend: Z4Backend, queues: list[str]) -> list[str]:
+    """Return the namespaces of `queues`, or of all the backend's queues if the list is empty."""
+    # A backend that lists no queues accepts any queue.
+    if backend.queues:
+        unknown = set(queues) - backend.queues
+        if unknown:
+            raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
+
+    selected = queues or backend.queues or ["*"]
+    return [backend.prefix + queue for queue in sorted(selected)]
 
 
 class Command(BaseCommand):
@@ -97,6 +119,7 @@ class Command(BaseCommand):
             check_reload(options)
         except ValueError as error:
             raise CommandError(error) from error
+
         # The checks import the project. Outside the reloader, a syntax error would end the command.
         if options["reload"] and not Program.is_loading:
             run_with_reloader(super().execute, *args, **options)
@@ -105,14 +128,12 @@ class Command(BaseCommand):
 
     def handle(self, **options: Any) -> None:
         """Run the worker until it is stopped."""
-        alias = options["backend"]
-        backend = task_backends[alias] if alias in task_backends.settings else None
-        if not isinstance(backend, Z4Backend):
-            raise CommandError(f"TASKS[{alias!r}]['BACKEND'] must be {Z4Backend.__module__}.Z4Backend")
-        if backend.queues and (unknown := set(options["queues"]) - backend.queues):
-            raise CommandError(f"unknown queue {min(unknown)!r}; the queues are {', '.join(backend.queues)}")
-        namespaces = [backend.prefix + queue for queue in sorted(options["queues"] or backend.queues or "*")]
-        show_worker_log(options["log_level"] or ("warning" if options["verbosity"] == 0 else None))
+        backend = _get_backend(options["backend"])
+        namespaces = _select_namespaces(backend, options["queues"])
+
+        default_level = "warning" if options["verbosity"] == 0 else None
+        show_worker_log(options["log_level"] or default_level)
+
         if options["processes"]:
             if self._program is None:
                 raise CommandError(
@@ -120,8 +141,10 @@ class Command(BaseCommand):
                     "z4_worker instead of call_command"
                 )
             _import_task_modules()
+
         # This thread no longer needs the connections that were opened at startup.
         connections.close_all()
+
         try:
             worker = ManagedWorker(
                 namespaces=[backend.prefix + queue for queue in backend.queues or ["default"]],
@@ -129,15 +152,18 @@ class Command(BaseCommand):
                 **backend.connection,
                 **read_worker_options(options),
             )
-            worker.handler(
+            register = worker.handler(
                 namespaces,
                 concurrency=options["concurrency"],
                 process=options["processes"],
                 **read_handler_options(options),
-            )(backend.run_attempt)
+            )
+            register(backend.run_attempt)
             worker._has_reloader = options["reload"]
+
             if Program.is_loading:
                 raise _WorkerBuilt(worker)
+
             self.stdout.write(f"Running the tasks of {', '.join(namespaces)}. Press Ctrl-C to stop.")
             with watch_unserved(backend.client, backend.prefix, namespaces):
                 worker.run()

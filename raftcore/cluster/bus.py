@@ -149,9 +149,8 @@ class Bus:
             NotAccepted: If the shard is unknown, or no replica accepted the query in time.
             OutcomeUnknown: If a remote host received the query and did not respond.
         """
-        return await self._send(
-            _RequestKind.QUERY if linearizable else _RequestKind.STALE_QUERY, shard, query, timeout_s
-        )
+        kind = _RequestKind.QUERY if linearizable else _RequestKind.STALE_QUERY
+        return await self._send(kind, shard, query, timeout_s)
 
     async def _send(self, kind: _RequestKind, target: ShardId | str, data: bytes, timeout_s: float) -> bytes:
         """Send a request to a host that can execute it for the shard ``target``, and return the response.
@@ -163,52 +162,66 @@ class Bus:
         if shard is None:
             known_names = ", ".join(sorted(self._names)) or "none"
             raise NotAccepted(f"unknown shard {target!r} (known shards: {known_names})")
+
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
-        own = self._host.config.address
-        addresses, problem = [own], "the shard has no leader"
+        own_address = self._host.config.address
+        addresses = [own_address]
         tried: set[str] = set()
+        problem = "the shard has no leader"
         while (left_s := deadline_s - loop.time()) > 0:
             if not addresses:
+                # No host has executed the request. Start again with all members, the local host first.
                 await asyncio.sleep(_PAUSE_S)
                 members = self._host.cluster_members()
-                addresses = [own, *(each.address for each in members if each.address != own)]
+                other_addresses = [member.address for member in members if member.address != own_address]
+                addresses = [own_address, *other_addresses]
                 tried.clear()
+
             address = addresses.pop(0)
             tried.add(address)
             request = _HEAD.pack(kind, shard, left_s) + data
             try:
-                if address == own:
+                if address == own_address:
                     response = await self._on_request(request)
                 else:
                     response = await self._host.call(address, _METHOD, request, left_s)
             except (Unreachable, PeerRejected) as error:
                 problem = str(error)
                 continue
-            outcome, payload = _Outcome(response[0]), response[1:]
+
+            outcome, payload = _decode_response(response)
             if outcome is _Outcome.DONE:
                 return payload
             if outcome is _Outcome.UNKNOWN:
                 raise OutcomeUnknown(payload.decode())
             if outcome is _Outcome.REJECTED:
                 raise CommandRejected(payload.decode())
-            if (named := payload.decode()) and named not in tried:
-                addresses = [named, *(each for each in addresses if each != named)]
+
+            # Follow the redirect, unless its target was already tried: two hosts may name each other.
+            redirect = payload.decode()
+            if redirect and redirect not in tried:
+                addresses = [redirect, *(each for each in addresses if each != redirect)]
+
         raise NotAccepted(f"the request to shard {target} timed out after {timeout_s} s: {problem}")
 
     async def _on_request(self, request: bytes) -> bytes:
-        kind, number, timeout_s = _HEAD.unpack_from(request)
-        shard, data = ShardId(number), request[_HEAD.size :]
+        """Execute a request on this host, and return its result or its error as an encoded response."""
+        kind, shard_number, timeout_s = _HEAD.unpack_from(request)
+        shard = ShardId(shard_number)
+        data = request[_HEAD.size :]
+
         try:
-            return _encode_response(_Outcome.DONE, await self._execute(kind, shard, data, timeout_s))
+            result = await self._execute(kind, shard, data, timeout_s)
+            return _encode_response(_Outcome.DONE, result)
         except (CommandRejected, PayloadTooLarge) as error:
             return _encode_response(_Outcome.REJECTED, str(error).encode())
         except (NotAccepted, ReadFailed):
+            # The request had no effect, so the caller can try another host.
             leader = self._host.leader(shard)
-            is_other = leader is not None and leader.name != self._host.config.name
-            return _encode_response(
-                _Outcome.REDIRECT, leader.address.encode() if leader and is_other else b""
-            )
+            if leader is None or leader.name == self._host.config.name:
+                return _encode_response(_Outcome.REDIRECT, b"")
+            return _encode_response(_Outcome.REDIRECT, leader.address.encode())
         except OutcomeUnknown as error:
             return _encode_response(_Outcome.UNKNOWN, str(error).encode())
         except RaftError as error:
@@ -218,12 +231,17 @@ class Bus:
         """Execute a request on this host's replica, through the shard's handler if it has one."""
         if shard in self._closed:
             raise CommandRejected(f"shard {shard} does not accept requests from the bus")
-        if (served := self._served.get(shard)) is not None:
+
+        handler = self._served.get(shard)
+        if handler is not None:
             if kind == _RequestKind.COMMAND:
-                return await served.propose(data, timeout_s)
-            return await served.query(data, timeout_s, linearizable=kind == _RequestKind.QUERY)
+                return await handler.propose(data, timeout_s)
+            return await handler.query(data, timeout_s, linearizable=kind == _RequestKind.QUERY)
+
         if kind == _RequestKind.COMMAND:
             return await self._host.apply(data, timeout_s, shard)
+
+        # A linearizable query waits for the read barrier. A stale query reads the state as it is.
         if kind == _RequestKind.QUERY:
             await self._host.barrier(timeout_s, shard)
         machine = self._host.machine(shard)
@@ -234,3 +252,7 @@ class Bus:
 
 def _encode_response(outcome: _Outcome, payload: bytes) -> bytes:
     return bytes((outcome,)) + payload
+
+
+def _decode_response(response: bytes) -> tuple[_Outcome, bytes]:
+    return _Outcome(response[0]), response[1:]

@@ -25,28 +25,37 @@ class DivergenceMonitor:
 
     def check(self) -> dict[ShardId, list[str]]:
         """Compare the shards, and describe those that have differed at every call for `_REPORT_AFTER_S`."""
-        first, now_s = self._host.status(FIRST_SHARD), time.monotonic()
+        first = self._host.status(FIRST_SHARD)
+        now_s = time.monotonic()
         if first is None or first.role is not Role.LEADER:
             self._since_s = {}
             return {}
-        found = {shard: list(self._describe_differences(shard, first)) for shard in self._shards}
-        self._since_s = {shard: self._since_s.get(shard, now_s) for shard in found if found[shard]}
+
+        differences = {shard: list(self._describe_differences(shard, first)) for shard in self._shards}
+
+        # A shard that no longer differs is dropped, so its next difference is timed from the start.
+        self._since_s = {
+            shard: self._since_s.get(shard, now_s) for shard in differences if differences[shard]
+        }
         return {
-            shard: found[shard]
+            shard: differences[shard]
             for shard, since_s in self._since_s.items()
             if now_s - since_s >= _REPORT_AFTER_S
         }
 
     def _describe_differences(self, shard: ShardId, first: ReplicaStatus) -> Iterator[str]:
-        host, status = self._host, self._host.status(shard)
+        host = self._host
+        status = host.status(shard)
         if status is None or status.role is not Role.LEADER:
             # Only the shard's leader knows its membership, and can change it.
             yield f"{host.config.name} is the leader of the cluster but not of this shard"
             return
-        members = {member.name: member for member in status.membership.members}
+
+        unmatched = {member.name: member for member in status.membership.members}
         for intended in first.membership.members:
-            name, should_vote = intended.name, intended.id in first.membership.voters
-            member = members.pop(name, None)
+            name = intended.name
+            should_vote = intended.id in first.membership.voters
+            member = unmatched.pop(name, None)
             if member is None:
                 yield f"{name} has no replica"
             elif (member.id in status.membership.voters) != should_vote:
@@ -55,5 +64,6 @@ class DivergenceMonitor:
                 yield f"{name} is listed at its former address"
             elif host.is_reachable(intended.id) and not host.is_reachable(member.id, shard):
                 yield f"{name} is running but its replica does not respond"
-        for name in members:
+
+        for name in unmatched:
             yield f"{name} has left the cluster but is still a member"

@@ -85,11 +85,13 @@ class HostReplicas:
     def encode(self) -> bytes:
         led = {
             shard: {
-                **{name: getattr(each, name) for name in ("term", "index", "is_committed")},
-                "membership": encode_membership(each.membership).hex(),
-                "unready": sorted(each.unready),
+                "term": report.term,
+                "index": report.index,
+                "is_committed": report.is_committed,
+                "membership": encode_membership(report.membership).hex(),
+                "unready": sorted(report.unready),
             }
-            for shard, each in self.led.items()
+            for shard, report in self.led.items()
         }
         return json.dumps({"nodes": self.nodes, "led": led}).encode()
 
@@ -98,15 +100,16 @@ class HostReplicas:
         decoded = json.loads(data)
         led = {
             ShardId(int(shard)): LeaderReport(
-                each["term"],
-                each["index"],
-                each["is_committed"],
-                decode_membership(bytes.fromhex(each["membership"])),
-                frozenset(each["unready"]),
+                term=report["term"],
+                index=report["index"],
+                is_committed=report["is_committed"],
+                membership=decode_membership(bytes.fromhex(report["membership"])),
+                unready=frozenset(report["unready"]),
             )
-            for shard, each in decoded["led"].items()
+            for shard, report in decoded["led"].items()
         }
-        return cls({ShardId(int(shard)): NodeId(node) for shard, node in decoded["nodes"].items()}, led)
+        nodes = {ShardId(int(shard)): NodeId(node) for shard, node in decoded["nodes"].items()}
+        return cls(nodes, led)
 
 
 @dataclass(slots=True, frozen=True)
@@ -137,16 +140,20 @@ class ShardPlacement:
 
 def describe_placement(membership: Membership, leader: str = "") -> ShardPlacement:
     """Return the `ShardPlacement` that lists the voters and learners of ``membership`` by name."""
-    voters = sorted(each.name for each in membership.members if each.id in membership.voters)
-    return ShardPlacement(
-        leader, tuple(voters), tuple(sorted({each.name for each in membership.members} - set(voters)))
-    )
+    voters = sorted(member.name for member in membership.members if member.id in membership.voters)
+    names = {member.name for member in membership.members}
+    learners = sorted(names - set(voters))
+    return ShardPlacement(leader, tuple(voters), tuple(learners))
 
 
 def find_leader(reports: Mapping[str, HostReplicas], shard: ShardId) -> str:
     """Return the name of the host that leads ``shard`` in the highest term, or an empty string."""
-    claims = [(each.led[shard].term, name) for name, each in reports.items() if shard in each.led]
-    return max(claims)[1] if claims else ""
+    claims = [(report.led[shard].term, name) for name, report in reports.items() if shard in report.led]
+    if not claims:
+        return ""
+
+    _term, leader = max(claims)
+    return leader
 
 
 def merge_reports(
@@ -172,29 +179,36 @@ def merge_reports(
     leaders: dict[ShardId, str] = {}
     strays: dict[ShardId, dict[str, NodeId]] = {}
     lost: dict[ShardId, set[str]] = {}
-    parents = {member.name: member.id for member in first.members}
+    first_shard_ids = {member.name: member.id for member in first.members}
+
     for created in created_shards:
         shard = created.shard
-        if shard not in deleted:
-            if not (leader := find_leader(reports, shard)):
-                continue
-            leaders[shard] = leader
-            led[shard] = reports[leader].led[shard]
-        led_shard = led.get(shard)
-        running = {name: each.nodes[shard] for name, each in reports.items() if shard in each.nodes}
-        strays[shard] = {
-            name: node
-            for name, node in running.items()
-            if led_shard is None or _proves_removal(led_shard, node)
-        }
+        running = {name: report.nodes[shard] for name, report in reports.items() if shard in report.nodes}
+        if shard in deleted:
+            strays[shard] = running
+            lost[shard] = set()
+            continue
+
+        # Only the leader's membership shows which replicas should exist.
+        leader = find_leader(reports, shard)
+        if not leader:
+            continue
+        leader_report = reports[leader].led[shard]
+        leaders[shard] = leader
+        led[shard] = leader_report
+
+        strays[shard] = {name: node for name, node in running.items() if _proves_removal(leader_report, node)}
+
+        # A member is lost if its host has responded and does not run that replica.
         lost[shard] = {
             member.name
-            for member in (led_shard.membership.members if led_shard else ())
+            for member in leader_report.membership.members
             if member.name in reports
             and running.get(member.name) != member.id
             # A founding member is not lost, because its host is about to create the replica.
-            and not created.is_founder(member.id, parents.get(member.name))
+            and not created.is_founder(member.id, first_shard_ids.get(member.name))
         }
+
     return PartialShards(led, leaders, strays, lost)
 
 
@@ -212,11 +226,12 @@ def unready(host: Host, shard: ShardId) -> set[str]:
     status = host.status(shard)
     if status is None:
         return set()
-    reached = {**status.match, status.node: status.last_index}
+
+    last_indexes = {**status.match, status.node: status.last_index}
     return {
         member.name
         for member in status.membership.members
-        if status.last_index - reached.get(member.id, 0) > MAX_LAG_ENTRIES
+        if status.last_index - last_indexes.get(member.id, 0) > MAX_LAG_ENTRIES
         or not host.is_reachable(member.id, shard)
     }
 
@@ -274,10 +289,12 @@ class RemoteHosts:
             request = json.dumps(sorted(shards)).encode()
             try:
                 if member.name == self._host.config.name:
-                    return HostReplicas.decode(await self._on_replicas_request(request))
-                return HostReplicas.decode(
-                    await self._host.call(member.address, _REPLICAS_METHOD, request, _REPORT_TIMEOUT_S)
-                )
+                    response = await self._on_replicas_request(request)
+                else:
+                    response = await self._host.call(
+                        member.address, _REPLICAS_METHOD, request, _REPORT_TIMEOUT_S
+                    )
+                return HostReplicas.decode(response)
             except (Unreachable, PeerRejected, OutcomeUnknown):
                 return None
 
@@ -301,25 +318,29 @@ class RemoteHosts:
         await self._host.call(at.address, _STEP_METHOD, request, 2 * STEP_TIMEOUT_S)
 
     async def _on_replicas_request(self, request: bytes) -> bytes:
-        nodes, led = {}, {}
+        nodes: dict[ShardId, NodeId] = {}
+        led: dict[ShardId, LeaderReport] = {}
         for shard in map(ShardId, json.loads(request)):
             status = self._host.status(shard)
             if status is None:
                 continue
+
             nodes[shard] = status.node
             if status.role is Role.LEADER:
                 led[shard] = LeaderReport(
-                    status.term,
-                    status.membership_index,
-                    status.membership_index <= status.commit,
-                    status.membership,
-                    frozenset(unready(self._host, shard)),
+                    term=status.term,
+                    index=status.membership_index,
+                    is_committed=status.membership_index <= status.commit,
+                    membership=status.membership,
+                    unready=frozenset(unready(self._host, shard)),
                 )
+
         return HostReplicas(nodes, led).encode()
 
     async def _on_step_request(self, request: bytes) -> bytes:
         try:
-            await self._execute_locally(*_decode_step(*json.loads(request)))
+            step, based_on = _decode_step(*json.loads(request))
+            await self._execute_locally(step, based_on)
         except RaftError as error:
             raise PeerRejected(str(error)) from error
         return b""

@@ -229,26 +229,50 @@ def plan(desired: DesiredState, observed: ObservedState, now: int) -> PlacementP
     steps = _forecast_steps(desired, observed, now)
     for step in steps:
         observed = after(step, observed)
-    hosts, replaced_in_us = _Hosts(desired, observed, now), {}
-    voting = set().union(*map(_voting, (observed.first, *observed.others.values())))
-    for name in sorted(voting & hosts.members.keys() - hosts.present):
-        # Assume that the hosts that are reachable now remain reachable until then.
-        due_us = observed.last_contact_us.get(name, now) + desired.replace_after_us
-        last_contact_us = {
-            each: due_us if each in hosts.present else at for each, at in observed.last_contact_us.items()
-        }
-        if (
-            due_us > now
-            and next_step(desired, replace(observed, last_contact_us=last_contact_us), due_us) is not None
-        ):
-            replaced_in_us[name] = due_us - now
-    obstacles = [*_VoterPlanner(desired, observed, hosts).obstacles()]
+
+    hosts = _Hosts(desired, observed, now)
+    replaced_in_us = _forecast_replacements(desired, observed, hosts, now)
+
+    obstacles = list(_VoterPlanner(desired, observed, hosts).obstacles())
     for shard, desired_shard in desired.shards.items():
-        if shard in observed.others and desired_shard.replica_count:
+        if not desired_shard.replica_count:
+            continue
+        if shard in observed.others:
             obstacles += _ReplicaPlanner(shard, desired, observed, hosts).obstacles()
-        elif shard in observed.created and desired_shard.replica_count:
+        elif shard in observed.created:
             obstacles.append(f"shard {desired_shard.name} has no leader; see `z4t shard list`")
+
     return PlacementPlan(steps, tuple(obstacles), replaced_in_us)
+
+
+def _forecast_replacements(
+    desired: DesiredState, observed: ObservedState, hosts: _Hosts, now: int
+) -> dict[str, int]:
+    """Return the microseconds until each unreachable voter is replaced, by host name.
+
+    A voter is omitted if its replacement is already due, or if no step would be possible when it becomes due.
+    """
+    voting = _voting(observed.first)
+    for membership in observed.others.values():
+        voting |= _voting(membership)
+    unreachable = hosts.members.keys() - hosts.present
+
+    replaced_in_us: dict[str, int] = {}
+    for name in sorted(voting & unreachable):
+        due_us = observed.last_contact_us.get(name, now) + desired.replace_after_us
+        if due_us <= now:
+            continue
+
+        # Assume that the hosts that are reachable now remain reachable until then.
+        last_contact_us = {
+            host: due_us if host in hosts.present else at_us
+            for host, at_us in observed.last_contact_us.items()
+        }
+        observed_when_due = replace(observed, last_contact_us=last_contact_us)
+        if next_step(desired, observed_when_due, due_us) is not None:
+            replaced_in_us[name] = due_us - now
+
+    return replaced_in_us
 
 
 def has_enough_voters(desired: DesiredState, membership: Membership) -> bool:
@@ -263,15 +287,19 @@ def count_eligible_hosts(
     desired_shard: DesiredShard, desired: DesiredState, observed: ObservedState, now: int
 ) -> int:
     """Return the number of hosts that could be voters of a new shard with the placement ``desired_shard``."""
+    # Plan for a hypothetical shard that has no members yet.
     shard = ShardId(0)
     desired = replace(desired, shards={**desired.shards, shard: desired_shard})
     observed = replace(observed, others={**observed.others, shard: Membership(frozenset())})
-    return len(_ReplicaPlanner(shard, desired, observed, _Hosts(desired, observed, now)).candidates)
+
+    planner = _ReplicaPlanner(shard, desired, observed, _Hosts(desired, observed, now))
+    return len(planner.candidates)
 
 
 def has_other_leader_candidate(desired: DesiredState, observed: ObservedState, now: int, name: str) -> bool:
     """Return True if a reachable voter other than the host ``name`` is eligible to be the leader."""
-    return bool(_VoterPlanner(desired, observed, _Hosts(desired, observed, now)).leader_candidates - {name})
+    planner = _VoterPlanner(desired, observed, _Hosts(desired, observed, now))
+    return bool(planner.leader_candidates - {name})
 
 
 def next_step_without(
@@ -285,15 +313,20 @@ def next_step_without(
     The step may promote a learner that still lags. This is safe because a promotion waits for the learner to
     catch up.
     """
+    # Plan as if the host were draining and every learner had caught up.
     observed = replace(observed, unready={})
-    host = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
-    desired = replace(desired, hosts={**desired.hosts, name: host})
+    draining = replace(desired.hosts.get(name, DesiredHost()), is_draining=True)
+    desired = replace(desired, hosts={**desired.hosts, name: draining})
     hosts = _Hosts(desired, observed, now)
+
     for shard, desired_shard in desired.shards.items():
-        if desired_shard.replica_count and any(each.name == name for each in _members(observed, shard)):
-            for step in _ReplicaPlanner(shard, desired, observed, hosts).steps():
-                if step not in observed.failed:
-                    return step
+        if not desired_shard.replica_count:
+            continue
+        if not any(member.name == name for member in _members(observed, shard)):
+            continue
+        for step in _ReplicaPlanner(shard, desired, observed, hosts).steps():
+            if step not in observed.failed:
+                return step
     return None
 
 
@@ -320,9 +353,13 @@ def after(step: Step, observed: ObservedState) -> ObservedState:
         case EndReplica(shard, name):
             strays = {each: node for each, node in observed.strays[shard].items() if each != name}
             return replace(observed, strays={**observed.strays, shard: strays})
+
+    # The remaining steps change the membership of a shard.
     if step.shard == FIRST_SHARD:
         return replace(observed, first=_changed(observed.first, step))
-    others = {**observed.others, step.shard: _changed(observed.others[step.shard], step)}
+
+    membership = _changed(observed.others[step.shard], step)
+    others = {**observed.others, step.shard: membership}
     lost = observed.lost
     if isinstance(step, RemoveReplica):
         lost = {**lost, step.shard: set(lost.get(step.shard, ())) - {step.name}}
@@ -339,7 +376,10 @@ def founders(step: CreateShard, first: Membership) -> Membership:
 
 def _forecast_steps(desired: DesiredState, observed: ObservedState, now: int) -> tuple[Step, ...]:
     steps: list[Step] = []
-    while len(steps) < _MAX_STEPS and (step := next_step(desired, observed, now)) is not None:
+    while len(steps) < _MAX_STEPS:
+        step = next_step(desired, observed, now)
+        if step is None:
+            break
         steps.append(step)
         observed = after(step, observed)
     return tuple(steps)
@@ -351,17 +391,27 @@ def _steps(desired: DesiredState, observed: ObservedState, now: int) -> Iterator
     The steps are alternatives: each is valid even if the earlier ones are skipped.
     """
     hosts = _Hosts(desired, observed, now)
-    votes = _VoterPlanner(desired, observed, hosts)
+    voter_planner = _VoterPlanner(desired, observed, hosts)
+
+    # 1. Create the missing shards, and make the global shards follow the first shard.
     for shard, desired_shard in desired.shards.items():
+        if desired_shard.is_deleted:
+            continue
         if shard not in observed.created:
-            if observed.can_create and not desired_shard.is_deleted:
+            if observed.can_create:
                 yield from _creations(shard, desired, observed, hosts)
-        elif shard in observed.others and not desired_shard.replica_count and not desired_shard.is_deleted:
-            yield from _align(shard, observed.others[shard], observed, votes)
-    yield from votes.steps()
+        elif shard in observed.others and not desired_shard.replica_count:
+            yield from _align(shard, observed.others[shard], observed, voter_planner)
+
+    # 2. Change the voters and the leader of the first shard.
+    yield from voter_planner.steps()
+
+    # 3. Delete the leftover replicas.
     for shard, strays in observed.strays.items():
         for name, node in strays.items():
             yield EndReplica(shard, name, node)
+
+    # 4. Move the replicas of the partial shards.
     for shard, desired_shard in desired.shards.items():
         if shard in observed.others and desired_shard.replica_count:
             yield from _ReplicaPlanner(shard, desired, observed, hosts).steps()
@@ -378,10 +428,19 @@ def _creations(
     if not desired_shard.replica_count:
         yield CreateShard(shard)
         return
+
     with_empty_shard = replace(observed, others={**observed.others, shard: Membership(frozenset())})
-    planner, names = _ReplicaPlanner(shard, desired, with_empty_shard, hosts), set[str]()
-    while len(names) < desired_shard.replica_count and (left := planner.candidates - names):
-        names.add(planner.ranked(left, names)[0])
+    planner = _ReplicaPlanner(shard, desired, with_empty_shard, hosts)
+
+    # Choose one host at a time, because a host's rank depends on the zones of the hosts chosen so far.
+    names: set[str] = set()
+    while len(names) < desired_shard.replica_count:
+        remaining = planner.candidates - names
+        if not remaining:
+            break
+        best = planner.ranked(remaining, names)[0]
+        names.add(best)
+
     if names:
         yield CreateShard(shard, tuple(sorted(names)))
 
@@ -393,16 +452,21 @@ def _align(
 
     ``other`` is the current membership of ``shard``.
     """
-    first, unready = observed.first, observed.unready.get(shard, ())
+    first = observed.first
+    unready = observed.unready.get(shard, ())
     desired_members = {member.name: member for member in first.members}
     existing = {member.name: member for member in other.members}
+
     yield from _corrections(shard, other, observed)
+
     for name, member in desired_members.items():
         is_voter = member.id in first.voters
         if name not in existing:
             yield AddReplica(shard, member, is_voter)
         elif is_voter and existing[name].id in other.learners and name not in unready:
             yield PromoteReplica(shard, name)
+
+    # Demotions come last, and only while the shard has more voters than the first shard.
     if len(other.voters) > len(first.voters):
         voting = _voting(other)
         for name in sorted((voting & desired_members.keys()) - votes.voting):
@@ -461,29 +525,35 @@ class _VoterPlanner:
     def __init__(self, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
         self.hosts = hosts
         self._leader = observed.leader
-        eligible = {name for name, host in hosts.desired.items() if READER not in host.tags}
         self.voting = _voting(observed.first)
-        self._eligible = eligible & hosts.in_use
+
+        non_readers = {name for name, host in hosts.desired.items() if READER not in host.tags}
+        self._eligible = non_readers & hosts.in_use
         self.leader_candidates = self.voting & self._eligible & hosts.present
         """The voters that are reachable and eligible to be the leader."""
+
         unready = set(observed.unready.get(FIRST_SHARD, ()))
         self._spare = (self._eligible & hosts.present & desired.hosts.keys()) - self.voting - unready
+        """The learners that could be promoted now."""
+
         self._requested_count = desired.voters
-        self._desired_count = min(desired.voters or len(eligible), len(eligible))
+        self._desired_count = min(desired.voters or len(non_readers), len(non_readers))
 
     def steps(self) -> Iterator[Step]:
         """Yield the possible promotions, leadership transfers and demotions, in order of priority."""
         if len(self.voting & self._eligible) < self._desired_count:
             for name in self._ranked(self._spare):
                 yield PromoteReplica(FIRST_SHARD, name)
+
         if self._leader not in self._eligible:
             for name in sorted(self.leader_candidates):
                 yield MoveLeader(name)
+
         if len(self.voting) > self._desired_count:
             # Demote an eligible voter only if no ineligible voter remains.
-            for name in reversed(
-                self._ranked((self.voting - self._eligible or self.voting) - {self._leader})
-            ):
+            ineligible = self.voting - self._eligible
+            demotable = (ineligible or self.voting) - {self._leader}
+            for name in reversed(self._ranked(demotable)):
                 if self.hosts.is_majority_reachable(self.voting - {name}):
                     yield DemoteReplica(FIRST_SHARD, name)
 
@@ -512,10 +582,13 @@ class _VoterPlanner:
 
         Hosts in zones with fewer other eligible voters come first. Ties go to the host that joined earlier.
         """
-        hosts, remaining = self.hosts, self.voting & self._eligible
-        return sorted(
-            names, key=lambda name: (hosts.count_with_same_tag(name, remaining, ZONE), hosts.members[name].id)
-        )
+        eligible_voters = self.voting & self._eligible
+
+        def rank(name: str) -> tuple[int, NodeId]:
+            same_zone_count = self.hosts.count_with_same_tag(name, eligible_voters, ZONE)
+            return same_zone_count, self.hosts.members[name].id
+
+        return sorted(names, key=rank)
 
 
 class _ReplicaPlanner:
@@ -525,37 +598,38 @@ class _ReplicaPlanner:
     """
 
     def __init__(self, shard: ShardId, desired: DesiredState, observed: ObservedState, hosts: _Hosts) -> None:
+        desired_shard = desired.shards[shard]
         self._shard = shard
-        self._desired = desired_shard = desired.shards[shard]
+        self._desired = desired_shard
         self._observed = observed
         self._hosts = hosts
+
         membership = observed.others[shard]
         self._leader = observed.leaders.get(shard, "")
         self._voting = _voting(membership)
         self._learners = {member.name for member in membership.members} - self._voting
-        self._counts = Counter(
-            member.name
-            for other, each in observed.others.items()
-            if other != shard and other in desired.shards and desired.shards[other].replica_count
-            for member in each.members
-        )
+
+        self._counts: Counter[str] = Counter()
         """The number of other shards on each host. Shards that are replicated on every host do not count."""
-        self._eligible = {
-            name
-            for name in hosts.in_use - desired_shard.readers
-            if name in desired_shard.voters
-            or (READER not in hosts.desired[name].tags and desired_shard.tags <= hosts.desired[name].tags)
-        }
+        for other, other_membership in observed.others.items():
+            if other != shard and other in desired.shards and desired.shards[other].replica_count:
+                self._counts.update(member.name for member in other_membership.members)
+
+        self._eligible: set[str] = set()
+        """The hosts that may be voters of this shard."""
+        for name in hosts.in_use - desired_shard.readers:
+            tags = hosts.desired[name].tags
+            has_suitable_tags = READER not in tags and desired_shard.tags <= tags
+            if name in desired_shard.voters or has_suitable_tags:
+                self._eligible.add(name)
         if len(self._eligible - desired_shard.avoided) >= desired_shard.replica_count:
             self._eligible -= desired_shard.avoided
-        is_short = len(self._voting & self._eligible) < desired_shard.replica_count
-        available = hosts.present & desired.hosts.keys()
-        self.candidates = {
-            name
-            for name in (self._eligible if is_short else self._eligible & desired_shard.voters)
-            & available - self._voting
-            if self._counts[name] < MAX_SHARDS_PER_HOST
-        }
+
+        # A shard that has enough eligible voters gains only the hosts that the operator has requested.
+        needs_voters = len(self._voting & self._eligible) < desired_shard.replica_count
+        wanted = self._eligible if needs_voters else self._eligible & desired_shard.voters
+        available = (hosts.present & desired.hosts.keys()) - self._voting
+        self.candidates = {name for name in wanted & available if self._counts[name] < MAX_SHARDS_PER_HOST}
         """The hosts that may become additional voters."""
 
     def steps(self) -> Iterator[ReplicaStep | MoveLeader]:
@@ -563,35 +637,63 @@ class _ReplicaPlanner:
 
         A new replica is added as a learner, and is promoted after it has caught up.
         """
-        shard, hosts, voting = self._shard, self._hosts, self._voting
-        remaining = voting & self._eligible
+        shard = self._shard
+        hosts = self._hosts
+        eligible_voters = self._voting & self._eligible
+
         yield from _corrections(shard, self._observed.others[shard], self._observed)
+
+        # Gain a voter. No learner is added while another one is waiting for its promotion.
         promotable = self.candidates & self._learners
-        for name in self.ranked(promotable - set(self._observed.unready.get(shard, ())), remaining):
+        unready = set(self._observed.unready.get(shard, ()))
+        for name in self.ranked(promotable - unready, eligible_voters):
             yield PromoteReplica(shard, name)
         if not promotable:
-            for name in self.ranked(self.candidates, remaining):
+            for name in self.ranked(self.candidates, eligible_voters):
                 yield AddReplica(shard, hosts.members[name], voter=False)
+
         if self._leader not in self._eligible:
-            for name in sorted(voting & self._eligible & hosts.present):
+            for name in sorted(eligible_voters & hosts.present):
                 yield MoveLeader(name, shard)
-        if len(voting) > self._desired.replica_count:
-            spare = voting - self._eligible or voting - self._desired.voters or voting
-            if spare == {self._leader}:
-                for name in sorted((voting - spare) & hosts.present):
-                    yield MoveLeader(name, shard)
-            for name in reversed(self.ranked(spare - {self._leader}, remaining)):
-                if hosts.is_majority_reachable(voting - {name}):
-                    is_reader = name in self._desired.readers
-                    yield (DemoteReplica if is_reader else RemoveReplica)(shard, name)
-        for name in sorted(self._desired.readers & hosts.present - voting - self._learners):
+
+        if len(self._voting) > self._desired.replica_count:
+            yield from self._drop_surplus_voter(eligible_voters)
+
+        # Add the requested readers, and remove the learners that are neither readers nor future voters.
+        missing_readers = self._desired.readers - self._voting - self._learners
+        for name in sorted(missing_readers & hosts.present):
             yield AddReplica(shard, hosts.members[name], voter=False)
-        for name in sorted(self._learners & hosts.members.keys() - self._desired.readers - promotable):
+        unneeded_learners = self._learners - self._desired.readers - promotable
+        for name in sorted(unneeded_learners & hosts.members.keys()):
             yield RemoveReplica(shard, name)
+
+    def _drop_surplus_voter(self, eligible_voters: set[str]) -> Iterator[ReplicaStep | MoveLeader]:
+        """Yield the alternative steps toward one voter fewer, starting with the least suitable voter."""
+        shard = self._shard
+        voting = self._voting
+
+        # Drop an ineligible voter if there is one, else one that was not requested, else any voter.
+        ineligible = voting - self._eligible
+        unrequested = voting - self._desired.voters
+        surplus = ineligible or unrequested or voting
+
+        # The leader is never dropped, so it must hand over the leadership first.
+        if surplus == {self._leader}:
+            for name in sorted((voting - surplus) & self._hosts.present):
+                yield MoveLeader(name, shard)
+
+        for name in reversed(self.ranked(surplus - {self._leader}, eligible_voters)):
+            if not self._hosts.is_majority_reachable(voting - {name}):
+                continue
+            if name in self._desired.readers:
+                yield DemoteReplica(shard, name)
+            else:
+                yield RemoveReplica(shard, name)
 
     def obstacles(self) -> Iterator[str]:
         """Yield messages that explain how and why the shard's placement differs from the desired one."""
-        name, desired_shard = self._desired.name, self._desired
+        desired_shard = self._desired
+        name = desired_shard.name
         for host in sorted(self._voting - self._eligible):
             yield f"cannot move the replica of {name} from {host}: no other peer is eligible"
         if len(self._voting) < desired_shard.replica_count:
@@ -599,8 +701,11 @@ class _ReplicaPlanner:
                 f"{name} has only {len(self._voting)} of {desired_shard.replica_count} replicas: "
                 "no other peer is eligible"
             )
-        pending = desired_shard.voters - self._voting | desired_shard.readers - self._voting - self._learners
-        for host in sorted(pending & self._hosts.members.keys() - self._hosts.present):
+
+        missing_voters = desired_shard.voters - self._voting
+        missing_readers = desired_shard.readers - self._voting - self._learners
+        unreachable = self._hosts.members.keys() - self._hosts.present
+        for host in sorted((missing_voters | missing_readers) & unreachable):
             yield f"{host} will receive a replica of {name} when it becomes reachable"
 
     def ranked(self, names: Collection[str], voting: Collection[str]) -> list[str]:
@@ -623,8 +728,10 @@ def _voting(membership: Membership) -> set[str]:
 
 
 def _changed(membership: Membership, step: ReplicaStep) -> Membership:
+    """Predict the membership after ``step``. An added replica gets the ID after the highest existing one."""
     members = {member.name: member for member in membership.members}
     voting = _voting(membership)
+
     match step:
         case AddReplica(_, member, voter):
             node = NodeId(max(each.id for each in membership.members) + 1)
@@ -642,6 +749,7 @@ def _changed(membership: Membership, step: ReplicaStep) -> Membership:
             members[member.name] = member
         case _:
             assert_never(step)
+
     voters = frozenset(members[name].id for name in voting)
     member_ids = frozenset(member.id for member in members.values())
     return Membership(voters, learners=member_ids - voters, members=tuple(members.values()))

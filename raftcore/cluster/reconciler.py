@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, Protocol
@@ -176,10 +176,13 @@ class Reconciler:
                         is_done = await self._reconcile_once()
             else:
                 # Discard the observations, which become stale while another host is in charge.
-                self._partial_shards, self._placements = PartialShards(), {}
+                self._partial_shards = PartialShards()
+                self._placements = {}
                 self.divergence.check()
+
+            wait_s = _POLL_S if is_done else _PAUSE_S
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S if is_done else _PAUSE_S):
+                async with asyncio.timeout(wait_s):
                     await self._wakeup.wait()
             self._wakeup.clear()
 
@@ -194,8 +197,11 @@ class Reconciler:
         while any(self.placements()[shard].leader for _, shard in self._blocked_drains()):
             await asyncio.sleep(_PAUSE_S)
             await self._observe_partial_shards()
+
         desired = self._desired_state()
-        planned = plan(desired, replace(self._observe(), failed=()), _now())
+        observed = replace(self._observe(), failed=())
+        planned = plan(desired, observed, _now())
+
         blocked = [
             f"cannot move the replica of {_name(desired, shard)} from {name}: the shard has no leader"
             for name, shard in self._blocked_drains()
@@ -209,13 +215,14 @@ class Reconciler:
         These replicas cannot be moved because their shard has no leader.
         """
         hosts = self._records.desired_state().hosts
-        return [
-            (name, shard)
-            for shard, (placement, _) in self._placements.items()
-            if shard not in self._partial_shards.led
-            for name in placement.voters
-            if name in hosts and hosts[name].is_draining
-        ]
+        blocked: list[tuple[str, ShardId]] = []
+        for shard, (placement, _) in self._placements.items():
+            if shard in self._partial_shards.led:
+                continue
+            for name in placement.voters:
+                if name in hosts and hosts[name].is_draining:
+                    blocked.append((name, shard))
+        return blocked
 
     def check_drain(self, name: str) -> None:
         """Verify that another host could be the leader if the host ``name`` were drained.
@@ -252,6 +259,7 @@ class Reconciler:
         as_learner = has_enough_voters(self._records.desired_state(), self._membership(FIRST_SHARD))
         add = self._host.add_learner if as_learner else self._host.add_member
         await add(name, address, timeout_s)
+
         try:
             async with asyncio.timeout(_JOIN_TIMEOUT_S):
                 while not self._is_in_all_global_shards(name):
@@ -267,12 +275,14 @@ class Reconciler:
         """
         shards = {created.shard for created in self._host.created_shards()} & self._global_shards.keys()
         if self._leader.is_ready_leader and shards != self._global_shards.keys():
+            # This host is about to create the missing shards.
             return False
+
         memberships = [self._membership(shard) for shard in shards if self._host.status(shard) is not None]
         should_vote = _is_voter(self._membership(FIRST_SHARD), name)
-        return len(memberships) == len(shards) and all(
-            _is_voter(membership, name) is should_vote for membership in memberships
-        )
+        if len(memberships) != len(shards):
+            return False
+        return all(_is_voter(membership, name) is should_vote for membership in memberships)
 
     async def remove_member(self, name: str, timeout_s: float, *, force: bool = False) -> None:
         """Remove a host from every shard. The first shard, which defines the cluster, is changed last.
@@ -294,7 +304,9 @@ class Reconciler:
         async with self._changing:
             # A new leader may not have applied the creation of a recent shard yet.
             await self._host.barrier(timeout_s)
-            shards = []
+
+            # Only a leader can remove a member, so this host must lead every global shard.
+            shards: list[ShardId] = []
             for created in self._host.created_shards():
                 if created.shard not in self._global_shards:
                     continue
@@ -308,8 +320,10 @@ class Reconciler:
                         "leader"
                     )
             shards.append(FIRST_SHARD)
+
             if not force:
                 await asyncio.gather(*(self._host.check_removal(name, shard) for shard in shards))
+
             await self._move_replicas_away(name, deadline_s, force=force)
             for shard in shards:
                 left_s = max(0.1, deadline_s - loop.time())
@@ -324,34 +338,42 @@ class Reconciler:
             MembershipError: If a shard would lose its only replica or its quorum, unless ``force`` is true.
         """
         loop = asyncio.get_running_loop()
-        led_by_s = min(deadline_s, loop.time() + self._leader_wait_s)
+        election_deadline_s = min(deadline_s, loop.time() + self._leader_wait_s)
         while True:
             await self._observe_partial_shards()
-            desired, observed = self._desired_state(), self._observe()
+            desired = self._desired_state()
+            observed = self._observe()
+
             leaderless = [
                 shard
                 for shard, (placement, _) in self._placements.items()
                 if name in placement.voters and shard not in self._partial_shards.led
             ]
-            if leaderless and not force and loop.time() > led_by_s:
+            if leaderless and not force and loop.time() > election_deadline_s:
+                shard_name = _name(desired, leaderless[0])
                 raise MembershipError(
-                    f"cannot remove {name}: {_name(desired, leaderless[0])} has no leader and would "
+                    f"cannot remove {name}: {shard_name} has no leader and would "
                     "permanently lose a voter. Retry when the shard has a leader, or delete the shard if "
                     "its other replicas are lost"
                 )
+
             step: Step | None = next_step_without(desired, observed, _now(), name)
-            if step is None and (leaderless or observed.failed) and not force and loop.time() < deadline_s:
-                await asyncio.sleep(_PAUSE_S)
-                continue
             if step is None:
-                holding = [
+                # A step may become possible after an election, or once a failed step can be retried.
+                if (leaderless or observed.failed) and not force and loop.time() < deadline_s:
+                    await asyncio.sleep(_PAUSE_S)
+                    continue
+
+                # The planner cannot move the remaining replicas, so remove them without a replacement.
+                shards_on_host = [
                     shard
-                    for shard, led in self._partial_shards.led.items()
-                    if any(each.name == name for each in led.membership.members)
+                    for shard, report in self._partial_shards.led.items()
+                    if any(member.name == name for member in report.membership.members)
                 ]
-                if not holding:
+                if not shards_on_host:
                     return
-                step = RemoveReplica(holding[0], name)
+                step = RemoveReplica(shards_on_host[0], name)
+
             try:
                 await self._execute(step)
             except RaftError as error:
@@ -379,7 +401,9 @@ class Reconciler:
     async def _reconcile_once(self) -> bool:
         """Observe the cluster and execute the next step. Return True if there was nothing to do."""
         self.divergence.check()
-        lost = {}
+
+        # Inspect the global shards that this host leads, and request the leadership of the others.
+        lost: dict[ShardId, list[str]] = {}
         for created in self._host.created_shards():
             shard = created.shard
             if shard not in self._global_shards:
@@ -388,12 +412,14 @@ class Reconciler:
                 lost[shard] = await self._find_lost_replicas(shard)
             elif shard not in self._host.damage():
                 await self._request_leadership(shard)
+
         await self._observe_partial_shards()
         observed = self._observe()
         step = next_step(self._desired_state(), replace(observed, lost={**observed.lost, **lost}), _now())
         if step is None:
             # A new leader is ready to create the missing shards within moments.
             return self._global_shards.keys() <= set(observed.created)
+
         # Log a step that keeps failing only once at the info level.
         emit = log.debug if step in self._failed else log.info
         emit("placement_step_started", step=repr(step))
@@ -412,28 +438,31 @@ class Reconciler:
         """Query the hosts for the current placement of the partial shards, which exist on only some hosts."""
         partial = [each for each in self._host.created_shards() if each.shard not in self._global_shards]
         if not partial:
-            self._partial_shards, self._placements = PartialShards(), {}
+            self._partial_shards = PartialShards()
+            self._placements = {}
             return
-        first, desired = self._membership(FIRST_SHARD), self._records.desired_state()
+
+        first = self._membership(FIRST_SHARD)
+        desired = self._records.desired_state()
         reports = await self._others.replicas([created.shard for created in partial], self._reachable_hosts())
         deleted = {shard for shard, desired_shard in desired.shards.items() if desired_shard.is_deleted}
-        self._partial_shards = partial_shards = merge_reports(reports, partial, deleted, first)
+        partial_shards = merge_reports(reports, partial, deleted, first)
+        self._partial_shards = partial_shards
+
+        # A shard without a leader retains its previous placement, with the time of that observation.
         now_s = time.monotonic()
         for created in partial:
             shard = created.shard
+            report = partial_shards.led.get(shard)
             if shard in deleted:
                 self._placements.pop(shard, None)
-            elif (led := partial_shards.led.get(shard)) is not None:
-                self._placements[shard] = (
-                    describe_placement(led.membership, partial_shards.leaders[shard]),
-                    now_s,
-                )
+            elif report is not None:
+                placement = describe_placement(report.membership, partial_shards.leaders[shard])
+                self._placements[shard] = (placement, now_s)
             elif shard not in self._placements:
                 # Prefer the recorded placement, because the initial members may have left long ago.
-                self._placements[shard] = (
-                    self._records.placements().get(shard, describe_placement(created.membership)),
-                    now_s,
-                )
+                placement = self._records.placements().get(shard, describe_placement(created.membership))
+                self._placements[shard] = (placement, now_s)
 
     def _observe(self) -> ObservedState:
         """Return the current placement as input for the planner.
@@ -441,37 +470,49 @@ class Reconciler:
         Raises:
             NotLeader: If this host is not the leader of the first shard.
         """
-        host, at_us, status = self._host, _now(), self._host.status(FIRST_SHARD)
+        host = self._host
+        now_us = _now()
+        status = host.status(FIRST_SHARD)
         if status is None or status.role is not Role.LEADER:
             raise NotLeader
-        first, now_s = status.membership, time.monotonic()
+        first = status.membership
         created = {each.shard for each in host.created_shards()}
-        others = [shard for shard in self._global_shards if shard in created and self._is_leader(shard)]
-        partial_shards = self._partial_shards
+
+        # A failure is reported for `_FAILURE_REPORT_S`, but it blocks its step only for `_RETRY_S`.
+        now_s = time.monotonic()
         self._failed = {
-            step: each for step, each in self._failed.items() if now_s - each[0] < _FAILURE_REPORT_S
+            step: (failed_s, reason)
+            for step, (failed_s, reason) in self._failed.items()
+            if now_s - failed_s < _FAILURE_REPORT_S
         }
+        blocked_steps = {step for step, (failed_s, _) in self._failed.items() if now_s - failed_s < _RETRY_S}
+
+        # The global shards are observed locally, and the partial shards through the reports of their leaders.
+        led_here = [shard for shard in self._global_shards if shard in created and self._is_leader(shard)]
+        memberships = {shard: self._membership(shard) for shard in led_here}
+        unready_names: dict[ShardId, Collection[str]] = {
+            shard: unready(host, shard) for shard in (FIRST_SHARD, *led_here)
+        }
+        partial_shards = self._partial_shards
+        for shard, report in partial_shards.led.items():
+            memberships[shard] = report.membership
+            unready_names[shard] = report.unready
+
         return ObservedState(
             first=first,
             leader=host.config.name,
             present={member.name for member in first.members if host.is_reachable(member.id)},
             last_contact_us={
-                member.name: at_us - host.member_contact_age_us(member.id) for member in first.members
+                member.name: now_us - host.member_contact_age_us(member.id) for member in first.members
             },
             created=created,
             can_create=self._leader.is_ready_leader,
-            others={
-                **{shard: self._membership(shard) for shard in others},
-                **{shard: led.membership for shard, led in partial_shards.led.items()},
-            },
+            others=memberships,
             leaders=partial_shards.leaders,
             strays=partial_shards.strays,
             lost=partial_shards.lost,
-            unready={
-                **{shard: unready(host, shard) for shard in (FIRST_SHARD, *others)},
-                **{shard: led.unready for shard, led in partial_shards.led.items()},
-            },
-            failed={step for step, (at_s, _) in self._failed.items() if now_s - at_s < _RETRY_S},
+            unready=unready_names,
+            failed=blocked_steps,
         )
 
     async def _execute(self, step: Step) -> None:
@@ -494,15 +535,20 @@ class Reconciler:
 
             await self._host.create_shard(command)
             return
+
         if step.shard == FIRST_SHARD or step.shard in self._global_shards:
             await execute_step(self._host, step)
             return
+
         name = step.name if isinstance(step, EndReplica) else self._partial_shards.leaders[step.shard]
-        at = _find_member(self._host.cluster_members(), name)
-        if at is None:
+        executor = _find_member(self._host.cluster_members(), name)
+        if executor is None:
             raise MembershipError(f"{name} is no longer a member of the cluster")
-        led = self._partial_shards.led.get(step.shard)
-        await self._others.execute(step, at, 0 if led is None else led.index)
+
+        # A deleted shard has no report. Its only steps are `EndReplica`, which ignore the index.
+        report = self._partial_shards.led.get(step.shard)
+        based_on = 0 if report is None else report.index
+        await self._others.execute(step, executor, based_on)
 
     async def _find_lost_replicas(self, shard: ShardId) -> list[str]:
         """Return the names of the shard's members whose hosts are reachable but have lost their replica."""
@@ -521,15 +567,18 @@ class Reconciler:
         parent = _find_member(self._reachable_hosts(), member.name)
         if parent is None:
             return False
-        if any(
-            each.shard == shard and each.is_founder(member.id, parent.id) for each in host.created_shards()
-        ):
-            return False
+
+        for created in host.created_shards():
+            if created.shard == shard and created.is_founder(member.id, parent.id):
+                return False
+
         try:
             found = await host.hello(parent.address, _HELLO_TIMEOUT_S)
         except (Unreachable, PeerRejected):
             return False
-        is_verified = (found.cluster_id, found.replica) == (host.cluster_id, parent.id)
+
+        # Another host may be using the address, so its identity must match.
+        is_verified = found.cluster_id == host.cluster_id and found.replica == parent.id
         return is_verified and (shard, member.id) not in found.replicas
 
     def _reachable_hosts(self) -> list[Member]:
@@ -570,36 +619,44 @@ class Reconciler:
         """
         if self._host.stall:
             return
-        name, leader = self._host.config.name, await self._find_leader(shard)
+
+        name = self._host.config.name
+        leader = await self._find_leader(shard)
         if leader is None or leader.name == name:
             return
+
+        request = json.dumps([shard, name]).encode()
         try:
-            await self._host.call(
-                leader.address, _LEAD_METHOD, json.dumps([shard, name]).encode(), STEP_TIMEOUT_S
-            )
+            await self._host.call(leader.address, _LEAD_METHOD, request, STEP_TIMEOUT_S)
         except (Unreachable, PeerRejected, OutcomeUnknown) as error:
             log.debug("leadership_transfer_failed", shard=shard, peer=leader.name, reason=str(error))
 
     async def _find_leader(self, shard: ShardId) -> Member | None:
         """Return the host that leads ``shard``, or None if there is none."""
-        if (leader := self._host.leader(shard)) is not None:
+        leader = self._host.leader(shard)
+        if leader is not None:
             return leader
+
         # The local replica may be missing, or may have been removed without learning of it.
         hosts = self._reachable_hosts()
-        return _find_member(hosts, find_leader(await self._others.replicas([shard], hosts), shard))
+        reports = await self._others.replicas([shard], hosts)
+        return _find_member(hosts, find_leader(reports, shard))
 
     async def _on_leadership_request(self, request: bytes) -> bytes:
         """Handle another host's request to become the leader of a shard that this host leads.
 
         The requesting host must be a voter in the first shard.
         """
-        number, name = json.loads(request)
-        host, shard = self._host, ShardId(number)
+        host = self._host
+        shard_number, name = json.loads(request)
+        shard = ShardId(shard_number)
         if not self._is_leader(shard):
             raise PeerRejected(f"{host.config.name} is not the leader of shard {shard}")
+
         successor = _find_member(host.cluster_members(), name)
         if successor is None or successor.id not in self._membership(FIRST_SHARD).voters:
             raise PeerRejected(f"cannot transfer leadership to {name}: it is not a voter")
+
         try:
             await self._prepare_successor(shard, successor)
             await host.transfer_leadership(name, TRANSFER_TIMEOUT_S, shard)
@@ -615,12 +672,14 @@ class Reconciler:
         Raises:
             RaftError: If a change fails, or the replica is not ready to become the leader.
         """
-        host, name = self._host, successor.name
+        host = self._host
+        name = successor.name
         member = _find_member(self._membership(shard).members, name)
         if member is not None and await self._is_replica_lost(shard, member):
             # The host has lost its disk or missed its invitation. Only a new invitation creates a replica.
             await host.remove_member(name, STEP_TIMEOUT_S, shard=shard)
             member = None
+
         if member is None:
             await host.add_member(name, successor.address, STEP_TIMEOUT_S, shard=shard)
         elif member.id not in self._membership(shard).voters:

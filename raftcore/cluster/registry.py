@@ -105,9 +105,11 @@ class Registry:
             name: DesiredHost(frozenset(record.tags), name in draining)
             for name, record in self.hosts().items()
         }
-        shards = self.shards() | {
-            shard: DesiredShard(name, is_deleted=True) for shard, name in self._deleted().items()
-        }
+        shards = self.shards()
+        for shard, name in self._deleted().items():
+            shards[shard] = DesiredShard(name, is_deleted=True)
+
+        # There is at most one such row. Without it, the defaults apply.
         for _, value in self._rows(_PLACEMENT):
             decoded = json.loads(value)
             return DesiredState(hosts, decoded["voters"], decoded["replace_after_us"], shards)
@@ -120,9 +122,10 @@ class Registry:
 
     def shard(self, name: str) -> ShardId | None:
         """Return the ID of the user-created shard ``name``, or None if there is none."""
-        return next(
-            (shard for shard, desired_shard in self.shards().items() if desired_shard.name == name), None
-        )
+        for shard, desired_shard in self.shards().items():
+            if desired_shard.name == name:
+                return shard
+        return None
 
     def is_deleted(self, name: str) -> bool:
         """Return True if a shard with this name has been deleted and not created again."""
@@ -150,6 +153,8 @@ class Registry:
                 return []
             initial = (describe_placement(each.membership) for each in created if each.shard == shard)
             placement = next(initial, ShardPlacement())
+
+        # The leader is also a voter, so remove duplicates. Its name is empty if there is no leader.
         names = (placement.leader, *placement.voters, *placement.learners)
         return list(dict.fromkeys(name for name in names if name))
 
@@ -168,9 +173,10 @@ class Registry:
     async def drain(self, name: str, *, is_draining: bool, timeout_s: float) -> None:
         """Mark the host ``name`` as draining, or return it to service if ``is_draining`` is false."""
         key = _DRAIN + name.encode()
-        operation = (
-            pb.Operation(set=pb.Set(key=key)) if is_draining else pb.Operation(delete=pb.Delete(key=key))
-        )
+        if is_draining:
+            operation = pb.Operation(set=pb.Set(key=key))
+        else:
+            operation = pb.Operation(delete=pb.Delete(key=key))
         await self._write([operation], timeout_s)
 
     async def set_voters(
@@ -205,17 +211,20 @@ class Registry:
             OutcomeUnknown: If the shard may have been registered.
         """
         if shard is None:
-            used_ids = {created.shard for created in self._host.created_shards()} | {FIRST_SHARD}
-            shard = ShardId(max(used_ids | {ShardId(int(number)) for number, _ in self._rows(_ID)}) + 1)
-        keys = [_SHARD + desired_shard.name.encode(), _ID + b"%d" % shard]
-        written = await self._write(
-            [
-                pb.Operation(set=pb.Set(key=keys[0], value=_encode_shard(shard, desired_shard))),
-                pb.Operation(set=pb.Set(key=keys[1], value=desired_shard.name.encode())),
-            ],
-            timeout_s,
-            [pb.Condition(key=key, expected_version=0) for key in keys],
-        )
+            created_ids = {created.shard for created in self._host.created_shards()}
+            registered_ids = {ShardId(int(number)) for number, _ in self._rows(_ID)}
+            shard = ShardId(max({FIRST_SHARD} | created_ids | registered_ids) + 1)
+
+        name_key = _SHARD + desired_shard.name.encode()
+        id_key = _ID + b"%d" % shard
+        operations = [
+            pb.Operation(set=pb.Set(key=name_key, value=_encode_shard(shard, desired_shard))),
+            pb.Operation(set=pb.Set(key=id_key, value=desired_shard.name.encode())),
+        ]
+        # Version 0 requires that the key does not exist.
+        conditions = [pb.Condition(key=key, expected_version=0) for key in (name_key, id_key)]
+
+        written = await self._write(operations, timeout_s, conditions)
         if not written:
             raise NotAccepted(
                 f"cannot create shard {desired_shard.name}: another shard was created concurrently; "
@@ -233,11 +242,10 @@ class Registry:
             OutcomeUnknown: If the change may have taken effect.
         """
         key = _SHARD + desired_shard.name.encode()
-        written = await self._write(
-            [pb.Operation(set=pb.Set(key=key, value=_encode_shard(shard, desired_shard)))],
-            timeout_s,
-            [pb.Condition(key=key, expected_value=_encode_shard(shard, previous))],
-        )
+        operation = pb.Operation(set=pb.Set(key=key, value=_encode_shard(shard, desired_shard)))
+        is_unchanged = pb.Condition(key=key, expected_value=_encode_shard(shard, previous))
+
+        written = await self._write([operation], timeout_s, [is_unchanged])
         if not written:
             raise NotAccepted(
                 f"cannot update shard {desired_shard.name}: it was modified concurrently; it is safe to retry"
@@ -245,7 +253,9 @@ class Registry:
 
     async def delete_shard(self, shard: ShardId, name: str, timeout_s: float) -> None:
         """Mark a shard as deleted. The reconciler then deletes its replicas and all of their data."""
-        await self._write(_deletions([_SHARD + name.encode(), _SHARD_PLACEMENT + b"%d" % shard]), timeout_s)
+        # The ID's key stays. It marks the shard as deleted, and prevents the reuse of the ID.
+        keys = [_SHARD + name.encode(), _SHARD_PLACEMENT + b"%d" % shard]
+        await self._write(_deletions(keys), timeout_s)
 
     async def run(
         self, own: Callable[[], HostRecord], placements: Callable[[], Mapping[ShardId, ShardPlacement]]
@@ -267,34 +277,37 @@ class Registry:
         On the leader, this method also deletes the records of former members and stores the shard placements
         in ``placements``.
         """
-        first, status = self._host.status(FIRST_SHARD), self._host.status(self._shard)
+        first = self._host.status(FIRST_SHARD)
+        status = self._host.status(self._shard)
         if first is None or status is None:
             return
-        members, name = {member.name for member in first.membership.members}, self._host.config.name
+
+        members = {member.name for member in first.membership.members}
+        name = self._host.config.name
         if name in members and self.hosts().get(name) != own:
-            value = json.dumps(asdict(own)).encode()
-            await self._write(
-                [pb.Operation(set=pb.Set(key=_HOST + name.encode(), value=value))], _WRITE_TIMEOUT_S
-            )
-        if not first.role is status.role is Role.LEADER:
+            row = pb.Set(key=_HOST + name.encode(), value=json.dumps(asdict(own)).encode())
+            await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
+
+        if first.role is not Role.LEADER or status.role is not Role.LEADER:
             return
-        if stale_keys := self._non_member_keys(members):
+
+        stale_keys = self._non_member_keys(members)
+        if stale_keys:
             await self._write(_deletions(stale_keys), _WRITE_TIMEOUT_S)
-        recorded, existing = self.placements(), self.shards()
+
+        recorded = self.placements()
+        existing = self.shards()
         for shard, placement in placements.items():
             if shard in existing and recorded.get(shard) != placement:
-                value = _encode_placement(placement)
-                row = pb.Set(key=_SHARD_PLACEMENT + b"%d" % shard, value=value)
+                row = pb.Set(key=_SHARD_PLACEMENT + b"%d" % shard, value=_encode_placement(placement))
                 await self._write([pb.Operation(set=row)], _WRITE_TIMEOUT_S)
 
     def _non_member_keys(self, members: Collection[str]) -> list[bytes]:
         """Return the registry keys to delete because their hosts are no longer in ``members``."""
-        return [
-            prefix + name.encode()
-            for prefix in (_HOST, _DRAIN)
-            for name, _ in self._rows(prefix)
-            if name not in members
-        ]
+        keys: list[bytes] = []
+        for prefix in (_HOST, _DRAIN):
+            keys += [prefix + name.encode() for name, _ in self._rows(prefix) if name not in members]
+        return keys
 
     async def _write(
         self, operations: list[pb.Operation], timeout_s: float, conditions: Iterable[pb.Condition] = ()
@@ -342,19 +355,16 @@ def build_delete_hosts_command(machine: KvMachine) -> bytes:
     The command deletes the host records, the draining flags and the recorded shard placements. It prepares
     the registry for use by a new cluster, which has different hosts.
     """
-    keys = [
-        item.key
-        for prefix in (_HOST, _DRAIN, _SHARD_PLACEMENT)
-        for item in machine.scan(prefix, _MAX_ROWS).items
-    ]
+    keys: list[bytes] = []
+    for prefix in (_HOST, _DRAIN, _SHARD_PLACEMENT):
+        keys += [item.key for item in machine.scan(prefix, _MAX_ROWS).items]
     return pb.Command(batch=pb.Batch(operations=_deletions(keys))).SerializeToString()
 
 
 def _encode_shard(shard: ShardId, desired_shard: DesiredShard) -> bytes:
     sets = {name: sorted(getattr(desired_shard, name)) for name in _SETS}
-    return json.dumps(
-        {"id": shard, "copies": desired_shard.replica_count, "spread": desired_shard.spread, **sets}
-    ).encode()
+    fields = {"id": shard, "copies": desired_shard.replica_count, "spread": desired_shard.spread, **sets}
+    return json.dumps(fields).encode()
 
 
 def _encode_placement(placement: ShardPlacement) -> bytes:

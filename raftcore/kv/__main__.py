@@ -53,12 +53,14 @@ _CODES: dict[type[Exception], int] = {
 def main(arguments: list[str] | None = None) -> int:
     """Run one command and return its exit code."""
     options = _parser().parse_args(arguments)
+    run_command = _serve if options.command == "serve" else _call
     try:
-        return uvloop.run(_serve(options) if options.command == "serve" else _call(options))
+        return uvloop.run(run_command(options))
     except KeyboardInterrupt:
         return 130
     except (raft.RaftError, OSError, ValueError) as error:
-        print(f"raftcore.kv: {' '.join(str(error).split())}", file=sys.stderr)
+        one_line = " ".join(str(error).split())
+        print(f"raftcore.kv: {one_line}", file=sys.stderr)
         return _CODES.get(type(error), FAILED)
 
 
@@ -75,9 +77,11 @@ async def _serve(options: argparse.Namespace) -> int:
         trailing_entries=options.trailing_entries,
     )
     node = KvNode(config, in_memory=options.in_memory)
+
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
+
     await node.start(options.bootstrap)
     try:
         gc.freeze()
@@ -87,6 +91,7 @@ async def _serve(options: argparse.Namespace) -> int:
         await asyncio.wait((stopped, node.host.fatal), return_when=asyncio.FIRST_COMPLETED)
     finally:
         await node.stop()
+
     if node.host.fatal.done():
         raise raft.StorageError(f"{options.name} failed: {node.host.fatal.exception()}")
     return DONE
@@ -98,16 +103,22 @@ async def _call(options: argparse.Namespace) -> int:
         match options.command:
             case "set":
                 value = sys.stdin.buffer.read() if options.value == b"-" else options.value
-                expected = {"expected_value": options.if_value, "expected_version": options.if_version}
-                return _print_result(
-                    await client.set(options.key, value, options.ttl_ms, lease=options.lease, **expected)
+                result = await client.set(
+                    options.key,
+                    value,
+                    options.ttl_ms,
+                    lease=options.lease,
+                    expected_value=options.if_value,
+                    expected_version=options.if_version,
                 )
+                return _print_result(result)
             case "delete":
                 return _print_result(await client.delete(options.key))
             case "keep-lease":
                 print(await client.keep_lease(os.fsencode(options.name), options.ttl_ms))
             case "end-lease":
-                return DONE if await client.end_lease(os.fsencode(options.name)) else ABSENT
+                existed = await client.end_lease(os.fsencode(options.name))
+                return DONE if existed else ABSENT
             case "get":
                 item = await client.get(options.key, stale=options.stale)
                 if item is None:
@@ -121,6 +132,7 @@ async def _call(options: argparse.Namespace) -> int:
                     after = os.fsdecode(found.items[-1].key)
                     print(f"raftcore.kv: more keys match; continue with --after {after!r}", file=sys.stderr)
             case "watch":
+                # A count of 0 means no limit: it becomes negative, and never reaches 0 again.
                 left = options.count
                 async for change in client.watch(options.prefix, options.from_index):
                     _print(change)
@@ -248,7 +260,11 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True)
     for name, (text, arguments) in _COMMANDS.items():
         command = commands.add_parser(name, help=text)
-        for argument in (arguments if name == "serve" else f"{arguments} --endpoints --timeout-s").split():
+        argument_names = arguments.split()
+        if name != "serve":
+            argument_names += ["--endpoints", "--timeout-s"]
+        for argument in argument_names:
+            # A trailing "?" selects the optional variant in `_ARGUMENTS`, and is not part of the name.
             command.add_argument(argument.rstrip("?"), **_ARGUMENTS.get(argument, {}))
     return parser
 

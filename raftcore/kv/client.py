@@ -118,8 +118,11 @@ class KvClient:
     ) -> pb.WriteResult:
         """Apply all ``operations`` atomically if all ``conditions`` hold, and otherwise apply none."""
         batch = pb.Batch(conditions=conditions)
-        for each in operations:
-            batch.operations.add(**{"set" if isinstance(each, pb.Set) else "delete": each})
+        for operation in operations:
+            if isinstance(operation, pb.Set):
+                batch.operations.add(set=operation)
+            else:
+                batch.operations.add(delete=operation)
         return await self._write(pb.Command(batch=batch, request_id=request_id))
 
     async def keep_lease(self, name: bytes, ttl_ms: int) -> int:
@@ -129,11 +132,13 @@ class KvClient:
         does not renew the lease automatically. The caller may rely on the lease for only `ttl_ms` from the
         start of this call, measured on its own clock.
         """
-        return (await self._write(pb.Command(lease=pb.Lease(name=name, ttl_ms=ttl_ms)))).version
+        result = await self._write(pb.Command(lease=pb.Lease(name=name, ttl_ms=ttl_ms)))
+        return result.version
 
     async def end_lease(self, name: bytes) -> bool:
         """Revoke a lease and delete its keys. Return True if the lease existed."""
-        return (await self._write(pb.Command(end_lease=pb.EndLease(name=name)))).done
+        result = await self._write(pb.Command(end_lease=pb.EndLease(name=name)))
+        return result.done
 
     async def get(self, key: bytes, *, stale: bool = False) -> pb.Item | None:
         """Return the item for a key, or None. With ``stale``, the result may be out of date."""
@@ -177,9 +182,8 @@ class KvClient:
                 WATCH, pb.WatchRequest.SerializeToString, pb.Response.FromString
             )
             try:
-                async for response in call(
-                    pb.WatchRequest(from_index=from_index, prefix=prefix, cluster_id=self._cluster_id)
-                ):
+                request = pb.WatchRequest(from_index=from_index, prefix=prefix, cluster_id=self._cluster_id)
+                async for response in call(request):
                     changes = self._check_response(response).changes
                     for change in changes.changes:
                         if change.kind == "begin":
@@ -190,6 +194,8 @@ class KvClient:
                         from_index = changes.index + 1
             except (grpc.aio.AioRpcError, Unavailable, NotTheLeader):
                 pass
+
+            # The stream has ended or failed. Resume it at another node.
             self._switch_endpoint()
             await asyncio.sleep(_PAUSE_S)
 
@@ -203,7 +209,9 @@ class KvClient:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._timeout_s
         changes_members = request.HasField("change")
-        may_be_applied, problem = False, "the request timed out before it was sent"
+        may_be_applied = False
+        problem = "the request timed out before it was sent"
+
         while (remaining_s := deadline_s - loop.time()) > 0:
             request.cluster_id = self._cluster_id
             attempt_s = remaining_s if changes_members else min(self._attempt_s, remaining_s)
@@ -217,16 +225,22 @@ class KvClient:
             except Unavailable as error:
                 problem = str(error)
             except OutcomeUnknown as error:
-                problem, may_be_applied = str(error), True
+                problem = str(error)
+                may_be_applied = True
             except grpc.aio.AioRpcError as error:
                 problem = f"{self._address}: {error.details()}"
                 may_be_applied = may_be_applied or not _was_never_sent(error)
+
+            # A membership change has no request ID, so a repetition could have a different effect.
             if changes_members and may_be_applied:
                 break
+
             self._switch_endpoint()
             if deadline_s - loop.time() < _PAUSE_S + _MIN_ATTEMPT_S:
                 break
             await asyncio.sleep(_PAUSE_S)
+
+        # A read changes nothing, so its outcome is never unknown.
         if may_be_applied and (changes_members or request.HasField("write")):
             raise OutcomeUnknown(problem)
         raise Unavailable(problem)
@@ -252,9 +266,12 @@ class KvClient:
 
     def _switch_endpoint(self) -> None:
         """Switch to another endpoint for the next attempt."""
-        known = self._address in self._endpoints
-        at = self._endpoints.index(self._address) + 1 if known else secrets.randbelow(len(self._endpoints))
-        self._address = self._endpoints[at % len(self._endpoints)]
+        if self._address in self._endpoints:
+            position = self._endpoints.index(self._address) + 1
+        else:
+            # The current address came from a redirect.
+            position = secrets.randbelow(len(self._endpoints))
+        self._address = self._endpoints[position % len(self._endpoints)]
 
 
 def _was_never_sent(error: grpc.aio.AioRpcError) -> bool:

@@ -54,6 +54,8 @@ Recording a change evicts at most two old changes, plus one for each multiple of
 _KEY_COST_US = 50
 """The estimated time to change one key, in microseconds."""
 _LATEST_US = (1 << 64) - 1
+_NUMBERED_BYTES = 9
+"""The length of the result of `_numbered`. In the rows of an index, a key or a lease's name follows it."""
 
 
 @dataclass(frozen=True)
@@ -96,6 +98,8 @@ class KvMachine(TableMachine):
         self._swept_us = 0
         self._quotas = KeyQuotas(self.table)
         self._lease_count = sum(1 for _ in self.table.scan(b"l", b"m"))
+
+        # If the stored position has no size total yet, compute it from the items.
         if self._at.version and not self._at.HasField("items_bytes"):
             items = (pb.Item.FromString(row) for _, row in self.table.scan(b"k", b"l"))
             self._at.items_bytes = sum(map(_size, items))
@@ -139,25 +143,34 @@ class KvMachine(TableMachine):
         self._max_store_bytes = command.max_store_bytes if command.HasField("max_store_bytes") else None
         if not command.request_id:
             return self._execute(command).SerializeToString()
+
+        # The checksum identifies the write. It omits the fields in which a retry may differ.
         is_scoped = command.scope_request_id
         for name in ("stamp_us", "scope_request_id", "bound_reads", "max_store_bytes"):
             command.ClearField(name)
         checksum = crc32(command.SerializeToString())
+
         # A retry can differ from its original in scope_request_id, in either direction, so check both forms.
         scoped_id = _scoped_request_id(command)
         known = self._find_result(scoped_id)
         if known is None:
             known = self._find_result(command.request_id)
             if is_scoped and known is not None and known.checksum != checksum:
+                # The unscoped ID belongs to another write, which does not conflict with a scoped one.
                 known = None
+
         if known is None:
             result = self._execute(command)
             encoded = result.SerializeToString()
             # A write that did not fit changed nothing, so it may be sent again later.
             if not result.HasField("excess"):
+                # Concatenating two encoded messages merges their fields.
                 row = encoded + pb.WriteResult(checksum=checksum).SerializeToString()
-                self._store_result(scoped_id if is_scoped else command.request_id, row)
+                stored_id = scoped_id if is_scoped else command.request_id
+                self._store_result(stored_id, row)
             return encoded
+
+        # The request ID is known. A result that was stored without a checksum matches every write.
         if known.checksum not in (0, checksum):
             return pb.WriteResult(reused=True, index=self.applied).SerializeToString()
         known.ClearField("checksum")
@@ -192,27 +205,38 @@ class KvMachine(TableMachine):
         net effect counts, so a write that does not increase a usage fits even if that is above its limit.
         """
         # The last operation on a key determines its size. None stands for a deleted key.
-        sizes = {
-            item.set.key or item.delete.key: len(item.set.key) + len(item.set.value) or None
-            for item in command.batch.operations or (command,)
-        }
+        sizes: dict[bytes, int | None] = {}
+        for operation in command.batch.operations or (command,):
+            write = operation.set
+            key = write.key or operation.delete.key
+            sizes[key] = (len(write.key) + len(write.value)) or None
+
+        # Without quotas, a write that would fit even if it replaced nothing needs no reads.
         free_bytes = math.inf if max_store_bytes is None else max(0, max_store_bytes - self.size_bytes)
         if not self._quotas.by_prefix and sum(filter(None, sizes.values())) <= free_bytes:
             return None
-        growths, read_bytes = {}, 0
+
+        growths: dict[bytes, Growth] = {}
+        read_bytes = 0
         for key, size_bytes in sizes.items():
             item = self.get(key)
             stored_bytes = 0 if item is None else _size(item)
             read_bytes += stored_bytes
             if read_bytes > MAX_READ_BYTES:
                 return None  # The batch replaces far more data than any batch can add.
-            keys = (size_bytes is not None) - (item is not None)
-            growths[b"k" + key] = Growth(keys, (size_bytes or 0) - stored_bytes)
-        added = sum(growth.size_bytes for growth in growths.values())
+
+            keys_before = 0 if item is None else 1
+            keys_after = 0 if size_bytes is None else 1
+            growths[b"k" + key] = Growth(keys_after - keys_before, (size_bytes or 0) - stored_bytes)
+
+        added_bytes = sum(growth.size_bytes for growth in growths.values())
         excess = self._quotas.find_excess(growths)
-        if excess is None and added > free_bytes:
+        if excess is None and added_bytes > free_bytes:
             return pb.Excess(
-                name="bytes of keys and values", limit=max_store_bytes, used=self.size_bytes, added=added
+                name="bytes of keys and values",
+                limit=max_store_bytes,
+                used=self.size_bytes,
+                added=added_bytes,
             )
         return excess
 
@@ -225,10 +249,12 @@ class KvMachine(TableMachine):
 
         The result also ends at `MAX_RESPONSE_BYTES`. Its ``more`` field is set if further items exist.
         """
-        lo = b"k" + max(prefix, after + b"\0" if after else b"")
+        # Appending a zero byte gives the smallest key that sorts after `after`.
+        first_key = max(prefix, after + b"\0") if after else prefix
+
         found = pb.Items(index=self.applied)
         size_bytes = 0
-        for _, row in self.table.scan(lo, find_prefix_end(b"k" + prefix)):
+        for _, row in self.table.scan(b"k" + first_key, find_prefix_end(b"k" + prefix)):
             if len(found.items) == limit or size_bytes >= MAX_RESPONSE_BYTES:
                 found.more = True
                 break
@@ -244,21 +270,28 @@ class KvMachine(TableMachine):
         """
         if from_index < self.first_index:
             return None
-        retained = range(self._at.dropped_version + 1, self._at.version + 1)
+
         # Most callers request recent changes, so search backward from the end in doubling steps.
-        reach = 1
-        while reach < len(retained) and self._change(retained[-reach]).index >= from_index:
-            reach *= 2
-        near = retained[-reach:]
-        lo = near.start + bisect_left(near, from_index, key=lambda version: self._change(version).index)
+        # A binary search of those versions then finds the first change at or after `from_index`.
+        retained = range(self._at.dropped_version + 1, self._at.version + 1)
+        distance = 1
+        while distance < len(retained) and self._change(retained[-distance]).index >= from_index:
+            distance *= 2
+        recent = retained[-distance:]
+        skipped_count = bisect_left(recent, from_index, key=lambda version: self._change(version).index)
+        first_version = recent.start + skipped_count
+
         found = pb.Changes(index=max(self.applied, from_index - 1))
         size_bytes = 0
-        for version in range(lo, retained.stop):
+        for version in range(first_version, retained.stop):
             change = self._change(version)
             is_full = len(found.changes) >= limit or size_bytes >= MAX_RESPONSE_BYTES
-            if is_full and change.index != found.changes[-1].index:
-                found.index = found.changes[-1].index
-                break
+            if is_full:
+                last_index = found.changes[-1].index
+                if change.index != last_index:
+                    found.index = last_index
+                    break
+
             found.changes.append(change)
             size_bytes += len(change.key) + len(change.value)
         return found
@@ -267,12 +300,10 @@ class KvMachine(TableMachine):
         """Return True if a key or a lease has expired by the time ``clock_us`` and still has to be
         removed.
         """
-        ended = (
-            self._scan_expired(b"x", clock_us),
-            self._scan_expired(b"e", clock_us),
-            self.table.scan(b"d", b"e"),
-        )
-        return any(next(rows, None) is not None for rows in ended)
+        expired_keys = self._scan_expired(b"x", clock_us)
+        expired_leases = self._scan_expired(b"e", clock_us)
+        ended_leases = self.table.scan(b"d", b"e")
+        return any(next(rows, None) is not None for rows in (expired_keys, expired_leases, ended_leases))
 
     # -- Commands
 
@@ -302,12 +333,16 @@ class KvMachine(TableMachine):
     def _set(self, command: pb.Command, result: pb.WriteResult) -> None:
         write = command.set
         previous = self.get(write.key)
-        if (
-            _check_condition(write, previous, result)
-            and self._has_lease(write, result)
-            and _accept(self.find_excess(command, self._max_store_bytes), result)
-        ):
-            result.version = self._put(write, previous)
+
+        # A check that fails records the reason in the result.
+        if not _check_condition(write, previous, result):
+            return
+        if not self._has_lease(write, result):
+            return
+        if not _accept(self.find_excess(command, self._max_store_bytes), result):
+            return
+
+        result.version = self._put(write, previous)
 
     def _delete(self, write: pb.Delete, result: pb.WriteResult) -> None:
         previous = self.get(write.key)
@@ -316,12 +351,16 @@ class KvMachine(TableMachine):
             self._remove(previous, "delete")
 
     def _write_all(self, command: pb.Command, result: pb.WriteResult) -> None:
+        """Apply a batch atomically: every check precedes the first write."""
         batch = command.batch
         keys = [operation.set.key or operation.delete.key for operation in batch.operations]
-        stored = dict(self._read_within_budget([*(item.key for item in batch.conditions), *keys]))
+        condition_keys = [condition.key for condition in batch.conditions]
+        stored = dict(self._read_within_budget(condition_keys + keys))
         if self._read_budget_bytes < 0:
-            result.done, result.too_large = False, True
+            result.done = False
+            result.too_large = True
             return
+
         for number, condition in enumerate(batch.conditions, 1):
             if not _check_condition(condition, stored[condition.key], result):
                 result.failed_condition = number
@@ -330,6 +369,7 @@ class KvMachine(TableMachine):
             return
         if not _accept(self.find_excess(command, self._max_store_bytes), result):
             return
+
         for key, operation in zip(keys, batch.operations, strict=True):
             # A key that occurs again was changed by this batch.
             previous = stored.pop(key) if key in stored else self.get(key)
@@ -355,22 +395,26 @@ class KvMachine(TableMachine):
     def _has_lease(self, write: pb.Set, result: pb.WriteResult) -> bool:
         """Return False and mark ``result`` as failed if ``write`` refers to a lease that does not exist."""
         if write.lease and self.table.get(b"l" + write.lease) is None:
-            result.done, result.missing_lease = False, write.lease
+            result.done = False
+            result.missing_lease = write.lease
         return result.done
 
     def _put(self, write: pb.Set, previous: pb.Item | None) -> int:
         """Store a key in place of its previous item ``previous``, and return its new version."""
         self._unindex(previous)
-        item = pb.Item(
-            key=write.key, value=write.value, version=self._record_change("set", write.key, write.value)
-        )
+        version = self._record_change("set", write.key, write.value)
+        item = pb.Item(key=write.key, value=write.value, version=version)
+
+        # Index the key by its expiry time or by its lease, so that it can be found when that ends.
         if write.ttl_ms:
-            item.ttl_ms, item.expiry_us = write.ttl_ms, self._expiry_us(write.ttl_ms)
+            item.ttl_ms = write.ttl_ms
+            item.expiry_us = self._expiry_us(write.ttl_ms)
             self.table.put(_numbered(b"x", item.expiry_us) + item.key, b"")
         elif write.lease:
             item.lease = write.lease
             item.lease_number = self._get_lease(write.lease).number
             self.table.put(_numbered(b"m", item.lease_number) + item.key, b"")
+
         self.table.put(b"k" + item.key, item.SerializeToString())
         self._at.items_bytes += _size(item)
         self._quotas.count(b"k" + item.key, 1, _size(item))
@@ -400,8 +444,8 @@ class KvMachine(TableMachine):
 
     def _scan_expired(self, kind: bytes, clock_us: int) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of the expiry index ``kind`` that have expired at ``clock_us``, oldest first."""
-        lo, hi = self._swept_us, min(clock_us + 1, _LATEST_US)
-        return self.table.scan(_numbered(kind, lo), _numbered(kind, hi))
+        end_us = min(clock_us + 1, _LATEST_US)
+        return self.table.scan(_numbered(kind, self._swept_us), _numbered(kind, end_us))
 
     def _get_lease(self, name: bytes) -> pb.KeptLease:
         """Return the lease with this name. If there is none, return an empty record whose ``number`` is 0."""
@@ -425,6 +469,7 @@ class KvMachine(TableMachine):
             lease.number = self._at.leases
             self._lease_count += 1
             self._quotas.count(b"l" + write.name, 1, len(write.name))
+
         lease.expiry_us = self._expiry_us(write.ttl_ms)
         self.table.put(_numbered(b"e", lease.expiry_us) + write.name, b"")
         self.table.put(b"l" + write.name, lease.SerializeToString())
@@ -443,27 +488,35 @@ class KvMachine(TableMachine):
 
     def _sweep(self, limit: int) -> None:
         """Revoke up to ``limit`` expired leases, and remove up to ``limit`` expired keys."""
-        keys = [row[9:] for row, _ in islice(self._scan_expired(b"x", self.clock_us), limit)]
+        keys = _read_index(self._scan_expired(b"x", self.clock_us), limit)
         for _, item in self._read_within_budget(keys):
             self._remove(item, "expire")
-        names = [row[9:] for row, _ in islice(self._scan_expired(b"e", self.clock_us), limit)]
-        for name in names:
+
+        lease_names = _read_index(self._scan_expired(b"e", self.clock_us), limit)
+        for name in lease_names:
             self._revoke_lease(name)
-        if len(keys) < limit and len(names) < limit and self._read_budget_bytes >= 0:
+
+        # If no limit was reached, no expired row remains, and later scans can start at the current time.
+        if len(keys) < limit and len(lease_names) < limit and self._read_budget_bytes >= 0:
             self._swept_us = self.clock_us
+
         self._remove_revoked_keys(limit - len(keys))
 
     def _remove_revoked_keys(self, limit: int) -> None:
         """Remove up to ``limit`` keys that belong to expired or revoked leases."""
-        for ended in [row for row, _ in islice(self.table.scan(b"d", b"e"), limit)]:
-            lo = b"m" + ended[1:]
-            keys = [row[9:] for row, _ in islice(self.table.scan(lo, find_prefix_end(lo)), limit)]
+        ended_leases = [row_key for row_key, _ in islice(self.table.scan(b"d", b"e"), limit)]
+        for ended_lease in ended_leases:
+            encoded_number = ended_lease.removeprefix(b"d")
+            prefix = b"m" + encoded_number
+            keys = _read_index(self.table.scan(prefix, find_prefix_end(prefix)), limit)
             for _, item in self._read_within_budget(keys):
                 self._remove(item, "expire")
+
             limit -= len(keys)
             if not limit or self._read_budget_bytes < 0:
+                # The lease may have more keys, so its row stays for a later command.
                 return
-            self.table.delete(ended)
+            self.table.delete(ended_lease)
 
     # -- Bounded history of requests and changes
 
@@ -472,10 +525,13 @@ class KvMachine(TableMachine):
         return None if row is None else pb.WriteResult.FromString(row)
 
     def _store_result(self, request_id: bytes, result: bytes) -> None:
-        at, table = self._at, self.table
+        """Store the result of a write for its retries, and evict the oldest result if there are too many."""
+        at = self._at
+        table = self.table
         table.put(b"r" + request_id, result)
         table.put(_numbered(b"q", at.requests), request_id)
         at.requests += 1
+
         if at.requests > self._bounds.requests:
             oldest = _numbered(b"q", at.requests - 1 - self._bounds.requests)
             table.delete(b"r" + (table.get(oldest) or b""))
@@ -489,13 +545,20 @@ class KvMachine(TableMachine):
         row = change.SerializeToString()
         self.table.put(_numbered(b"c", at.version), row)
         at.changes_bytes += len(row)
-        # Otherwise a few large values could evict the whole history of small changes in one command.
-        evictions = 2 + len(row) // _BYTES_PER_DROPPED_CHANGE if at.bound_reads else at.version
-        last_evicted = min(at.dropped_version + evictions, at.version - 1)
-        while at.dropped_version < last_evicted and (
-            at.version - at.dropped_version > self._bounds.changes
-            or at.changes_bytes > self._bounds.changes_bytes
-        ):
+
+        if at.bound_reads:
+            # Otherwise a few large values could evict the whole history of small changes in one command.
+            max_evictions = 2 + len(row) // _BYTES_PER_DROPPED_CHANGE
+        else:
+            max_evictions = at.version
+
+        # The new change is never evicted.
+        last_evictable = min(at.dropped_version + max_evictions, at.version - 1)
+        while at.dropped_version < last_evictable:
+            retained_count = at.version - at.dropped_version
+            if retained_count <= self._bounds.changes and at.changes_bytes <= self._bounds.changes_bytes:
+                break
+
             at.dropped_version += 1
             oldest = self._change(at.dropped_version)
             at.dropped_index = oldest.index
@@ -515,6 +578,7 @@ def _scoped_request_id(command: pb.Command) -> bytes:
     keys = {command.set.key, command.delete.key, command.lease.name, command.end_lease.name}
     keys.update(condition.key for condition in command.batch.conditions)
     keys.update(operation.set.key or operation.delete.key for operation in command.batch.operations)
+
     parts = (command.request_id, *sorted(keys - {b""}))
     encoded = b"".join([len(part).to_bytes(4, "big") + part for part in parts])
     # No UTF-8 string starts with this byte, so no client can send the result as an unscoped ID.
@@ -535,8 +599,10 @@ def _check_condition(
         holds = found is not None and found.value == write.expected_value
     else:
         return True
+
     if not holds:
-        result.done, result.version = False, version
+        result.done = False
+        result.version = version
     return holds
 
 
@@ -555,3 +621,8 @@ def _size(item: pb.Item) -> int:
 def _numbered(kind: bytes, number: int) -> bytes:
     """Return a row key of the given kind that sorts in order of ``number``."""
     return kind + number.to_bytes(8, "big")
+
+
+def _read_index(rows: Iterator[tuple[bytes, bytes]], limit: int) -> list[bytes]:
+    """Return the keys or lease names in the first ``limit`` of these ``x``, ``e`` or ``m`` rows."""
+    return [row_key[_NUMBERED_BYTES:] for row_key, _ in islice(rows, limit)]

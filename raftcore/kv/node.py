@@ -29,7 +29,8 @@ class KvNode:
 
         ``max_bytes`` limits the total size of the keys and values.
         """
-        directory, table = config.data_dir.parent, raft.MemoryTable if in_memory else raft.RocksTable
+        directory = config.data_dir.parent
+        table = raft.MemoryTable if in_memory else raft.RocksTable
         self.host = raft.Host(
             replace(config, services=(service(self),)),
             lambda shard, node: KvShard.machine(directory, shard, node, table),
@@ -74,7 +75,8 @@ class KvNode:
                 return pb.Response(result=await self.store.write(request.write, timeout_s))
             case "get":
                 item = await self.store.get(request.get.key, timeout_s, stale=request.get.stale)
-                return pb.Response(items=pb.Items(items=() if item is None else (item,)))
+                items = () if item is None else (item,)
+                return pb.Response(items=pb.Items(items=items))
             case "scan":
                 scan = request.scan
                 found = await self.store.scan(
@@ -90,9 +92,12 @@ class KvNode:
                 raise BadRequest("the request is empty or has an unknown type")
 
     async def _change(self, change: pb.ChangeMembers, timeout_s: float) -> None:
-        host, name, address = self.host, change.name, change.address
+        host = self.host
+        name = change.name
+        address = change.address
         if change.action.startswith("add-") and (not name or ":" not in address):
             raise BadRequest(f"address: expected a node name and host:port, got {name!r} and {address!r}")
+
         try:
             match change.action:
                 case "add-node":
@@ -111,13 +116,18 @@ class KvNode:
             raise self.store.translate_error(error) from None
 
     def _info(self) -> pb.Info:
-        info, status = pb.Info(name=self.host.config.name), self.host.status()
-        if status is not None:
-            info.id, info.leader_id = status.node, status.leader
-            info.term, info.applied = status.term, status.applied
-            for each in status.membership.members:
-                voter = each.id in status.membership.voters
-                info.peers.add(id=each.id, name=each.name, address=each.address, voter=voter)
+        info = pb.Info(name=self.host.config.name)
+        status = self.host.status()
+        if status is None:
+            return info
+
+        info.id = status.node
+        info.leader_id = status.leader
+        info.term = status.term
+        info.applied = status.applied
+        for member in status.membership.members:
+            is_voter = member.id in status.membership.voters
+            info.peers.add(id=member.id, name=member.name, address=member.address, voter=is_voter)
         return info
 
 

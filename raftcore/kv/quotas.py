@@ -36,14 +36,18 @@ class KeyQuotas:
     def __init__(self, table: RocksTable) -> None:
         """Load the quotas from ``table``."""
         self._table = table
-        self.by_prefix = {key[1:]: pb.Quota.FromString(row) for key, row in table.scan(b"u", b"v")}
+        self.by_prefix = {
+            row_key.removeprefix(b"u"): pb.Quota.FromString(row) for row_key, row in table.scan(b"u", b"v")
+        }
         self._lengths = sorted(set(map(len, self.by_prefix)))
+        """The distinct lengths of the prefixes that have a quota."""
         self._changed: set[bytes] = set()
 
     def save(self) -> None:
         """Write the changed quotas to the table."""
         for prefix in self._changed:
-            if (quota := self.by_prefix.get(prefix)) is None:
+            quota = self.by_prefix.get(prefix)
+            if quota is None:
                 self._table.delete(b"u" + prefix)
             else:
                 self._table.put(b"u" + prefix, quota.SerializeToString())
@@ -54,10 +58,13 @@ class KeyQuotas:
         prefix = command.prefix
         quota = self.by_prefix.get(prefix)
         if quota is None:
+            # The cursor is the next row to measure. It is empty once all rows are measured.
             quota = pb.Quota(prefix=prefix, max_keys=NO_LIMIT, max_key_bytes=NO_LIMIT, cursor=b"k")
         for name in ("max_keys", "max_key_bytes"):
             if command.HasField(name):
                 setattr(quota, name, getattr(command, name))
+
+        # A quota without limits is deleted.
         if quota.max_keys == quota.max_key_bytes == NO_LIMIT:
             self.by_prefix.pop(prefix, None)
             quota.cursor = b""
@@ -65,6 +72,7 @@ class KeyQuotas:
             self.by_prefix[prefix] = quota
         self._lengths = sorted(set(map(len, self.by_prefix)))
         self._changed.add(prefix)
+
         if quota.cursor:
             self._measure(quota)
         return not quota.cursor
@@ -87,6 +95,7 @@ class KeyQuotas:
             for quota in self._covering(row_key):
                 keys, size_bytes = totals.get(quota.prefix, (0, 0))
                 totals[quota.prefix] = Growth(keys + growth.keys, size_bytes + growth.size_bytes)
+
         for prefix, total in totals.items():
             quota = self.by_prefix[prefix]
             for name, limit, used, added in (
@@ -98,23 +107,32 @@ class KeyQuotas:
         return None
 
     def _covering(self, row_key: bytes) -> Iterator[pb.Quota]:
+        """Yield the quotas whose prefix matches the row's key or lease name, shortest prefix first."""
         for length in self._lengths:
-            if length < len(row_key) and (quota := self.by_prefix.get(row_key[1 : 1 + length])) is not None:
-                yield quota
+            # The first byte of a row's key is its kind, which is not part of the prefix.
+            if length < len(row_key):
+                quota = self.by_prefix.get(row_key[1 : 1 + length])
+                if quota is not None:
+                    yield quota
 
     def _measure(self, quota: pb.Quota) -> None:
-        rows = read_bytes = 0
+        """Add the next keys and leases to the usage of ``quota``, and advance its cursor past them."""
+        row_count = 0
+        read_bytes = 0
         for kind in (b"k", b"l"):
             start = kind + quota.prefix
             for row_key, row in self._table.scan(max(start, quota.cursor), find_prefix_end(start)):
-                if rows == _MAX_MEASURED_ROWS or read_bytes >= _MAX_MEASURED_BYTES:
+                if row_count == _MAX_MEASURED_ROWS or read_bytes >= _MAX_MEASURED_BYTES:
                     quota.cursor = row_key
                     return
-                rows, read_bytes = rows + 1, read_bytes + len(row)
+                row_count += 1
+                read_bytes += len(row)
+
                 quota.used_keys += 1
-                quota.used_key_bytes += len(row_key) - 1
+                quota.used_key_bytes += len(row_key) - len(kind)
                 if kind == b"k":
                     quota.used_key_bytes += len(pb.Item.FromString(row).value)
+
         quota.cursor = b""
 
 

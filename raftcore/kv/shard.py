@@ -76,7 +76,8 @@ class LeaderClock:
         The pause gives clients time to renew their leases with a new leader. Call this when the term or this
         host's role changes.
         """
-        self._led_us, self._counted_us = 0, self._clock_us() + self.GRACE_US
+        self._led_us = 0
+        self._counted_us = self._clock_us() + self.GRACE_US
 
     def now_us(self, applied_us: int) -> int:
         """Return the current time of the expiry clock, in microseconds.
@@ -85,9 +86,13 @@ class LeaderClock:
         call this several times per second, because a longer gap counts as a stall and pauses the clock.
         """
         clock_us = self._clock_us()
+
+        # Pause after a stall, and also if the time went back by more than a pause can explain.
         # Cluster time goes back when a jump of this host's clock is corrected.
-        if not -self.GRACE_US - self._STALL_US <= clock_us - self._counted_us <= self._STALL_US:
+        gap_us = clock_us - self._counted_us
+        if gap_us > self._STALL_US or gap_us < -(self.GRACE_US + self._STALL_US):
             self._counted_us = clock_us + self.GRACE_US
+
         elapsed_us = max(0, clock_us - self._counted_us)
         self._counted_us += elapsed_us
         self._led_us = max(self._led_us, applied_us) + elapsed_us
@@ -112,6 +117,7 @@ class KvShard:
         self._max_bytes = max_bytes
         self._time = LeaderClock(host.time.now_us)
         self._leadership = (raft.Term(0), False)
+        """The last reported term, and whether this host is the leader in it."""
         self._watches = Watches(self.state)
         self._sweeping: asyncio.Task[None] | None = None
         host.on_role_change(self._on_role_change, shard)
@@ -165,19 +171,22 @@ class KvShard:
             Full: If the store would exceed its size limit, or a prefix its quota. Nothing was changed.
             OutcomeUnknown: If the command may have been applied. Retry it with the same request ID.
         """
-        added = check(command)
+        max_added_bytes = check(command)
         command.ClearField("max_store_bytes")
+
         try:
             if replicate_limit:
                 command.max_store_bytes = self._max_bytes
-            elif added and self.state().size_bytes + added > self._max_bytes:
+            elif max_added_bytes and self.state().size_bytes + max_added_bytes > self._max_bytes:
                 # An outdated state may lack the value that the write replaces.
                 await self._host.barrier(timeout_s, self._shard)
-                if (excess := self.state().find_excess(command, self._max_bytes)) is not None:
+                excess = self.state().find_excess(command, self._max_bytes)
+                if excess is not None:
                     raise _to_error(excess)
             result = await self._apply(command, timeout_s)
         except raft.RaftError as error:
             raise self.translate_error(error) from None
+
         if result.HasField("excess"):
             raise _to_error(result.excess)
         if result.too_large:
@@ -217,7 +226,8 @@ class KvShard:
     async def propose(self, command: bytes, timeout_s: float) -> bytes:
         """Apply an encoded `Command` for `raftcore.cluster.bus`, and return the encoded `WriteResult`."""
         with _translate_bus_errors():
-            return (await self.write(pb.Command.FromString(command), timeout_s)).SerializeToString()
+            result = await self.write(pb.Command.FromString(command), timeout_s)
+            return result.SerializeToString()
 
     async def query(self, query: bytes, timeout_s: float, *, linearizable: bool) -> bytes:
         """Run an encoded `Get` or `Scan` request for `raftcore.cluster.bus`, and return encoded `Items`."""
@@ -298,16 +308,24 @@ class KvShard:
         guard = raft.JobGuard("key expiry")
         while True:
             with guard:
-                if self._leadership[1]:
+                _term, is_leader = self._leadership
+                if is_leader:
+                    # If the recorded clock lags, any key or lease that can expire justifies a command,
+                    # whose stamp records the current time.
                     state = self.state()
                     now_us = self._time.now_us(state.clock_us)
-                    is_ahead = now_us - state.clock_us > _CLOCK_PERSIST_INTERVAL_US
-                    if state.is_due(_FOREVER_US if is_ahead else now_us):
+                    must_record_clock = now_us - state.clock_us > _CLOCK_PERSIST_INTERVAL_US
+                    due_by_us = _FOREVER_US if must_record_clock else now_us
+                    if state.is_due(due_by_us):
                         await self._apply(pb.Command(sweep=pb.Sweep(limit=SWEEP_LIMIT)), _SWEEP_S)
                         continue
-                    if unmeasured := [quota.prefix for quota in state.quotas if quota.cursor]:
+
+                    # A `SetQuota` without limits only continues to measure the quota.
+                    unmeasured = [quota.prefix for quota in state.quotas if quota.cursor]
+                    if unmeasured:
                         await self._apply(pb.Command(set_quota=pb.SetQuota(prefix=unmeasured[0])), _SWEEP_S)
                         continue
+
             if self._host.leader(self._shard) is not None:
                 last_contact_s = loop.time()
             elif loop.time() - last_contact_s > _NO_LEADER_TIMEOUT_S:
@@ -323,7 +341,9 @@ def _to_error(excess: pb.Excess) -> Full:
             f"the store is full: it holds {excess.used} {excess.name}, the limit is {excess.limit}, and "
             f"{excess.added} would be added. Delete keys or leases to free space"
         )
-    pattern, unit = excess.prefix.decode(errors="replace") + "*", excess.name.rpartition("_")[2]
+
+    pattern = excess.prefix.decode(errors="replace") + "*"
+    _, _, unit = excess.name.rpartition("_")  # "keys" for max_keys, and "bytes" for max_key_bytes
     error = OverQuota(
         f"quota exceeded for {pattern!r}: {excess.name} is {excess.limit}, {excess.used} {unit} are stored, "
         f"and {excess.added} would be added. Delete keys, or ask an administrator to raise the quota"
@@ -355,6 +375,7 @@ def check(command: pb.Command) -> int:
     kind = command.WhichOneof("operation")
     if kind not in ("lease", "end_lease", "set_quota"):
         _check_size("request_id", command.request_id)
+
     match kind:
         case "set":
             return _check_set(command.set)
@@ -371,7 +392,8 @@ def check(command: pb.Command) -> int:
         case "set_quota":
             _check_size("prefix", command.set_quota.prefix)
             for name in ("max_keys", "max_key_bytes"):
-                if (limit := getattr(command.set_quota, name)) < NO_LIMIT:
+                limit = getattr(command.set_quota, name)
+                if limit < NO_LIMIT:
                     raise BadRequest(f"{name}: must be at least 0, or -1 to remove the limit, got {limit}")
         case _:
             raise BadRequest(f"operation: unsupported operation {kind}")
@@ -379,11 +401,11 @@ def check(command: pb.Command) -> int:
 
 
 def _check_batch(batch: pb.Batch) -> int:
+    """Validate a batch, and return the maximum number of bytes that it adds to the store."""
     for name in ("operations", "conditions"):
-        if len(getattr(batch, name)) > MAX_BATCH_SIZE:
-            raise BadRequest(
-                f"{name}: must have at most {MAX_BATCH_SIZE} items, got {len(getattr(batch, name))}"
-            )
+        count = len(getattr(batch, name))
+        if count > MAX_BATCH_SIZE:
+            raise BadRequest(f"{name}: must have at most {MAX_BATCH_SIZE} items, got {count}")
     if batch.ByteSize() > MAX_BATCH_BYTES:
         # Reject it before it is forwarded, because processing it would delay the leader's heartbeats.
         raise BadRequest(
@@ -391,30 +413,40 @@ def _check_batch(batch: pb.Batch) -> int:
         )
     if not batch.operations:
         raise BadRequest("operations: must not be empty")
+
     for number, condition in enumerate(batch.conditions):
         with _within(f"conditions[{number}]"):
             _check_condition(condition)
             if not (condition.HasField("expected_value") or condition.HasField("expected_version")):
                 raise BadRequest("expected_version: a condition requires expected_version or expected_value")
-    added = 0
+
+    added_bytes = 0
     for number, operation in enumerate(batch.operations):
         with _within(f"operations[{number}]"):
-            kind = operation.WhichOneof("operation")
-            if kind is None:
-                raise BadRequest("set: an operation requires set or delete")
-            write = operation.set if kind == "set" else operation.delete
-            for name in ("expected_value", "expected_version"):
-                if write.HasField(name):
-                    raise BadRequest(f"{name}: not allowed in a batch operation; use a condition instead")
-            if kind == "set":
-                added += _check_set(operation.set)
-            else:
-                _check_size("key", operation.delete.key)
-    return added
+            added_bytes += _check_operation(operation)
+    return added_bytes
+
+
+def _check_operation(operation: pb.Operation) -> int:
+    """Validate one operation of a batch, and return the maximum number of bytes that it adds."""
+    kind = operation.WhichOneof("operation")
+    if kind is None:
+        raise BadRequest("set: an operation requires set or delete")
+
+    write = operation.set if kind == "set" else operation.delete
+    for name in ("expected_value", "expected_version"):
+        if write.HasField(name):
+            raise BadRequest(f"{name}: not allowed in a batch operation; use a condition instead")
+
+    if kind == "set":
+        return _check_set(operation.set)
+    _check_size("key", operation.delete.key)
+    return 0
 
 
 @contextmanager
 def _within(field: str) -> Iterator[None]:
+    """Prefix the field that a `BadRequest` from the ``with`` block names with its parent ``field``."""
     try:
         yield
     except BadRequest as error:

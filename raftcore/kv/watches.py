@@ -79,7 +79,8 @@ class _Inbox:
 
     def __init__(self) -> None:
         self.batches: list[_ChangeBatch] = []
-        self.count = self.size_bytes = 0
+        self.count = 0
+        self.size_bytes = 0
         self.has_overflowed = False
         """True if changes were dropped, so that the watcher must read them from the state machine."""
         self.has_changes = asyncio.Event()
@@ -92,10 +93,10 @@ class _Inbox:
         self.batches.append(portion)
         self.count += len(portion.changes)
         self.size_bytes += portion.size_bytes
+
         # A single portion is shared, so it costs less than a separate read for each watcher.
-        if len(self.batches) > 1 and (
-            self.count > _MAX_WAITING_CHANGES or self.size_bytes > _MAX_WAITING_BYTES
-        ):
+        is_over_limit = self.count > _MAX_WAITING_CHANGES or self.size_bytes > _MAX_WAITING_BYTES
+        if is_over_limit and len(self.batches) > 1:
             self.mark_overflowed()
 
     def mark_overflowed(self) -> None:
@@ -110,9 +111,13 @@ class _Inbox:
         message is returned unchanged. Otherwise, the queued messages are merged, and the result reports
         ``index`` as the watcher's new position.
         """
-        batches, self.batches, self.count, self.size_bytes = self.batches, [], 0, 0
+        batches = self.batches
+        self.batches = []
+        self.count = 0
+        self.size_bytes = 0
         if len(batches) == 1:
             return batches[0].message
+
         merged = pb.Changes()
         for portion in batches:
             merged.MergeFrom(portion.message)
@@ -161,11 +166,14 @@ class Watches:
             state = self._state()
         except RaftError:
             return
+
         while (found := state.changes(self._index + 1, _CHANGES)) is not None:
             if found.index <= self._index:
                 return
             self._index = found.index
             self._distribute(found)
+
+        # The history no longer has the next changes, so every watcher must reread from the state machine.
         self._index = state.applied
         for inboxes in self._inboxes.values():
             for inbox in inboxes:
@@ -177,21 +185,33 @@ class Watches:
 
         The cost grows with the number of changes plus the number of watchers, not with their product.
         """
-        rows = sorted((item.key, at, item.SerializeToString()) for at, item in enumerate(batch.changes))
-        keys, changes = [row[0] for row in rows], [row[1:] for row in rows]
+        # Sorted by key, the changes that match a prefix form one range. The offsets give its size.
+        rows = sorted(
+            (change.key, position, change.SerializeToString())
+            for position, change in enumerate(batch.changes)
+        )
+        keys = [key for key, _, _ in rows]
+        changes = [(position, data) for _, position, data in rows]
         offsets = [0, *accumulate(len(data) for _, data in changes)]
+
+        # Try every watched prefix, unless it is cheaper to derive the prefixes from the changed keys.
         prefixes: Iterable[bytes] = self._inboxes
         if len(keys) * len(self._lengths) < len(self._inboxes):
-            prefixes = {key[:length] for key in keys for length in self._lengths} & self._inboxes.keys()
+            key_prefixes = {key[:length] for key in keys for length in self._lengths}
+            prefixes = key_prefixes & self._inboxes.keys()
+
         batches: dict[tuple[int, int], _ChangeBatch] = {}
         for prefix in prefixes:
             lo = bisect_left(keys, prefix)
             if lo == len(keys) or not keys[lo].startswith(prefix):
                 continue
-            hi = bisect_right(keys, prefix, lo, key=itemgetter(slice(len(prefix))))
+            cut_to_prefix = itemgetter(slice(len(prefix)))
+            hi = bisect_right(keys, prefix, lo, key=cut_to_prefix)
             if (lo, hi) not in batches:
                 batches[lo, hi] = _ChangeBatch(batch.index, changes[lo:hi], offsets[hi] - offsets[lo])
+
             for inbox in self._inboxes[prefix]:
+                # Only the first change in an empty inbox needs to wake the watcher.
                 if not (inbox.batches or inbox.has_overflowed):
                     self._wakeups.submit(inbox.has_changes.set)
                 inbox.add(batches[lo, hi])
@@ -223,6 +243,7 @@ class Watches:
         last_sent_key: bytes | None = None
         """The last key of the initial listing that was sent, or None if no listing is in progress."""
         while True:
+            # Read from the state machine until the watcher is up to date.
             async with hold_slot(self._read_slots, _READ_SLOT_TIMEOUT_S):
                 message, index, last_sent_key = self._read_next(prefix, index, last_sent_key)
                 if message is None and is_first:
@@ -233,6 +254,8 @@ class Watches:
                         yield message
                     message = None  # A watcher that waits must not retain its last message.
                     continue
+
+            # Then receive new changes through an inbox, until the watcher falls behind.
             with self._register_inbox(prefix, index) as inbox:
                 while not inbox.has_overflowed:
                     await inbox.wait()
@@ -255,15 +278,19 @@ class Watches:
             the watcher is up to date.
         """
         state = self._state()
+
         # A watcher that is ahead of the state followed a store that was replaced by an older copy.
         found = state.changes(index + 1, _CHANGES) if 0 <= index <= state.applied else None
         if found is None:
+            # The watcher cannot continue from `index`, so start a listing of the current keys.
             return pb.Changes(changes=[pb.Change(kind="begin")]), state.applied, b""
+
         if found.index > index:
+            # During a listing, omit the keys that a later page will contain.
             changes = [
-                each
-                for each in found.changes
-                if each.key.startswith(prefix) and (last_sent_key is None or each.key <= last_sent_key)
+                change
+                for change in found.changes
+                if change.key.startswith(prefix) and (last_sent_key is None or change.key <= last_sent_key)
             ]
             index = found.index
         elif last_sent_key is not None:
@@ -273,12 +300,17 @@ class Watches:
                 pb.Change(kind="set", key=item.key, value=item.value, version=item.version)
                 for item in page.items
             ]
-            last_sent_key = page.items[-1].key if page.more else None
-            if last_sent_key is None:
+            if page.more:
+                last_sent_key = page.items[-1].key
+            else:
+                last_sent_key = None
                 changes.append(pb.Change(kind="ready", index=index))
         else:
             return None, index, last_sent_key
-        return pb.Changes(index=index if last_sent_key is None else 0, changes=changes), index, last_sent_key
+
+        # A client cannot resume in the middle of a listing, so those messages report no index.
+        resume_index = index if last_sent_key is None else 0
+        return pb.Changes(index=resume_index, changes=changes), index, last_sent_key
 
     @contextmanager
     def _register_inbox(self, prefix: bytes, index: int) -> Iterator[_Inbox]:
@@ -288,6 +320,7 @@ class Watches:
         """
         self.notify()
         self._index = index
+
         inbox = _Inbox()
         self._inboxes.setdefault(prefix, set()).add(inbox)
         self._lengths[len(prefix)] += 1
@@ -309,6 +342,8 @@ async def hold_slot(slots: asyncio.Semaphore, timeout_s: float) -> AsyncIterator
     The slot is released in the event loop iteration after the block exits, or after ``timeout_s`` seconds.
     """
     await slots.acquire()
+
+    # A future completes only once, so the slot is released once, by the timer or by the end of the block.
     loop = asyncio.get_running_loop()
     holding = loop.create_future()
     holding.add_done_callback(lambda _: slots.release())

@@ -18,8 +18,9 @@ _QUIET_EVERY = 100
 def main() -> int:
     """Run the seeds selected on the command line, and return exit status 1 if any failed, otherwise 0."""
     options = _options()
-    clean_count, failed = 0, []
-    following = options.first
+    clean_count = 0
+    failed_seeds: list[int] = []
+    next_seed = options.first
     deadline_s = time.monotonic() + (options.time_limit_s or math.inf)
     try:
         seeds = range(options.first, options.first + options.seeds)
@@ -31,25 +32,31 @@ def main() -> int:
             shrinks=options.shrink,
             world=PlacementWorld if options.cluster else World,
         )
-        with running(job, seeds, 1 if options.trace else options.jobs) as results:
+        process_count = 1 if options.trace else options.jobs
+        with running(job, seeds, process_count) as results:
             for result in results:
-                following = result.seed + 1
-                clean_count += result.is_clean
+                next_seed = result.seed + 1
+                if result.is_clean:
+                    clean_count += 1
+
                 if not options.quiet or not result.is_clean:
                     print(result.text, flush=True)
                 elif result.seed % _QUIET_EVERY == 0:
                     print(f"seed {result.seed}: {clean_count} passed", flush=True)
+
                 if not result.is_clean:
-                    failed.append(result.seed)
+                    failed_seeds.append(result.seed)
                     if not options.keep_going:
                         break
                 if time.monotonic() > deadline_s:
                     break
     except KeyboardInterrupt:
         pass
+
     if options.seeds > 1:
-        print(f"{clean_count} seeds passed, failed: {failed or 'none'}; continue with --first {following}")
-    return 1 if failed else 0
+        failures = failed_seeds or "none"
+        print(f"{clean_count} seeds passed, failed: {failures}; continue with --first {next_seed}")
+    return 1 if failed_seeds else 0
 
 
 def _options() -> argparse.Namespace:
@@ -81,9 +88,11 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--keep-going", action="store_true", help="continue after a failure and report every failing seed"
     )
+
     options = parser.parse_args()
     if options.seed is not None:
-        options.first, options.seeds = options.seed, 1
+        options.first = options.seed
+        options.seeds = 1
     elif options.seeds is None:
         options.seeds = sys.maxsize if options.time_limit_s else 200
     return options

@@ -40,12 +40,13 @@ def read(host: SimHost, oracle: Oracle) -> int:
     if replica is None:
         oracle.on_rejected(call)
         return call
+
+    def on_done(outcome: Index | RaftError) -> None:
+        register = host.machine.register(oracle.get_key(call))
+        oracle.on_read_done(call, outcome, host.machine.applied, register)
+
     try:
-        replica.read(
-            lambda outcome: oracle.on_read_done(
-                call, outcome, host.machine.applied, host.machine.register(oracle.get_key(call))
-            )
-        )
+        replica.read(on_done)
     except RaftError:
         oracle.on_rejected(call)
     return call
@@ -89,12 +90,15 @@ class Clients:
         host = self.pick(hosts)
         if host is None:
             return
+
         rng = self._rng
         if rng.random() < 0.2:
             read(host, self._oracle)
         else:
-            for _ in range(rng.randint(1, _MAX_BURST) if rng.random() < 0.3 else 1):
-                propose(host, self._oracle, rng.choice((0, 10, 200)))
+            write_count = rng.randint(1, _MAX_BURST) if rng.random() < 0.3 else 1
+            for _ in range(write_count):
+                padding = rng.choice((0, 10, 200))
+                propose(host, self._oracle, padding)
         host.schedule_iteration()
 
     def operate(self, hosts: list[SimHost]) -> tuple[NodeId, str] | None:
@@ -109,9 +113,12 @@ class Clients:
         rng = self._rng
         raft = host.replica.state
         membership = raft.membership
+
+        # Occasionally base the change on an outdated membership.
         based_on = raft.membership_index
         if rng.random() < 0.05:
             based_on = Index(max(0, based_on - 1))
+
         all_members = sorted(membership.voters | membership.learners)
         change: ConfigChange
         if membership.learners and rng.random() < 0.6:
@@ -120,7 +127,9 @@ class Clients:
             change = Remove(rng.choice(all_members))
         else:
             self._added_count += 1
-            change = AddLearner(f"added{self._added_count}", f"added{self._added_count}:6356")
+            name = f"added{self._added_count}"
+            change = AddLearner(name, f"{name}:6356")
+
         description = change_membership(host, self._oracle, change, based_on)
         host.schedule_iteration()
         return host.node, description
@@ -137,6 +146,7 @@ class Clients:
         voters = sorted(host.replica.state.membership.voters)
         if not voters:
             return None
+
         target = self._rng.choice(voters)
         try:
             host.replica.transfer_leadership(target)
@@ -150,7 +160,7 @@ class Clients:
 class _Call:
     node: NodeId
     life: int
-    floor: Index = Index(0)  # noqa: RUF009
+    commit_at_start: Index = Index(0)  # noqa: RUF009
     """The cluster's commit index when the call started."""
     outcome: bytes | Index | RaftError | None = None
     kind: CallKind | None = None
@@ -193,7 +203,8 @@ class Oracle:
         ``life`` identifies the current run of the host's process, and changes when the host restarts.
         """
         self._event_count += 1
-        self._calls.append(_Call(node, life, self._commit(), None, kind, self._event_count))
+        call = _Call(node, life, commit_at_start=self._commit(), kind=kind, invoked_at=self._event_count)
+        self._calls.append(call)
         return len(self._calls) - 1
 
     @staticmethod
@@ -266,12 +277,14 @@ class Oracle:
                 outcome=outcome,
             )
             return
+
         self.read_count += 1
+        commit_at_start = self._calls[call].commit_at_start
         demand(
-            self._calls[call].floor <= outcome <= applied,
+            commit_at_start <= outcome <= applied,
             "a read must see all earlier commits, and only applied entries",
             call=call,
-            committed_at_begin=self._calls[call].floor,
+            committed_at_begin=commit_at_start,
             read_index=outcome,
             applied=applied,
         )
@@ -334,9 +347,11 @@ class Oracle:
         """Return the reads and writes for the linearizability check, except those that definitely failed."""
         operations = []
         for number, call in enumerate(self._calls):
-            is_read = call.kind is CallKind.READ
             if call.kind is None or isinstance(call.outcome, NotAccepted | ReadFailed):
                 continue
+
+            # The value of a write is the ID of its call.
+            is_read = call.kind is CallKind.READ
             is_known = not isinstance(call.outcome, OutcomeUnknown)
             operations.append(
                 Operation(

@@ -125,8 +125,13 @@ class SimHost:
         self.replica: Replica | None = None
         self._snapshot_count = 0
         self._world = world
-        self._clock_offset = world.rng.randint(0, 10**9) if faults.clock_skew else 0
-        self._clock_rate_ppm = world.rng.randint(*CLOCK_RATES_PPM) if faults.clock_skew else 1_000_000
+
+        self._clock_offset = 0
+        self._clock_rate_ppm = 1_000_000
+        if faults.clock_skew:
+            self._clock_offset = world.rng.randint(0, 10**9)
+            self._clock_rate_ppm = world.rng.randint(*CLOCK_RATES_PPM)
+
         self._owns_store = store is None
         if store is None:
             self.store.bootstrap(self.shard, node, membership)
@@ -139,10 +144,12 @@ class SimHost:
         self._awaiting: deque[AwaitedSync] = deque()
         self._apply_queue: deque[Entry] = deque()
         self._needed_batches = self.store.written_count
+        """The number of write batches that must be durable before the latest write is reported as such."""
         self._is_syncing = False
         self._is_iteration_scheduled = False
         self._is_applying = False
         self._wake_at = 0
+        """The virtual time of the pending alarm, or 0 if none is set."""
         self._pulling: SnapshotMeta | None = None
         self._traced_state: tuple[int, ...] = ()
         self.monitor = StallMonitor(self._world.swarm.core)
@@ -158,11 +165,13 @@ class SimHost:
         self._finish_install()
         self.record_watermarks(self.store.written_count, self.store.watermarks())
         self._reset_volatile_state()
+
         world = self._world
         recovered = self.recover()
         core = RaftCore(world.swarm.core, recovered, Random(world.rng.getrandbits(64)))
         self.replica = Replica(core, world.swarm.limits, apply_delay_us=world.swarm.apply_delay_us)
         self.replica.observe(self.local_time())
+
         world.invariants.started(self, core.state)
         world.trace.note(world.now, "start", self.node)
         self._schedule_unless_crashed(self.monitor.interval_us, self._check_progress)
@@ -190,6 +199,7 @@ class SimHost:
         watermarks = self.disk.watermarks
         self._world.kill(self)
         self.disk.watermarks = watermarks
+
         self._world.invariants.damaging(self)
         self.disk.damage(damage)
         end = self.store.image(self.shard, self.node).end
@@ -260,6 +270,7 @@ class SimHost:
         return Instant(self._clock_offset + self._world.now * self._clock_rate_ppm // 1_000_000)
 
     def _true_time(self, local: Instant) -> int:
+        """Convert a time on this host's clock to the virtual time just after the clock reaches it."""
         return (local - self._clock_offset) * 1_000_000 // self._clock_rate_ppm + 1
 
     # The event loop
@@ -286,15 +297,19 @@ class SimHost:
         replica = self.replica
         if replica is None or self.paused:
             return
+
         replica.observe(self.local_time())
         self._release_persisted(replica)
-        inbox, self._inbox = self._inbox, []
+
+        inbox = self._inbox
+        self._inbox = []
         for frame in inbox:
             for message in decode_frame(frame):
                 try:
                     replica.step(message)
                 except RemoteError as error:
                     self._world.trace.note(self._world.now, "refused", self.node, str(error))
+
         replica.expire()
         self._finish_iteration()
 
@@ -303,23 +318,29 @@ class SimHost:
         replica = self.replica
         if replica is None:
             return
+
         while (actions := self._take_actions(replica)) is not None:
             self.execute_actions(actions)
             if self._world.swarm.faults.single_iterations:
                 self.schedule_iteration()
                 break
             self._release_persisted(replica)
-        raft, log = replica.state, replica.state.log
+
+        raft = replica.state
+        log = raft.log
         self._world.invariants.after(self, raft)
+
         state = (raft.term, raft.role, log.commit, log.applied, log.last, log.durable, raft.leader)
         if state != self._traced_state:
             self._traced_state = state
             self._world.trace.note(self._world.now, "state", self.node, state)
+
         self._set_alarm(replica)
 
     def _take_actions(self, replica: Replica) -> Actions | None:
         """Return the replica's next actions, and check that a real host would not have skipped them."""
-        was_idle, deadline = replica.is_idle(), replica.deadline()
+        was_idle = replica.is_idle()
+        deadline = replica.deadline()
         actions = replica.take_actions()
         require(
             not was_idle or (actions is None and replica.deadline() >= deadline),
@@ -330,18 +351,23 @@ class SimHost:
         return actions
 
     def _set_alarm(self, replica: Replica) -> None:
+        """Set the alarm for the replica's deadline, unless it is already set for that time or earlier."""
         at = max(self._world.now + 1, self._true_time(replica.deadline()))
         if not self._wake_at or at < self._wake_at:
             self._wake_at = at
             self._schedule_unless_crashed(at - self._world.now, lambda: self._alarm(at))
 
     def _alarm(self, at: int) -> None:
+        # A scheduled event cannot be canceled, so ignore an alarm that an earlier one has replaced.
         if at != self._wake_at:
             return
         self._wake_at = 0
+
         replica = self.replica
         if replica is None or self.paused:
             return
+
+        # The deadline may have been postponed since the alarm was set.
         if self._true_time(replica.deadline()) > self._world.now:
             self._set_alarm(replica)
         else:
@@ -356,15 +382,19 @@ class SimHost:
         entries, load entries from the log, and handle the snapshot request.
         """
         self.send(actions.messages)
-        if actions.write is not None:
+
+        write = actions.write
+        if write is not None:
             store = self.store
-            self._world.invariants.writing(self, store.image(self.shard, self.node), actions.write)
-            store.write([(self.shard, self.node, actions.write)])
-            if actions.write.must_sync:
+            self._world.invariants.writing(self, store.image(self.shard, self.node), write)
+            store.write([(self.shard, self.node, write)])
+            if write.must_sync:
                 self._needed_batches = store.written_count
-        if actions.write is not None or actions.after_persist:
-            token = actions.write.token if actions.write is not None else None
+
+        if write is not None or actions.after_persist:
+            token = None if write is None else write.token
             self.await_sync(AwaitedSync(self._needed_batches, token, actions.after_persist))
+
         if actions.apply:
             self._apply_queue.extend(actions.apply)
             self._apply_soon()
@@ -385,12 +415,15 @@ class SimHost:
 
     def _sync_soon(self) -> None:
         store = self.store
-        if not self._is_syncing and self._needed_batches > store.synced_count:
-            self._is_syncing = True
-            written, watermarks = store.written_count, store.watermarks()
-            self._schedule_unless_crashed(
-                self.disk.sync_duration_us(), lambda: self._synced(written, watermarks)
-            )
+        if self._is_syncing or self._needed_batches <= store.synced_count:
+            return
+
+        # A sync covers only the batches that were written before it started.
+        self._is_syncing = True
+        batch_count = store.written_count
+        watermarks = store.watermarks()
+        duration_us = self.disk.sync_duration_us()
+        self._schedule_unless_crashed(duration_us, lambda: self._synced(batch_count, watermarks))
 
     def _synced(self, batch_count: int, watermarks: Watermarks) -> None:
         """Finish a simulated fsync that covers the first ``batch_count`` write batches, or inject its
@@ -402,6 +435,7 @@ class SimHost:
         if self.disk.sync_fails():
             self._sync_failed()
             return
+
         self._is_syncing = False
         self.store.sync_to(batch_count)
         self.record_watermarks(batch_count, watermarks)
@@ -426,13 +460,14 @@ class SimHost:
     def _apply_soon(self) -> None:
         if not self._is_applying and self._apply_queue:
             self._is_applying = True
-            scale = 20_000 if self._world.swarm.faults.slow_apply else 100
-            self._schedule_unless_crashed(self._world.rng.randint(0, scale), self._apply)
+            max_delay_us = 20_000 if self._world.swarm.faults.slow_apply else 100
+            self._schedule_unless_crashed(self._world.rng.randint(0, max_delay_us), self._apply)
 
     def _apply(self) -> None:
         if self.hanging is StallKind.STATE:
             self._blocked.append(self._apply)
             return
+
         self._is_applying = False
         replica = self.replica
         if replica is None or not self._apply_queue:
@@ -440,11 +475,13 @@ class SimHost:
         if self.paused:
             self._apply_soon()
             return
+
         queue = self._apply_queue
-        slice_count = self._world.rng.randint(1, len(queue))
-        entries = [queue.popleft() for _ in range(slice_count)]
+        entry_count = self._world.rng.randint(1, len(queue))
+        entries = [queue.popleft() for _ in range(entry_count)]
         results = self.machine.apply(entries)
         self._world.invariants.applied(self, entries)
+
         replica.observe(self.local_time())
         replica.applied(entries[-1].index, results)
         self._apply_soon()
@@ -475,9 +512,12 @@ class SimHost:
         replica = self.replica
         if replica is None or self.paused:
             return
+
         rng = self._world.rng
         flushed = self.machine.flush(rng)
-        first = Index(min(flushed, replica.state.applied) + 1 - rng.choice((0, 0, 5, 30)))
+        last_compactable = min(flushed, replica.state.applied)
+        retained_count = rng.choice((0, 0, 5, 30))
+        first = Index(last_compactable + 1 - retained_count)
         if first > self.store.image(self.shard, self.node).first_index:
             self._world.trace.note(self._world.now, "compact", self.node, f"below {first}")
             self.store.compact(self.shard, self.node, first)
@@ -498,15 +538,21 @@ class SimHost:
         replica = self.replica
         if replica is None:
             return
+
         index = self.machine.sync()
         image = self.store.image(self.shard, self.node)
-        term, config = image.term_at(index), image.membership_at(index)
-        meta = None
+        term = image.term_at(index)
+        config = image.membership_at(index)
+
+        # None reports to the replica that the snapshot could not be created.
+        meta: SnapshotMeta | None = None
         if term is not None and config is not None and not self._loses_snapshot():
+            membership_index, membership = config
             self._snapshot_count += 1
-            id = f"{self.node}-{index}-{self._snapshot_count}"
-            meta = SnapshotMeta(index, Term(term), config[1], config[0], id)
-            self.snapshots[id] = self.machine.state()
+            snapshot_id = f"{self.node}-{index}-{self._snapshot_count}"
+            meta = SnapshotMeta(index, Term(term), membership, membership_index, snapshot_id)
+            self.snapshots[snapshot_id] = self.machine.state()
+
         self._world.trace.note(self._world.now, "snapshot", self.node, f"for {peer} at {index}")
         replica.snapshot_ready(peer, meta)
         self.schedule_iteration()
@@ -519,24 +565,28 @@ class SimHost:
         self._schedule_unless_crashed(delay, lambda: self._pull(wanted, attempt))
 
     def _pull(self, wanted: InstallSnapshot, attempt: int) -> None:
+        """Try once to download and install a snapshot, unless the replica no longer needs it."""
         replica = self.replica
         if replica is None or self._pulling != wanted.meta:
             return
         if replica.state.installing != wanted.meta:
             self._pulling = None
             return
+
         state = None
         if not self.paused and self._world.network.connected(self.node, wanted.source):
             state = self._world.find_snapshot(wanted.source, wanted.meta.id)
             if state is not None and self._loses_snapshot():
                 self._world.delete_snapshot(wanted.source, wanted.meta.id)
                 state = None
+
         if state is None:
             # The core requests a snapshot only once, so the host retries for as long as it is needed.
             self._pull_soon(wanted, attempt + 1)
             if attempt % _PULL_ATTEMPTS == _PULL_ATTEMPTS - 1:
                 self._world.snapshot_pulled(wanted.source, self.node, ok=False)
             return
+
         self._pulling = None
         replica.observe(self.local_time())
         if self._install(replica, wanted.meta, state):
@@ -550,6 +600,8 @@ class SimHost:
         """
         self._world.trace.note(self._world.now, "install", self.node, f"{meta.id} at {meta.index}")
         self._world.invariants.installing(self, replica.state, meta)
+
+        # Record the intent, replace the state, and then update the log. A crash may follow each step.
         store = self.store
         self.disk.received = state
         store.begin_install(self.shard, self.node, meta)
@@ -562,6 +614,7 @@ class SimHost:
         store.install(self.shard, self.node, meta)
         if self._dies_installing():
             return False
+
         self.record_watermarks(store.written_count, store.watermarks())
         self._needed_batches = store.written_count
         self._apply_queue.clear()
@@ -580,6 +633,7 @@ class SimHost:
         meta = store.pending_install(self.shard, self.node)
         if meta is None or self.disk.received is None:
             return
+
         if self.disk.received.index == meta.index and self.machine.applied < meta.index:
             self.machine.install(self.disk.received)
         if self.machine.applied == meta.index:
@@ -664,7 +718,9 @@ class SimDisk:
         """
         if batch_count < self._recorded_batch_count:
             return
-        self._recorded_batch_count, self.watermarks = batch_count, watermarks
+
+        self._recorded_batch_count = batch_count
+        self.watermarks = watermarks
         self._record_count += 1
         if self._record_count % _WATERMARK_SYNC_EVERY == 0:
             self._synced_watermarks = watermarks
@@ -674,7 +730,8 @@ class SimDisk:
 
         The write-ahead log survives up to its first bad batch. Nothing survives if a table file is bad.
         """
-        stored, flushed = self.store.stored_count, self._flushed_count
+        stored = self.store.stored_count
+        flushed = self._flushed_count
         match damage:
             case Damage.BIT_FLIP:
                 flipped = self._rng.choice((stored - 1, self._rng.randint(0, stored)))
@@ -682,5 +739,6 @@ class SimDisk:
             case Damage.TRUNCATION:
                 retained = max(flushed, stored - self._rng.choice((1, 2, 5, 30)))
             case Damage.LOST_FILE:
+                # The lost file is either the write-ahead log or a table file.
                 retained = self._rng.choice((flushed, 0))
         self.store.lose_synced(retained)

@@ -79,12 +79,16 @@ class Invariants:
         self, hosts: Mapping[NodeId, CheckedHost], committed: Callable[[Index, Entry], None]
     ) -> None:
         self.truth: list[Committed] = []
+        """The committed entries. The entry with the log index ``i`` is ``truth[i - 1]``."""
         self.chains: dict[Index, bytes] = {}
+        """The hash of the applied entries at each index, from the first state machine that reached it."""
         self._hosts = hosts
         self._on_committed = committed
         self._entries: dict[tuple[int, int], tuple[Term, int]] = {}
+        """The preceding term and the checksum of every entry ever written, by (index, term)."""
         self._leaders: dict[Term, NodeId] = {}
         self._votes: dict[tuple[NodeId, Term], NodeId] = {}
+        """The candidate that received each vote, by (voter, term)."""
         self._seen: dict[NodeId, _PreviousState] = {}
         self._durable_terms: dict[NodeId, Term] = {}
         self._members: frozenset[NodeId] = frozenset()
@@ -132,6 +136,7 @@ class Invariants:
             "a crash without damage needs no repair",
             node=host.node,
         )
+
         voted_for = self._votes.get((host.node, raft.term), raft.vote)
         demand(
             raft.vote == voted_for,
@@ -140,38 +145,45 @@ class Invariants:
             vote=raft.vote,
             cast=voted_for,
         )
-        seen = self._seen[host.node] = _PreviousState(host.life)
-        seen.term = raft.term
+
+        self._seen[host.node] = _PreviousState(host.life, term=raft.term)
 
     def damaging(self, host: CheckedHost) -> None:
         """Save a copy of the log of a stopped host, before a fault deletes synced writes from it."""
         image = host.store.durable_image(host.shard, host.node)
         self._before_damage.setdefault(host.node, []).append(image.copy())
-        if (acknowledged := self._acknowledged.get(host.node)) is not None:
+
+        acknowledged = self._acknowledged.get(host.node)
+        if acknowledged is not None:
             # An entry that was acknowledged but never committed may have been replaced since.
-            self._lost[host.node] = max(self._lost.get(host.node, NO_LOG), min(acknowledged, image.end))
+            lost = min(acknowledged, image.end)
+            self._lost[host.node] = max(self._lost.get(host.node, NO_LOG), lost)
 
     def writing(self, host: CheckedHost, image: LogImage, write: WriteSet) -> None:
         """Check that applying ``write`` to the log ``image`` is safe. Call this before the write."""
         if write.truncate_from:
             self._check_committed_retained(host.node, image, write.truncate_from, "truncation")
+
         state = write.hard_state
         if state is not None:
             before = image.hard_state
+            retains_vote = state.term == before.term and before.vote in (NO_NODE, state.vote)
             demand(
-                state.term > before.term
-                or (state.term == before.term and before.vote in (NO_NODE, state.vote)),
+                state.term > before.term or retains_vote,
                 "the hard state must not regress, and a vote must not change",
                 node=host.node,
                 before=before,
                 state=state,
             )
+
         if write.entries:
             first = write.entries[0].index
             previous = image.term_at(first - 1)
             demand(previous is not None, "a log is written without gaps", node=host.node, first=first)
             self._match_entries(host.node, previous or Term(0), write.entries)
+
         if write.configs:
+            # A `truncate_from` of 0 means that the write truncates nothing.
             retained = [index for index, _ in image.configs if not 0 < write.truncate_from <= index]
             new = [index for index, _ in write.configs]
             in_flight = [index for index in retained + new if index > self.commit]
@@ -187,6 +199,7 @@ class Invariants:
         durable = host.store.durable_image(host.shard, host.node)
         if host.node in self._lost:
             self._check_abstention(host, message)
+
         match message:
             case VoteReply(granted=True, term=term, dst=candidate):
                 self._vote(host.node, term, candidate)
@@ -257,8 +270,10 @@ class Invariants:
         seen = self._seen[host.node]
         image = host.store.image(host.shard, host.node)
         self._check_indexes(host, raft, seen, image)
+
         if raft.role is _LEADER:
-            if seen.role is not Role.LEADER or seen.term != raft.term:
+            is_newly_elected = seen.role is not Role.LEADER or seen.term != raft.term
+            if is_newly_elected:
                 self._check_election(host, raft, image)
                 seen.match = {}
             elif raft.commit > seen.commit:
@@ -271,24 +286,30 @@ class Invariants:
                     term=raft.term,
                 )
             self._check_progress(host, raft, seen, image)
+
         if raft.commit > seen.commit:
             self._committed(host, raft, seen.commit, image)
-        log = raft.log
-        if (
-            host.node in self._lost
-            and self._lost[host.node] <= host.store.durable_image(host.shard, host.node).end
-        ):
+
+        # A damaged host may vote again once its durable log has reached the last entry that it lost.
+        durable = host.store.durable_image(host.shard, host.node)
+        if host.node in self._lost and self._lost[host.node] <= durable.end:
             del self._lost[host.node]
-        seen.term, seen.role, seen.leader = raft.term, raft.role, raft.leader
-        seen.commit, seen.applied, seen.durable = log.commit, log.applied, log.durable
-        self._durable_terms[host.node] = host.store.durable_image(host.shard, host.node).hard_state.term
+
+        seen.term = raft.term
+        seen.role = raft.role
+        seen.leader = raft.leader
+        seen.commit = raft.log.commit
+        seen.applied = raft.log.applied
+        seen.durable = raft.log.durable
+        self._durable_terms[host.node] = durable.hard_state.term
 
     # Individual rules
 
     def _check_abstention(self, host: CheckedHost, message: Message) -> None:
         is_granted = isinstance(message, VoteReply | PreVoteReply) and message.granted
         if is_granted or isinstance(message, Vote | PreVote):
-            end, lost = host.store.image(host.shard, host.node).end, self._lost[host.node]
+            end = host.store.image(host.shard, host.node).end
+            lost = self._lost[host.node]
             demand(
                 end >= lost,
                 "a replica that lost acknowledged entries neither votes nor campaigns",
@@ -304,12 +325,16 @@ class Invariants:
 
         This runs after every event, so the details for the message are collected only on a failure.
         """
-        log, machine = raft.log, host.machine
-        broken = ""
-        if not (
-            log.first - 1 <= log.applied <= log.commit <= log.last >= log.durable
+        log = raft.log
+        machine = host.machine
+        is_consistent = (
+            log.first - 1 <= log.applied <= log.commit <= log.last
+            and log.durable <= log.last
             and image.first_index - 1 <= machine.flushed <= machine.applied
-        ):
+        )
+
+        broken = ""
+        if not is_consistent:
             broken = "the applied, commit, durable and last indexes must be consistent"
         elif raft.term < seen.term or log.commit < seen.commit or log.applied < seen.applied:
             broken = "the term, commit index and applied index must not decrease"
@@ -319,6 +344,7 @@ class Invariants:
             broken = "all log changes must be written by the end of an iteration"
         elif log.durable != seen.durable and not self._is_durable(host, log.durable, image):
             broken = "entries that the core considers durable must be on disk"
+
         if broken:
             demand(
                 False,
@@ -340,12 +366,10 @@ class Invariants:
     def _is_durable(host: CheckedHost, index: Index, image: LogImage) -> bool:
         """Return True if the entry at ``index`` would survive a crash or has been compacted."""
         durable = host.store.durable_image(host.shard, host.node)
-        return durable.last_index >= index and (
-            index < max(image.first_index, durable.first_index)
-            or durable.term_at(index) == image.term_at(index)
-        )
+        return _has_entry(durable, index, image)
 
     def _check_election(self, host: CheckedHost, raft: RaftState, image: LogImage) -> None:
+        """Check that a new leader is the only one of its term, won a quorum and has the committed entries."""
         leader = self._leaders.setdefault(raft.term, host.node)
         demand(
             leader == host.node,
@@ -354,19 +378,27 @@ class Invariants:
             one=leader,
             other=host.node,
         )
+
         electors = {node for node in self._hosts if self._votes.get((node, raft.term)) == host.node}
         state = host.store.durable_image(host.shard, host.node).hard_state
         if state.term == raft.term and state.vote == host.node:
             electors.add(host.node)
         in_force = image.membership_at(image.last_index)
+        has_quorum = False
+        if in_force is not None:
+            _, membership = in_force
+            has_quorum = _is_quorum(membership, electors)
         demand(
-            in_force is not None and _is_quorum(in_force[1], electors),
+            has_quorum,
             "a leader has the votes of a quorum",
             node=host.node,
             term=raft.term,
             electors=sorted(electors),
             membership=in_force,
         )
+
+        # Leader Completeness. By Log Matching, it is enough to check the last entry that an earlier term
+        # committed.
         index = len(self.truth)
         while index and self.truth[index - 1].committed_in >= raft.term:
             index -= 1
@@ -383,11 +415,13 @@ class Invariants:
     def _check_progress(
         self, host: CheckedHost, raft: RaftState, seen: _PreviousState, image: LogImage
     ) -> None:
+        """Check each match index that has changed on the leader ``host`` since the previous check."""
         for peer, progress in raft.progress.items():
             match = progress.match
             before = seen.match.get(peer, 0)
             if match == before or peer in self._before_damage:
                 continue
+
             demand(
                 before < match <= raft.last_index and match < progress.next,
                 "the match index must not decrease, and must be less than the next index",
@@ -399,17 +433,14 @@ class Invariants:
                 last=raft.last_index,
             )
             seen.match[peer] = match
+
             other = self._hosts.get(peer)
             if other is None or other is host:
                 continue
             durable = other.store.durable_image(other.shard, peer)
             if durable.hard_state.term == raft.term:
                 demand(
-                    durable.last_index >= match
-                    and (
-                        match < max(durable.first_index, image.first_index)
-                        or durable.term_at(match) == image.term_at(match)
-                    ),
+                    _has_entry(durable, match, image),
                     "a follower's log must be durable up to its match index",
                     leader=host.node,
                     peer=peer,
@@ -418,6 +449,7 @@ class Invariants:
                 )
 
     def _committed(self, host: CheckedHost, raft: RaftState, seen: Index, image: LogImage) -> None:
+        """Check the entries that ``host`` has committed after the index ``seen``, and record the new ones."""
         for index in range(max(seen + 1, image.first_index), raft.commit + 1):
             entry = image.entries[index - image.first_index]
             if index <= len(self.truth):
@@ -431,6 +463,8 @@ class Invariants:
                     entry=entry,
                 )
                 continue
+
+            # This is the first time that any host has committed the entry.
             demand(
                 index == len(self.truth) + 1,
                 "committed entries must be contiguous",
@@ -450,10 +484,11 @@ class Invariants:
         membership = get_membership(entry)
         if membership is None:
             return
+
         members = frozenset(member.id for member in membership.members)
         self._removed |= self._members - members
-        again = members & self._removed
-        demand(not again, "replica IDs must not be reused", index=index, again=sorted(again))
+        reused = members & self._removed
+        demand(not reused, "replica IDs must not be reused", index=index, again=sorted(reused))
         self._members = members
 
     def _check_durable_on_quorum(self, leader: NodeId, index: Index, term: Term, image: LogImage) -> None:
@@ -465,7 +500,9 @@ class Invariants:
         configs = [membership for at, membership in image.configs if at >= index]
         in_force = image.membership_at(index)
         if in_force is not None:
-            configs.append(in_force[1])
+            _, membership_at_entry = in_force
+            configs.append(membership_at_entry)
+
         holders = {node for node in self._hosts if self._holds(node, index, term)}
         demand(
             any(_is_quorum(membership, holders) for membership in configs),
@@ -478,6 +515,7 @@ class Invariants:
         )
 
     def _holds(self, node: NodeId, index: Index, term: Term) -> bool:
+        """Return True if the host's disk has or has compacted the entry, or did before it was damaged."""
         host = self._hosts[node]
         images = (host.store.durable_image(host.shard, node), *self._before_damage.get(node, ()))
         return any(index < image.first_index or image.term_at(index) == term for image in images)
@@ -499,6 +537,7 @@ class Invariants:
             )
 
     def _match_entries(self, node: NodeId, previous: Term, entries: list[Entry]) -> None:
+        """Check Log Matching for ``entries``, which follow an entry of the term ``previous``."""
         known = self._entries
         for entry in entries:
             seen = (previous, _digest(entry))
@@ -539,7 +578,20 @@ def _digest(entry: Entry) -> int:
     return crc32(entry.data, entry.kind)
 
 
+def _has_entry(durable: LogImage, index: Index, reference: LogImage) -> bool:
+    """Return True if ``durable`` reaches ``index`` and agrees with the log ``reference`` on that entry.
+
+    An entry that either log has compacted counts as agreement.
+    """
+    if durable.last_index < index:
+        return False
+    is_compacted = index < max(reference.first_index, durable.first_index)
+    return is_compacted or durable.term_at(index) == reference.term_at(index)
+
+
 def _is_quorum(membership: Membership, holders: set[NodeId]) -> bool:
-    return all(
-        2 * len(half & holders) > len(half) for half in (membership.voters, membership.outgoing) if half
-    )
+    """Return True if ``holders`` has a majority of the voters, and of any outgoing voters."""
+    for voters in (membership.voters, membership.outgoing):
+        if voters and 2 * len(voters & holders) <= len(voters):
+            return False
+    return True

@@ -117,47 +117,56 @@ def check(history: Iterable[Operation], max_steps: int = MAX_STEPS) -> NotLinear
     by_key: dict[Hashable, list[Operation]] = {}
     for operation in history:
         by_key.setdefault(operation.key, []).append(operation)
+
     for key, operations in by_key.items():
         if _is_register(operations):
             violation = _register_violation(key, operations)
-            if violation is not None:
-                return violation
-            continue
-        search = _Search(key, operations, max_steps)
-        violation = search.run()
+        else:
+            # All keys share the limit on steps.
+            search = _Search(key, operations, max_steps)
+            violation = search.run()
+            max_steps -= search.steps
         if violation is not None:
             return violation
-        max_steps -= search.steps
     return None
 
 
 def _is_register(operations: list[Operation]) -> bool:
+    """Return True if `conflict` applies: all calls are reads, or writes of unique values other than None."""
     written = [operation.value for operation in operations if operation.kind is CallKind.WRITE]
     is_plain = all(operation.kind in (CallKind.READ, CallKind.WRITE) for operation in operations)
     return is_plain and None not in written and len(set(written)) == len(written)
 
 
 def _register_violation(key: Hashable, operations: list[Operation]) -> NotLinearizable | None:
-    seen = {operation.result for operation in operations if operation.kind is CallKind.READ}
-    accesses = [
-        RegisterAccess(
-            is_write := operation.kind is CallKind.WRITE,
-            operation.value if is_write else operation.result,
-            operation.invoked_at,
-            float("inf") if operation.returned_at is None else operation.returned_at,
-            position,
-        )
-        for position, operation in enumerate(operations)
-        if operation.returned_at is not None or (operation.kind is CallKind.WRITE and operation.value in seen)
-    ]
-    found = conflict(accesses, initial=None)
-    if found is None:
+    """Check the calls on a plain register with `conflict`, and return a report if they are in conflict."""
+    read_values = {operation.result for operation in operations if operation.kind is CallKind.READ}
+    accesses: list[RegisterAccess] = []
+    for position, operation in enumerate(operations):
+        is_write = operation.kind is CallKind.WRITE
+        value = operation.value if is_write else operation.result
+        returned_at = operation.returned_at
+        if returned_at is None:
+            # A call with an unknown outcome matters only if it wrote a value that was read.
+            if not (is_write and value in read_values):
+                continue
+            returned_at = float("inf")
+        accesses.append(RegisterAccess(is_write, value, operation.invoked_at, returned_at, position))
+
+    conflicting = conflict(accesses, initial=None)
+    if conflicting is None:
         return None
+
+    # The general search gives a better report, if it finishes soon enough.
     try:
-        explained = _Search(key, operations, _MAX_EXPLANATION_STEPS).run()
+        report = _Search(key, operations, _MAX_EXPLANATION_STEPS).run()
     except Undecided:
-        explained = None
-    return explained or NotLinearizable(key, (), None, tuple(operations[access.position] for access in found))
+        report = None
+    if report is not None:
+        return report
+
+    stuck = tuple(operations[access.position] for access in conflicting)
+    return NotLinearizable(key, order=(), value=None, stuck=stuck)
 
 
 def _value_after(operation: Operation, before: Hashable) -> Hashable:
@@ -166,25 +175,32 @@ def _value_after(operation: Operation, before: Hashable) -> Hashable:
     Return `_ILLEGAL` if the operation could not have returned its recorded result with that previous value.
     """
     is_known = operation.returned_at is not None
-    result, value = operation.result, operation.value
+    result = operation.result
+    value = operation.value
+    existed = before is not None
+
     match operation.kind:
         case CallKind.READ:
-            return before if not is_known or result == before else _ILLEGAL
+            if is_known and result != before:
+                return _ILLEGAL
+            return before
         case CallKind.WRITE:
             return value
         case CallKind.CREATE:
-            if is_known and bool(result) is not (before is None):
+            creates = not existed
+            if is_known and bool(result) is not creates:
                 return _ILLEGAL
-            return value if before is None else before
+            return value if creates else before
         case CallKind.SWAP:
             if not isinstance(value, tuple) or len(value) != 2:
                 raise ValueError(f"the value of a swap is (expected, new), not {value!r}")
             expected, new = value
-            if is_known and bool(result) is not (before == expected):
+            swaps = before == expected
+            if is_known and bool(result) is not swaps:
                 return _ILLEGAL
-            return new if before == expected else before
+            return new if swaps else before
         case CallKind.DELETE:
-            if is_known and result is not None and bool(result) is not (before is not None):
+            if is_known and result is not None and bool(result) is not existed:
                 return _ILLEGAL
             return None
         case _:
@@ -210,6 +226,8 @@ class _Configuration:
 
 
 class _Search:
+    """The search for a valid order of the calls on one key."""
+
     def __init__(self, key: Hashable, operations: list[Operation], max_steps: int) -> None:
         completed = [operation for operation in operations if operation.returned_at is not None]
         self.steps = 0
@@ -221,29 +239,35 @@ class _Search:
     def run(self) -> NotLinearizable | None:
         """Search depth-first for a valid order. Return None if one exists, or else a report."""
         completed = self._completed
-        start = self._settle(_Configuration(0, 0, 0, None, None, 0))
-        best = start
-        stack, met = [start], set[tuple[int, int, int, Hashable]]()
+        start = self._settle(_Configuration(low=0, done=0, taken=0, value=None, order=None, length=0))
+        longest = start
+        stack = [start]
+        visited: set[tuple[int, int, int, Hashable]] = set()
+
         while stack:
             at = stack.pop()
             if at.low == len(completed):
                 return None
-            if at.length > best.length:
-                best = at
+            if at.length > longest.length:
+                longest = at
+
             self.steps += 1
             if self.steps > self._max_steps:
                 raise Undecided(
                     f"search limit exceeded for key {self._key!r}: {len(completed)} completed calls, "
                     f"{len(self._unknown)} with unknown outcome"
                 )
+
+            # Two orders of the same calls that end with the same value have the same continuations.
             for after in self._next(at):
-                mark = (after.low, after.done, after.taken, after.value)
-                if mark not in met:
-                    met.add(mark)
+                identity = (after.low, after.done, after.taken, after.value)
+                if identity not in visited:
+                    visited.add(identity)
                     stack.append(after)
-        candidates, unknown = self._candidates(best)
+
+        candidates, unknown = self._candidates(longest)
         stuck = [completed[index] for index in candidates] + [self._unknown[index] for index in unknown]
-        return NotLinearizable(self._key, _listed(best.order), best.value, tuple(stuck))
+        return NotLinearizable(self._key, _listed(longest.order), longest.value, tuple(stuck))
 
     def _candidates(self, at: _Configuration) -> tuple[list[int], list[int]]:
         """Return the calls that may be linearized next in the search state ``at``.
@@ -251,9 +275,13 @@ class _Search:
         The result has two lists of indexes: one for completed calls, and one for calls with an unknown
         outcome. A call is excluded if it started after the return of another call that is not linearized yet.
         """
-        completed, first_return = self._completed, float("inf")
-        candidates = []
-        done, index = at.done, at.low
+        completed = self._completed
+        first_return = float("inf")
+        candidates: list[int] = []
+
+        # Visit the calls in order of invocation. The lowest bit of `done` belongs to the call at `index`.
+        done = at.done
+        index = at.low
         while index < len(completed):
             operation = completed[index]
             if operation.invoked_at > first_return:
@@ -264,11 +292,12 @@ class _Search:
                     first_return = operation.returned_at
             done >>= 1
             index += 1
+
         next_candidates = [index for index in candidates if completed[index].invoked_at <= first_return]
         unknown = [
             index
             for index, operation in enumerate(self._unknown)
-            if not at.taken >> index & 1 and operation.invoked_at <= first_return
+            if not at.taken & (1 << index) and operation.invoked_at <= first_return
         ]
         return next_candidates, unknown
 
@@ -278,14 +307,18 @@ class _Search:
         That is the successor that linearizes the completed call with the earliest return time.
         """
         candidates, unknown = self._candidates(at)
-        following = []
+        following: list[_Configuration] = []
+
+        # A call with an unknown outcome need not take effect, so try it only if it changes the value.
         for index in reversed(unknown):
             operation = self._unknown[index]
             value = _value_after(operation, at.value)
             if value is not _ILLEGAL and value != at.value:
+                taken = at.taken | (1 << index)
                 order = (operation, at.order)
-                after = _Configuration(at.low, at.done, at.taken | 1 << index, value, order, at.length + 1)
+                after = _Configuration(at.low, at.done, taken, value, order, at.length + 1)
                 following.append(self._settle(after))
+
         completed = self._completed
         candidates.sort(key=lambda index: completed[index].returned_at or 0.0, reverse=True)
         for index in candidates:
@@ -301,7 +334,8 @@ class _Search:
         Ordering such a call later cannot help, so the search need not branch on it.
         """
         while True:
-            for index in self._candidates(at)[0]:
+            candidates, _unknown = self._candidates(at)
+            for index in candidates:
                 if _value_after(self._completed[index], at.value) == at.value:
                     at = self._with(at, index, at.value)
                     break
@@ -309,11 +343,17 @@ class _Search:
                 return at
 
     def _with(self, at: _Configuration, index: int, value: Hashable) -> _Configuration:
-        low, done = at.low, at.done | 1 << (index - at.low)
+        """Return the search state after linearizing the completed call ``index``, which leaves ``value``."""
+        low = at.low
+        done = at.done | (1 << (index - low))
+
+        # Advance `low` to the first call that is not linearized yet.
         while done & 1:
             done >>= 1
             low += 1
-        return _Configuration(low, done, at.taken, value, (self._completed[index], at.order), at.length + 1)
+
+        order = (self._completed[index], at.order)
+        return _Configuration(low, done, at.taken, value, order, at.length + 1)
 
 
 def _select_relevant_unknown_calls(operations: list[Operation]) -> list[Operation]:
@@ -331,16 +371,18 @@ def _select_relevant_unknown_calls(operations: list[Operation]) -> list[Operatio
                 seen.add(operation.result)
         elif operation.kind in (CallKind.CREATE, CallKind.SWAP, CallKind.DELETE):
             has_dependent_calls = True
-    return [
-        operation
-        for operation in operations
-        if operation.returned_at is None
-        and operation.kind is not CallKind.READ
-        and (has_dependent_calls or operation.kind is not CallKind.WRITE or operation.value in seen)
-    ]
+
+    relevant: list[Operation] = []
+    for operation in operations:
+        if operation.returned_at is not None or operation.kind is CallKind.READ:
+            continue
+        if has_dependent_calls or operation.kind is not CallKind.WRITE or operation.value in seen:
+            relevant.append(operation)
+    return relevant
 
 
 def _listed(order: object) -> tuple[Operation, ...]:
+    """Convert the linked list `_Configuration.order` to a tuple, oldest call first."""
     listed = []
     while isinstance(order, tuple):
         operation, order = order
@@ -411,34 +453,45 @@ def conflict(accesses: Iterable[RegisterAccess], initial: Hashable) -> list[Regi
     Raises:
         ValueError: If a value is written twice, in which case this algorithm does not apply.
     """
+    # The initial value counts as a write that precedes the whole history.
+    before_all = RegisterAccess(
+        is_write=True, value=initial, invoked_at=float("-inf"), returned_at=float("-inf"), position=-1
+    )
     clusters: dict[Hashable, _Cluster] = {}
-    before_all = RegisterAccess(True, initial, float("-inf"), float("-inf"), -1)
     for access in (before_all, *accesses):
         cluster = clusters.setdefault(access.value, _Cluster())
         if access.is_write and cluster.written_at is not None:
             raise ValueError(f"{access.value!r} is written twice")
         cluster.add(access)
+
+    # Every value that was read must have been written, and no read may return before its write starts.
     for cluster in clusters.values():
         if cluster.written_at is None or cluster.first_return < cluster.written_at:
             return _sort_accesses(cluster)
+
     # An initial value that was never read cannot conflict, because its zone precedes the whole history.
     zones = [cluster for value, cluster in clusters.items() if value != initial or len(cluster.accesses) > 1]
     return _overlapping(zones)
 
 
 def _overlapping(zones: list[_Cluster]) -> list[RegisterAccess] | None:
+    """Return the accesses of two zones that conflict, or None if there are no such zones."""
     forward = sorted((zone for zone in zones if zone.is_forward), key=lambda zone: zone.first_return)
+    if not forward:
+        return None
+
+    # No two forward zones may overlap.
     for previous, later in pairwise(forward):
         if later.first_return < previous.last_invocation:
             return _sort_accesses(previous, later)
+
+    # No forward zone may contain a backward zone.
     backward = sorted((zone for zone in zones if not zone.is_forward), key=lambda zone: zone.last_invocation)
     at = 0
     for zone in backward:
         # The forward zones are disjoint, so only the last one that starts before this zone can contain it.
         while at + 1 < len(forward) and forward[at + 1].first_return < zone.last_invocation:
             at += 1
-        if not forward:
-            return None
         around = forward[at]
         if around.first_return < zone.last_invocation and zone.first_return < around.last_invocation:
             return _sort_accesses(around, zone)

@@ -41,12 +41,14 @@ def encode_shard_creation(command: bytes, membership: Membership) -> bytes:
 
 def created_shard_in(entry: Entry) -> CreatedShard | None:
     """Return the shard created by the first shard-creation command in ``entry``, or None if there is none."""
-    for command in decode_group(entry.data) if entry.kind == EntryKind.COMMANDS else ():
-        named = bytes(command[_COMMAND.size :])
-        if named.startswith(_CREATION):
-            return CreatedShard(
-                NEW_SHARD, entry.index, entry.term, decode_membership(named[len(_CREATION) :])
-            )
+    if entry.kind != EntryKind.COMMANDS:
+        return None
+
+    for command in decode_group(entry.data):
+        suffix = bytes(command[_COMMAND.size :])
+        if suffix.startswith(_CREATION):
+            membership = decode_membership(suffix.removeprefix(_CREATION))
+            return CreatedShard(NEW_SHARD, entry.index, entry.term, membership)
     return None
 
 
@@ -86,7 +88,10 @@ class SimMachine:
     def register(self, key: int) -> int | None:
         """Return the current value of register ``key``, or None if it was never set."""
         written = self._written.get(key)
-        return written[-1][1] if written else None
+        if not written:
+            return None
+        _index, value = written[-1]
+        return value
 
     def apply(self, entries: Sequence[Entry]) -> list[tuple[Index, list[bytes]]]:
         """Apply consecutive entries, and return (index, results) for each entry that contains commands.
@@ -101,16 +106,28 @@ class SimMachine:
                 applied=self.applied,
                 entry=entry,
             )
+
             head = b"%d %d %d" % (entry.index, entry.term, entry.kind)
-            self._chains.append(blake2b(self._chains[-1] + head + entry.data, digest_size=8).digest())
+            chain = blake2b(self._chains[-1] + head + entry.data, digest_size=8).digest()
+            self._chains.append(chain)
+
             if entry.kind == EntryKind.COMMANDS:
-                commands = decode_group(entry.data)
-                for command in commands:
-                    value, key = decode_command(command)
-                    self._written.setdefault(key, []).append((entry.index, value))
-                results.append((entry.index, [b"%d.%d" % (entry.index, at) for at in range(len(commands))]))
-                if not self.created_shards and (created := created_shard_in(entry)) is not None:
-                    self.created_shards = (created,)
+                results.append((entry.index, self._apply_commands(entry)))
+        return results
+
+    def _apply_commands(self, entry: Entry) -> list[bytes]:
+        """Apply the commands in ``entry``, and return their results."""
+        results = []
+        for position, command in enumerate(decode_group(entry.data)):
+            value, key = decode_command(command)
+            self._written.setdefault(key, []).append((entry.index, value))
+            results.append(b"%d.%d" % (entry.index, position))
+
+        # Only the first shard-creation command takes effect.
+        if not self.created_shards:
+            created = created_shard_in(entry)
+            if created is not None:
+                self.created_shards = (created,)
         return results
 
     def flush(self, rng: Random) -> Index:
@@ -141,7 +158,9 @@ class SimMachine:
         self.created_shards = state.created_shards
 
     def crash(self, rng: Random) -> None:
+        """Flush up to a random index, and discard the effects of all later entries."""
         self.flush(rng)
+
         del self._chains[self.flushed - self._base + 1 :]
         for written in self._written.values():
             while written and written[-1][0] > self.flushed:

@@ -30,6 +30,7 @@ class SimNetwork:
         self._cut: set[tuple[NodeId, NodeId]] = set()
         self._slow: dict[tuple[NodeId, NodeId], bool] = {}
         self._free_at: dict[tuple[NodeId, NodeId], int] = {}
+        """The delivery time of the latest frame on each link. It preserves the order of frames."""
 
     def send(self, now: int, src: NodeId, messages: Sequence[Message]) -> None:
         """Send messages in one frame per receiver, or separately if ``one_frame_per_message`` is set."""
@@ -37,6 +38,7 @@ class SimNetwork:
             for message in messages:
                 self._send_frame(now, src, message.dst, encode_frame((message,)))
             return
+
         by_receiver: dict[NodeId, list[Message]] = {}
         for message in messages:
             by_receiver.setdefault(message.dst, []).append(message)
@@ -61,14 +63,21 @@ class SimNetwork:
     def separate(self, side: set[NodeId], nodes: Iterable[NodeId]) -> None:
         """Replace any existing partition with one that separates ``side`` from the rest of ``nodes``."""
         others = [node for node in nodes if node not in side]
-        self._cut = {link for one in side for other in others for link in ((one, other), (other, one))}
+        self._cut = set()
+        for one in side:
+            for other in others:
+                self._cut.add((one, other))
+                self._cut.add((other, one))
 
     def partition(self, nodes: Sequence[NodeId]) -> str:
         """Replace any existing partition with a random one, and return its description for the trace."""
         rng = self._rng
         self._cut.clear()
-        side = rng.sample(nodes, rng.randint(1, max(1, len(nodes) // 2)))
+        side_count = rng.randint(1, max(1, len(nodes) // 2))
+        side = rng.sample(nodes, side_count)
         rest = [node for node in nodes if node not in side]
+
+        # "out" blocks the frames from `side`, "in" those to `side`, and "link" one direction of one link.
         kind = rng.choice(("both", "out", "in", "link")) if self._faults.one_way else "both"
         if kind == "link" and rest:
             self._cut.add((rng.choice(side), rng.choice(rest)))
@@ -81,10 +90,14 @@ class SimNetwork:
         return f"{kind} {side} | {rest}"
 
     def _send_frame(self, now: int, src: NodeId, dst: NodeId, frame: bytes) -> None:
-        faults, rng = self._faults, self._rng
+        faults = self._faults
+        rng = self._rng
         link = (src, dst)
-        if link in self._cut or (faults.loss and rng.random() < faults.loss):
+        if link in self._cut:
             return
+        if faults.loss and rng.random() < faults.loss:
+            return
+
         copies = 2 if faults.duplication and rng.random() < faults.duplication else 1
         for _ in range(copies):
             at = now + self._delay_us(link)
@@ -94,8 +107,11 @@ class SimNetwork:
             self._schedule(at - now, lambda: self._deliver(src, dst, frame))
 
     def _delay_us(self, link: tuple[NodeId, NodeId]) -> int:
-        faults, rng = self._faults, self._rng
+        faults = self._faults
+        rng = self._rng
         delay = 1 + int(faults.delay_us * (0.5 + rng.expovariate(2.0)))
+
+        # Whether a link is slow is decided at its first use, and lasts until `heal`.
         if faults.slow_links:
             if link not in self._slow:
                 self._slow[link] = rng.random() < faults.slow_links

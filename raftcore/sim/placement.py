@@ -33,7 +33,7 @@ from raftcore.cluster.placement import (
 from raftcore.core import types
 from raftcore.core.errors import RaftError
 from raftcore.core.membership import all_members
-from raftcore.core.types import ConfigChange, Membership, NodeId
+from raftcore.core.types import ConfigChange, Membership, NodeId, ShardId
 from raftcore.host.context import FIRST_SHARD
 from raftcore.host.shard_creation import CreatedShard
 from raftcore.sim.clients import change_membership
@@ -88,9 +88,9 @@ class PlacementWorld(ParentWorld):
     def has_valid_founders(self, members: Membership) -> bool:
         if not self.replica_count:
             return super().has_valid_founders(members)
-        return (
-            members.voters <= all_members(self._membership) and 0 < len(members.voters) <= self.replica_count
-        )
+
+        are_members = members.voters <= all_members(self._membership)
+        return are_members and 0 < len(members.voters) <= self.replica_count
 
     def _child_world(self, created: CreatedShard) -> ChildWorld:
         return _ChildPlacementWorld(self, created)
@@ -107,10 +107,13 @@ class PlacementWorld(ParentWorld):
             case 2:
                 self.desired = replace(self.desired, voters=self.rng.choice((0, 1, 2, 3, 3, 4)))
             case _ if len(names) < _MAX_MEMBERS:
-                name = f"{READER if len(names) % 2 else 'joined'}{len(names)}"
+                # Every second new host is a reader. `_change_host` derives the tag from the name.
+                prefix = READER if len(names) % 2 else "joined"
+                name = f"{prefix}{len(names)}"
                 self._change_host(name)
                 for host in self._leaders():
                     self._change(host, types.AddLearner(name, f"{name}:6356"))
+
         for _ in range(5):
             self.reconcile()
 
@@ -125,36 +128,37 @@ class PlacementWorld(ParentWorld):
         Returns:
             True if a leader observed both shards and had no step to execute.
         """
-        rests = False
+        has_converged = False
         for host in self._leaders():
             observed = self._observe(host)
             if observed is None:
                 continue
+
             assert host.replica is not None
             step = next_step(self.desired, observed, host.replica.state.now)
             if step is None:
-                rests = NEW_SHARD in observed.others
+                has_converged = NEW_SHARD in observed.others
             else:
                 self.trace.note(self.now, "step", host.node, repr(step))
                 self.steps.append(step)
                 self._take(host, step)
-        return rests
+        return has_converged
 
     def _leaders(self) -> list[ParentHost]:
         """Return the hosts that believe they lead the first shard and are ready to execute placement changes.
 
         Such a host has applied an entry of its own term, so it knows of every shard that was created earlier.
         """
-        return [
-            host
-            for host in self._all_hosts()
-            if isinstance(host, ParentHost)
-            and host.replica is not None
-            and host.is_leader
-            and not host.paused
-            and not host.is_creating
-            and host.replica.state.log.term(host.replica.state.applied) == host.replica.state.term
-        ]
+        leaders: list[ParentHost] = []
+        for host in self._all_hosts():
+            if not isinstance(host, ParentHost) or host.replica is None:
+                continue
+            if not host.is_leader or host.paused or host.is_creating:
+                continue
+            raft = host.replica.state
+            if raft.log.term(raft.applied) == raft.term:
+                leaders.append(host)
+        return leaders
 
     def _observe(self, host: SimHost) -> ObservedState | None:
         """Return the cluster state as ``host`` observes it, or None if the host is no longer a member."""
@@ -163,31 +167,54 @@ class PlacementWorld(ParentWorld):
         names = {member.id: member.name for member in raft.membership.members}
         if host.node not in names:
             return None
+        own_name = names[host.node]
+
         last_contact_us = {names[node]: each.contact for node, each in raft.progress.items() if node in names}
-        last_contact_us[names[host.node]] = raft.now
-        other = self._partial_shard_leader() if self.replica_count else self._other(names[host.node])
+        last_contact_us[own_name] = raft.now
+        present = [name for name, at_us in last_contact_us.items() if raft.now - at_us <= _PRESENT_US]
+
+        others: dict[ShardId, Membership] = {}
+        leaders: dict[ShardId, str] = {}
+        second_leader = self._second_shard_leader(own_name)
+        if second_leader is not None:
+            leaders[NEW_SHARD] = _name(second_leader)
+            if second_leader.replica is not None:
+                others[NEW_SHARD] = second_leader.replica.state.membership
+
         return ObservedState(
             first=raft.membership,
-            leader=names[host.node],
-            present=[name for name, at_us in last_contact_us.items() if raft.now - at_us <= _PRESENT_US],
+            leader=own_name,
+            present=present,
             last_contact_us=last_contact_us,
             created=() if self.child is None else (NEW_SHARD,),
             can_create=False,
-            others={}
-            if other is None or other.replica is None
-            else {NEW_SHARD: other.replica.state.membership},
-            leaders={} if other is None else {NEW_SHARD: _name(other)},
+            others=others,
+            leaders=leaders,
         )
+
+    def _second_shard_leader(self, first_leader: str) -> SimHost | None:
+        """Return the second shard's leader, if the host ``first_leader`` can have it execute steps.
+
+        A partial shard may have any leader. A global shard must be led by that host itself.
+        """
+        if self.replica_count:
+            return self._partial_shard_leader()
+        return self._other(first_leader)
 
     def _partial_shard_leader(self) -> SimHost | None:
         """Return the second shard's running leader with the highest term, or None if there is none."""
-        hosts = () if self.child is None else self.child.hosts.values()
-        leaders = [
+        if self.child is None:
+            return None
+
+        claims = [
             (host.replica.state.term, host.node, host)
-            for host in hosts
+            for host in self.child.hosts.values()
             if host.replica is not None and not host.paused and host.is_leader and _name(host)
         ]
-        return max(leaders)[2] if leaders else None
+        if not claims:
+            return None
+        _, _, leader = max(claims)
+        return leader
 
     def _other(self, name: str) -> SimHost | None:
         """Return the second shard's replica on the host ``name`` if that replica is the shard's leader.
@@ -195,9 +222,13 @@ class PlacementWorld(ParentWorld):
         Otherwise return None, after requesting the next change that is needed to make it the leader: adding
         the replica, promoting it, or transferring leadership to it.
         """
-        for host in () if self.child is None else self.child.hosts.values():
+        if self.child is None:
+            return None
+
+        for host in self.child.hosts.values():
             if host.replica is None or host.paused or not host.is_leader:
                 continue
+
             membership = host.replica.state.membership
             node = next((member.id for member in membership.members if member.name == name), None)
             if node == host.node:
@@ -219,12 +250,14 @@ class PlacementWorld(ParentWorld):
             self.trace.note(self.now, "refused", host.node, str(error))
 
     def _take(self, host: SimHost, step: Step) -> None:
+        """Execute ``step``, which the first shard's leader ``host`` has planned, on its shard's leader."""
         assert host.replica is not None
         if step.shard != FIRST_SHARD:
-            other = self._partial_shard_leader() if self.replica_count else self._other(_name(host))
-            if other is None or other.replica is None:
+            second_leader = self._second_shard_leader(_name(host))
+            if second_leader is None or second_leader.replica is None:
                 return
-            host = other
+            host = second_leader
+
         assert host.replica is not None
         if isinstance(step, MoveLeader):
             self._transfer(host, _node(host.replica.state.membership, step.name))
@@ -245,14 +278,17 @@ class PlacementWorld(ParentWorld):
         Raises:
             Violation: If the steps do not stop, the desired state is not reached or a final check fails.
         """
-        deadline, rests_since, next_check_at = self.now + _RESTS_WITHIN_US, self.now, self.now
-        while self.now - rests_since < _REST_US:
+        deadline = self.now + _RESTS_WITHIN_US
+        converged_since = self.now
+        next_check_at = self.now
+        while self.now - converged_since < _REST_US:
             demand(self.now < deadline, "placement must converge", steps=self.steps[-6:])
             self._step()
             if self.now >= next_check_at:
                 next_check_at = self.now + _POLL_US
                 if not self.reconcile():
-                    rests_since = self.now
+                    converged_since = self.now
+
         self._check_placement()
         self._converge(set())
         super()._finish()
@@ -261,28 +297,33 @@ class PlacementWorld(ParentWorld):
         assert self.child is not None
         if self.replica_count:
             self._check_replicas(self.child._membership)
-        for membership in (self._membership, *(() if self.replica_count else (self.child._membership,))):
-            voting = {member.name for member in membership.members if member.id in membership.voters}
-            demand(
-                not any(name.startswith(READER) for name in voting), "a reader must not vote", voting=voting
-            )
-            hosts = {
-                member.name: self.desired.hosts.get(member.name)
-                for member in membership.members
-                if not member.name.startswith(READER)
-            }
-            wanted = min(self.desired.voters or len(hosts), len(hosts))
-            fit = {name for name in hosts if not self._is_draining(name)}
-            known = voting | {name for name, host in hosts.items() if host is not None}
-            demand(
-                len(voting & fit) == min(wanted, len(fit & known)) and len(voting) <= max(wanted, 1),
-                "the number of voters must match the desired state, and drained hosts must be replaced "
-                "if possible",
-                voting=sorted(voting),
-                desired=self.desired,
-            )
+            self._check_voters(self._membership)
+        else:
+            self._check_voters(self._membership)
+            self._check_voters(self.child._membership)
+
+    def _check_voters(self, membership: Membership) -> None:
+        """Check the final voters of a shard that has a replica on every host."""
+        voting = {member.name for member in membership.members if member.id in membership.voters}
+        demand(not any(name.startswith(READER) for name in voting), "a reader must not vote", voting=voting)
+
+        non_readers = {member.name for member in membership.members if not member.name.startswith(READER)}
+        desired_count = min(self.desired.voters or len(non_readers), len(non_readers))
+        eligible = {name for name in non_readers if not self._is_draining(name)}
+
+        # A learner that the desired state does not list is never promoted.
+        possible_voters = eligible & (voting | self.desired.hosts.keys())
+        expected_count = min(desired_count, len(possible_voters))
+        demand(
+            len(voting & eligible) == expected_count and len(voting) <= max(desired_count, 1),
+            "the number of voters must match the desired state, and drained hosts must be replaced "
+            "if possible",
+            voting=sorted(voting),
+            desired=self.desired,
+        )
 
     def _check_replicas(self, membership: Membership) -> None:
+        """Check the final members of the second shard, if it has a fixed number of replicas."""
         voting = {member.name for member in membership.members if member.id in membership.voters}
         fit = {
             member.name

@@ -45,6 +45,8 @@ class ParentHost(SimHost):
     def start(self) -> None:
         self.is_creating = False
         super().start()
+
+        # The log of the child shard's replica may have survived from before the restart.
         identity = self.store.identity()
         if identity is not None and NEW_SHARD in dict(identity.replicas):
             self._parent_world.replica_created(self)
@@ -80,10 +82,11 @@ class ParentHost(SimHost):
         identity = self.store.identity()
         if self.replica is None or identity is None:
             return
+
         for created in self.machine.created_shards:
             if is_due(created, self.node, identity):
-                after = with_replica(identity, created.shard, self.node, created.index)
-                self.store.begin(after, created.shard, self.node, created.base_snapshot)
+                new_identity = with_replica(identity, created.shard, self.node, created.index)
+                self.store.begin(new_identity, created.shard, self.node, created.base_snapshot)
                 self.await_creation(self.store.written_count)
 
     def await_creation(self, written_count: int) -> None:
@@ -142,8 +145,10 @@ class ParentWorld(World):
             replica = host.replica
             if replica is None or host.paused or not host.is_leader or not isinstance(host, ParentHost):
                 continue
-            if host.is_creating or replica.state.membership_index > replica.state.commit:
+            is_changing_members = replica.state.membership_index > replica.state.commit
+            if host.is_creating or is_changing_members:
                 continue
+
             call = self.oracle.begin(host.node, host.life, CallKind.WRITE)
             command = encode_shard_creation(self.oracle.command(call, 0), self.founders(host))
             host.is_creating = True
@@ -213,6 +218,8 @@ class ParentWorld(World):
 
     def _converge(self, dead: set[NodeId]) -> None:
         super()._converge(dead)
+
+        # The child shard may not have been created while the faults were injected.
         while self.child is None:
             self.create_shard(self._all_hosts())
             super()._converge(dead)
@@ -235,10 +242,13 @@ class ChildWorld(World):
         self._parent = parent
         self._created = created
         super().__init__(parent.seed + created.index, duration_us=parent.swarm.duration_us)
+
+        # Both shards share the virtual time, the trace and the queue of events.
         self.now = parent.now
         self._is_calm = parent._is_calm
         self.trace = parent.trace
         self._events = parent._events
+
         self.invariants.begin(created.base_snapshot)
         self._schedule_faults()
 
@@ -264,7 +274,8 @@ class ChildWorld(World):
         self.now = self._parent.now
         host = self.hosts.get(parent.node)
         if host is None:
-            host = self.hosts[parent.node] = SimHost(self, parent.node, None, parent.store)
+            host = SimHost(self, parent.node, None, parent.store)
+            self.hosts[parent.node] = host
             host.machine.begin(self._created.index)
         if host.replica is None:
             host.start()
@@ -289,6 +300,7 @@ class ChildWorld(World):
         for host in self._all_hosts():
             if not self._is_founder(host.node):
                 self._restart(host)
+
         while missing := all_members(self._created.membership) - self.hosts.keys():
             demand(self._parent.now < deadline, "every member must have a replica", missing=sorted(missing))
             self._step()

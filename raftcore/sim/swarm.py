@@ -16,6 +16,8 @@ HEARTBEAT_INTERVAL_US = 60_000
 STALL_TIMEOUT_US = 5 * ELECTION_TIMEOUT_US
 CLOCK_RATES_PPM = (850_000, 1_180_000)
 """The minimum and maximum rate of a skewed clock, in clock microseconds per second of virtual time."""
+_PROBABILITIES = ("loss", "duplication", "slow_sync", "snapshot_loss", "sync_failure", "install_crash")
+"""The fields of `Faults` that give the probability that one operation goes wrong."""
 
 
 @dataclass(slots=True)
@@ -67,30 +69,23 @@ class Faults:
 
     def calm(self) -> None:
         """Disable the faults that could prevent the cluster from making progress."""
-        for faults_field in fields(self):
-            if faults_field.name.endswith("_interval_us") or faults_field.name in (
-                "loss",
-                "duplication",
-                "slow_sync",
-                "snapshot_loss",
-                "sync_failure",
-                "install_crash",
-            ):
-                setattr(self, faults_field.name, 0)
+        for field in fields(self):
+            if field.name.endswith("_interval_us") or field.name in _PROBABILITIES:
+                setattr(self, field.name, 0)
+
         self.reordering = False
         self.slow_links = 0.0
         self.delay_us = min(self.delay_us, 1_000)
 
     def __str__(self) -> str:
-        plain = Faults()
-        return (
-            ", ".join(
-                f"{field.name}={getattr(self, field.name)}"
-                for field in fields(self)
-                if getattr(self, field.name) != getattr(plain, field.name)
-            )
-            or "none"
-        )
+        """List the settings that differ from their defaults."""
+        defaults = Faults()
+        settings = []
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if value != getattr(defaults, field.name):
+                settings.append(f"{field.name}={value}")
+        return ", ".join(settings) or "none"
 
 
 FAULT_NAMES = tuple(field.name for field in fields(Faults))
@@ -124,6 +119,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False, stalls:
     def maybe(chance: float) -> bool:
         return rng.random() < chance
 
+    # The order of the random draws determines the configuration of every seed.
     faults = Faults(
         loss=rng.uniform(0.005, 0.2) if maybe(0.4) else 0.0,
         duplication=rng.uniform(0.01, 0.3) if maybe(0.4) else 0.0,
@@ -155,6 +151,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False, stalls:
         faults.lost_file_interval_us = rng.choice((0, 300_000, 1_500_000))
     if stalls:
         faults.stall_interval_us = rng.choice((500_000, 2_000_000))
+
     small = faults.small_limits
     core = CoreConfig(
         election_timeout_us=ELECTION_TIMEOUT_US,
@@ -177,6 +174,7 @@ def choose(rng: Random, duration_us: int, *, damages_logs: bool = False, stalls:
         max_apply_bytes=rng.choice((1, 500)) if small else 8 << 20,
         undecided_wait_us=3 * ELECTION_TIMEOUT_US,
     )
+
     return Swarm(
         voter_count=rng.choice((1, 3, 3, 3, 5, 5)),
         faults=faults,

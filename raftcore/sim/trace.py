@@ -38,9 +38,12 @@ class Trace:
 
     def note(self, time: int, kind: str, node: int, detail: bytes | str | tuple[int, ...] = b"") -> None:
         """Record an event. ``detail`` is an encoded frame, a string or a tuple with a host's Raft state."""
+        header = b"%d %s %d" % (time, kind.encode(), node)
         data = detail if isinstance(detail, bytes) else str(detail).encode()
-        self.hash = crc32(data, crc32(b"%d %s %d" % (time, kind.encode(), node), self.hash))
+        self.hash = crc32(header, self.hash)
+        self.hash = crc32(data, self.hash)
         self.count += 1
+
         line = (time, kind, node, detail)
         self._lines.append(line)
         if self._echo:

@@ -99,9 +99,11 @@ class World:
         self.rng = Random(seed)
         self.swarm = self.choose(duration_us)
         for name in without:
+            # Replace the value with the zero of its type: 0, 0.0 or False.
             value = getattr(self.swarm.faults, name)
             setattr(self.swarm.faults, name, type(value)(0))
         self.faults_text = f"voters={self.swarm.voter_count}, {self.swarm.faults}"
+
         self.trace = Trace(echo)
         self.hosts: dict[NodeId, SimHost] = {}
         self.invariants = Invariants(self.hosts, self._committed)
@@ -114,18 +116,20 @@ class World:
         self._clients = Clients(self.rng, self.oracle)
         self._host_type = host
         self._events: list[tuple[int, int, Callable[[], None]]] = []
+        """A heap of (virtual time, sequence number, action)."""
         self._scheduled_count = 0
         self._is_calm = False
+
         self._membership = self._first_membership()
+        """The latest committed membership."""
         for node in sorted(self._membership.voters):
             self._add_host(node, self._membership)
 
     def choose(self, duration_us: int) -> Swarm:
         """Return the configuration and faults for this seed. Tests can override this method."""
         damages_logs = self.damages_logs and self.seed % 2 == 0
-        return choose(
-            self.rng, duration_us, damages_logs=damages_logs, stalls=self.stalls and self.seed % 5 == 2
-        )
+        stalls = self.stalls and self.seed % 5 == 2
+        return choose(self.rng, duration_us, damages_logs=damages_logs, stalls=stalls)
 
     # Running
 
@@ -136,20 +140,32 @@ class World:
             SimulationFailed: If a check fails. The message includes the command that replays the run.
         """
         try:
+            # Phase 1: safety.
             for node in list(self.hosts):
                 self.hosts[node].start()
             self._schedule_faults()
-            while self._events and self._events[0][0] < self.swarm.duration_us:
+            while self._events:
+                next_event_us, _, _ = self._events[0]
+                if next_event_us >= self.swarm.duration_us:
+                    break
                 self._step()
+
+            # Phase 2: liveness of a majority.
             self._stop_faults()
             self._converge(self._choose_dead())
+
+            # Phase 3: liveness of all hosts.
             self._start_all()
             self._converge(set())
+
+            # Phase 4: progress.
             if self.stalls:
                 self._hang_leader()
+
             self._finish()
         except (Violation, InvariantViolation, RaftError) as error:
             raise SimulationFailed(self._report(error)) from error
+
         return Summary(
             seed=self.seed,
             trace_hash=self.trace.hash,
@@ -202,12 +218,15 @@ class World:
 
     def _deliver(self, src: NodeId, dst: NodeId, frame: bytes) -> None:
         host = self.hosts.get(dst)
-        if host is not None and not self.network.is_cut(src, dst):
-            self.trace.note(self.now, "deliver", dst, frame)
-            if host.replica is not None:
-                host.receive(frame)
-            elif src in self.hosts and self.rng.random() < 0.5:
-                self.hosts[src].peer_is_down(dst)
+        if host is None or self.network.is_cut(src, dst):
+            return
+
+        self.trace.note(self.now, "deliver", dst, frame)
+        if host.replica is not None:
+            host.receive(frame)
+        elif src in self.hosts and self.rng.random() < 0.5:
+            # The receiver is down. The sender notices that in half of the cases.
+            self.hosts[src].peer_is_down(dst)
 
     def _committed(self, index: Index, entry: Entry) -> None:
         """Report a newly committed entry to the oracle, and create hosts for any members that it adds."""
@@ -215,6 +234,7 @@ class World:
         membership = get_membership(entry)
         if membership is None:
             return
+
         self._membership = membership
         for member in membership.members:
             if member.id not in self.hosts:
@@ -226,12 +246,15 @@ class World:
         self.schedule(self.rng.randint(1_000, 200_000), partial(self._restart, self.hosts[node]))
 
     def host_died(self, host: SimHost) -> None:
+        # The crash has already incremented `life`.
         self.oracle.crashed(host.node, host.life - 1)
 
     def find_snapshot(self, source: NodeId, id: str) -> MachineState | None:
         """Return the snapshot ``id`` of host ``source``, or None if it is missing or the host is down."""
         host = self.hosts.get(source)
-        return host.snapshots.get(id) if host is not None and host.replica is not None else None
+        if host is None or host.replica is None:
+            return None
+        return host.snapshots.get(id)
 
     def delete_snapshot(self, source: NodeId, id: str) -> None:
         self.hosts[source].snapshots.pop(id, None)
@@ -241,7 +264,9 @@ class World:
 
         The report is delayed and sometimes lost.
         """
-        self.snapshot_count += ok
+        if ok:
+            self.snapshot_count += 1
+
         host = self.hosts[source]
         life = host.life
 
@@ -291,8 +316,11 @@ class World:
         up = [host for host in self._all_hosts() if host.replica is not None]
         if not up:
             return
+
         crashes_all = self.swarm.faults.crash_all and self.rng.random() < 0.2
-        for host in up if crashes_all else [self.rng.choice(up)]:
+        targets = up if crashes_all else [self.rng.choice(up)]
+        for host in targets:
+            # Some hosts shut down gracefully first.
             if self.rng.random() < 0.2:
                 host.stop()
                 self.oracle.stopped(host.node, host.life)
@@ -324,6 +352,7 @@ class World:
         for host in self._all_hosts():
             configs = host.store.image(host.shard, host.node).configs
             memberships += [membership for index, membership in configs if index > self.invariants.commit]
+
         return all(2 * len(nodes & each.voters) < len(each.voters) for each in memberships)
 
     def kill(self, host: SimHost) -> None:
@@ -347,7 +376,8 @@ class World:
     def _hang(self) -> None:
         """Block the disk or the state machine of a random host for a while. Leaders are preferred."""
         hosts = self._all_hosts()
-        host = self.rng.choice([*hosts, *(3 * [host for host in hosts if host.is_leader])])
+        leaders = [host for host in hosts if host.is_leader]
+        host = self.rng.choice(hosts + 3 * leaders)
 
         def end() -> None:
             if not self._is_calm:
@@ -362,7 +392,8 @@ class World:
             self.network.heal()
             self.trace.note(self.now, "heal", 0)
         else:
-            self.trace.note(self.now, "partition", 0, self.network.partition(sorted(self.hosts)))
+            description = self.network.partition(sorted(self.hosts))
+            self.trace.note(self.now, "partition", 0, description)
 
     def _compact(self) -> None:
         self.rng.choice(self._all_hosts()).compact()
@@ -373,9 +404,11 @@ class World:
             self._operate(self._clients.operate, "change")
 
     def _operate(self, operation: Callable[[list[SimHost]], tuple[NodeId, str] | None], kind: str) -> None:
-        done = operation(self._all_hosts())
-        if done is not None:
-            self.trace.note(self.now, kind, *done)
+        """Run an operator's request, and record it in the trace as ``kind`` if it was made."""
+        outcome = operation(self._all_hosts())
+        if outcome is not None:
+            node, description = outcome
+            self.trace.note(self.now, kind, node, description)
 
     # Liveness
 
@@ -395,12 +428,13 @@ class World:
         All other hosts are started. They form a majority in every membership that may be in effect.
         """
         dead: set[NodeId] = set()
-        for node in self.rng.sample(sorted(self.hosts), len(self.hosts)):
-            more = dead | {node}
-            if self._can_spare(more | self._unrepaired()):
-                dead = more
+        shuffled = self.rng.sample(sorted(self.hosts), len(self.hosts))
+        for node in shuffled:
+            if self._can_spare(dead | {node} | self._unrepaired()):
+                dead.add(node)
             if self.rng.random() < 0.3:
                 break
+
         for node, host in self.hosts.items():
             if node not in dead:
                 self._restart(host)
@@ -433,17 +467,22 @@ class World:
         self._converge(set())
         leader = self._settled_leader(set())
         assert leader is not None
+
+        # The write gives the hanging component work that it cannot finish.
         kind = self.rng.choice(list(StallKind))
         leader.hang(kind)
         propose(leader, self.oracle, 10)
         leader.schedule_iteration()
         self._run_for(_STALL_DETECTION_US)
         demand(leader.monitor.stall is not None, "a host must detect its stall", state=self._state_text())
+
         # A host whose disk works still votes.
-        if len(self._membership.voters) >= (3 if kind is StallKind.LOG else 2):
+        min_voter_count = 3 if kind is StallKind.LOG else 2
+        if len(self._membership.voters) >= min_voter_count:
             self._await_service({leader.node}, _STALL_RECOVERY_US, "a stalled leader must be replaced")
         else:
             demand(leader.is_leader, "a leader without a successor must stay", state=self._state_text())
+
         leader.unhang()
         self._run_for(_STALL_DETECTION_US)
         demand(leader.monitor.stall is None, "a stall must end with its cause", state=self._state_text())
@@ -457,22 +496,26 @@ class World:
     def _await_service(self, dead: set[NodeId], bound_us: int, requirement: str) -> None:
         """Run as `_converge` does, and report ``requirement`` as violated after ``bound_us``."""
         deadline = self.now + bound_us
-        written = seen = None
-        attempt_until = 0
+        calls: tuple[int, ...] = ()  # The write and the read of the latest attempt.
+        next_attempt_at = 0
         while True:
             if not self._events or self.now >= deadline:
                 demand(False, requirement, state=self._state_text())
             self._step()
+
             leader = self._settled_leader(dead)
             if leader is None:
                 continue
-            if written is not None and self.oracle.succeeded(written) and self.oracle.succeeded(seen or 0):
+            if calls and all(map(self.oracle.succeeded, calls)):
                 return
-            if self.now >= attempt_until:
-                attempt_until = self.now + _FINAL_ATTEMPT_US
-                written = propose(leader, self.oracle, 10)
+
+            # A call may fail although the cluster is recovering, so try again periodically.
+            if self.now >= next_attempt_at:
+                next_attempt_at = self.now + _FINAL_ATTEMPT_US
+                write_call = propose(leader, self.oracle, 10)
                 reader = self.hosts[self.rng.choice(sorted(self._membership.voters - dead))]
-                seen = read(reader, self.oracle)
+                read_call = read(reader, self.oracle)
+                calls = (write_call, read_call)
                 leader.schedule_iteration()
                 reader.schedule_iteration()
 
@@ -485,6 +528,7 @@ class World:
         """
         up = [host.replica for host in self._all_hosts() if host.replica is not None]
         queued_count = max((replica.status().queued_commands for replica in up), default=0)
+
         members = self._membership.voters | self._membership.learners
         applied = min((self.hosts[node].machine.applied for node in members), default=0)
         return queued_count + self.invariants.commit - applied
@@ -495,13 +539,17 @@ class World:
         """
         voters = self._membership.voters
         leaders = [host for host in self.hosts.values() if host.is_leader and host.node in voters]
-        if len(leaders) != 1 or leaders[0].replica is None:
+        if len(leaders) != 1:
             return None
-        last = leaders[0].replica.state.last_index
+        (leader,) = leaders
+        if leader.replica is None:
+            return None
+
+        last = leader.replica.state.last_index
         for node in (voters | self._membership.learners) - dead:
             if self.hosts[node].machine.applied != last:
                 return None
-        return leaders[0]
+        return leader
 
     def _finish(self) -> None:
         """Check that all members have every committed write, and all calls completed and are linearizable."""
@@ -515,6 +563,7 @@ class World:
                 applied=machine.applied,
                 committed=last,
             )
+
         for host in self._all_hosts():
             if host.replica is not None:
                 host.replica.stop()
@@ -565,12 +614,18 @@ class Job:
         try:
             summary = world.run()
         except SimulationFailed as failure:
-            text = "seed " + str(failure).rsplit("\nseed ", 1)[-1] if self.is_brief else str(failure)
+            text = str(failure)
+            if self.is_brief:
+                # The report repeats the error after the trace, in a line that starts with "seed ".
+                _, _, after_trace = text.rpartition("\nseed ")
+                text = "seed " + after_trace
             if self.shrinks:
                 text += f"\nneeded: {shrink(seed, self.duration_us, self.world)}"
-            return Result(seed, False, text)
-        pace = summary.event_count / max(1e-9, time.perf_counter() - started_s)
-        return Result(seed, True, f"{summary} {pace:.0f} events/s; {world.faults_text}")
+            return Result(seed, is_clean=False, text=text)
+
+        elapsed_s = max(1e-9, time.perf_counter() - started_s)
+        events_per_s = summary.event_count / elapsed_s
+        return Result(seed, is_clean=True, text=f"{summary} {events_per_s:.0f} events/s; {world.faults_text}")
 
 
 @contextmanager

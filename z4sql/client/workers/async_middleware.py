@@ -40,10 +40,13 @@ class AsyncMiddleware:
             threading.Thread(target=copy_context().run, args=(asyncio.run, self._run()), daemon=True).start()
         else:
             loop.call_soon_threadsafe(loop.create_task, self._run())
+
         stages: list[Future[Any]] = [self._entered, self._ended]
         wait(stages, return_when="FIRST_COMPLETED")
         if not self._entered.done():
             raise self._ended.result() or asyncio.CancelledError()
+
+        # Copy the variables that the manager has set to this thread. `self` stands for an unset one.
         for variable, value in self._entered.result().items():
             if variable.get(self) is not value:
                 self._variables.callback(variable.reset, variable.set(value))
@@ -66,8 +69,12 @@ class AsyncMiddleware:
 
     def _finish(self, error: BaseException | None) -> bool:
         self._variables.close()
+
         # An exception that stayed here would form a cycle with the frames of its traceback.
-        raised, self._outcome, self._ended = self._ended.result(), Future(), Future()
+        raised = self._ended.result()
+        self._outcome = Future()
+        self._ended = Future()
+
         if raised is not None and raised is not error:
             raise raised
         return raised is None
@@ -78,12 +85,16 @@ class AsyncMiddleware:
         try:
             async with self._manager:
                 self._entered.set_result(copy_context())
+
+                # A cancellation takes effect only after the handler has ended.
                 while not outcome.done():
                     try:
                         await asyncio.wait([outcome])
                     except asyncio.CancelledError as cancellation:
                         error = cancellation
-                if (error := error or outcome.result()) is not None:
+
+                error = error or outcome.result()
+                if error is not None:
                     raise error
         except BaseException as raised:
             self._ended.set_result(raised)

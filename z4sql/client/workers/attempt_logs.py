@@ -48,7 +48,8 @@ class AttemptLog:
                 can read it after killing this process (default: none). Unlike a pipe, they never block.
         """
         self._lines: deque[str] = deque(maxlen=_MAX_LINES)
-        self._shared, self._pid = shared, 0 if shared is None else os.getpid()
+        self._shared = shared
+        self._pid = 0 if shared is None else os.getpid()
 
     def add(self, record: logging.LogRecord, text: str, written: Collection[str]) -> None:
         """Add `text` with the time and level of `record`, and its logger's name if all `written` have it."""
@@ -134,9 +135,16 @@ def _wrap_logging() -> None:
             call_handlers(logger, record)
         finally:
             _written.reset(token)
+
         with suppress(Exception):  # Formatting an exception runs the application's code.
-            for find in () if record.name.startswith(_FRAMEWORK_LOGGERS) else _log_finders:
-                if (log := find()) is not None and (text := _select_text(logger, record, written)):
+            if record.name.startswith(_FRAMEWORK_LOGGERS):
+                return
+
+            for find_log in _log_finders:
+                log = find_log()
+                if log is None:
+                    continue
+                if text := _select_text(logger, record, written):
                     log.add(record, text, written.values())
 
     logging.StreamHandler.emit = emit_and_observe  # type: ignore[method-assign,assignment]  # see above

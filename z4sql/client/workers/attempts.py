@@ -98,7 +98,10 @@ class AttemptState:
 
     def end(self) -> None:
         """Prevent further steps, and break the reference cycles that would retain the handler's objects."""
-        self.has_ended, self.asyncio_task, self.blocked_task = True, None, None
+        self.has_ended = True
+        self.asyncio_task = None
+        self.blocked_task = None
+
         while self._step_runners:
             self._step_runners.pop().close()
 
@@ -269,7 +272,9 @@ class Attempt:
         """Omit the messages and the log if this attempt fails. Typed tasks with encrypted values do this."""
         if self._state.log is not None:
             self._state.log.stop_sharing()
-        self._state.is_confidential, self._state.log = True, None
+
+        self._state.is_confidential = True
+        self._state.log = None
 
 
 Middleware = Callable[[Attempt], AbstractContextManager[object] | AbstractAsyncContextManager[object]]

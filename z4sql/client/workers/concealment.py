@@ -43,11 +43,17 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
     copies = {} if copies is None else copies
     if id(error) in copies:
         return copies[id(error)]
-    kind, text = type(error), OMITTED_TEXT
+
+    kind = type(error)
+    text = OMITTED_TEXT
     with suppress(Exception):  # A subclass may redefine any attribute.
-        text = error.args[0] if type(error.args[0]) is PublicText else text
+        if type(error.args[0]) is PublicText:
+            text = error.args[0]
+
+    # The new class has the original's name, but none of the application's code.
     base = next((base for base in _BASES if issubclass(kind, base)), Exception)
     twin = type(kind.__name__, (base,), {"__module__": kind.__module__, "__qualname__": kind.__qualname__})
+
     copy: BaseException
     if isinstance(error, BaseExceptionGroup):
         copy = twin(text, [conceal_error(member, copies) for member in error.exceptions])
@@ -56,10 +62,12 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
     else:
         copy = twin(reason=text) if issubclass(base, Snooze) else twin(text)
     copies[id(error)] = copy
+
     with suppress(Exception):
         copy.__traceback__ = _copy_traceback(error.__traceback__)
         if isinstance(error, Retry | Snooze):
             vars(copy)["delay"] = error.delay
+
     with suppress(Exception):
         if error.__cause__ is not None and len(copies) < _MAX_LINKED_ERRORS:
             copy.__cause__ = conceal_error(error.__cause__, copies)

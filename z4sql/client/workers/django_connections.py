@@ -103,13 +103,19 @@ def _is_in_transaction(database: Any) -> bool:
 def _forget_transaction(database: Any) -> None:
     """Reset Django's transaction state. After a close inside an atomic block, it would never reconnect."""
     database.in_atomic_block = database.needs_rollback = database.closed_in_transaction = False
-    database.savepoint_ids, database.atomic_blocks, database.run_on_commit = [], [], []
+    database.savepoint_ids = []
+    database.atomic_blocks = []
+    database.run_on_commit = []
 
 
 def _list_pool_tables() -> list[dict[object, Any]]:
     """Return the tables in which the loaded database backends store their connection pools."""
     base = sys.modules.get("django.db.backends.base.base")
-    classes, tables = [] if base is None else [base.BaseDatabaseWrapper], []
+    if base is None:
+        return []
+
+    classes = [base.BaseDatabaseWrapper]
+    tables: list[dict[object, Any]] = []
     while classes:
         backend = classes.pop()
         classes += backend.__subclasses__()

@@ -121,12 +121,14 @@ class Executor:
             task, progress_sink, step_sink, handler.timeout, delivery, context.get(lifespan_value)
         )
         self._attempt = Attempt(self.state)
+
         self._handler = handler
         self._shared_log = shared_log
         self._pid = os.getpid()
         self._span: HandlerSpan | None = None
         self._innermost_context: Context | None = None
         """The context variables as they were inside the middleware, with which a failure is logged."""
+
         context.run(running_attempt.set, self._attempt)
 
     def start_span(self) -> None:
@@ -139,6 +141,7 @@ class Executor:
         running_parent.set(Parent(task.namespace, task.id, task.metadata))
         if self._handler.captures_log:
             self.state.log = AttemptLog(self._shared_log)
+
         return self._call_async() if self._handler.is_async else self._call_sync()
 
     def conclude(self, returned: object, error: BaseException | None) -> AttemptOutcome:
@@ -146,15 +149,19 @@ class Executor:
         if os.getpid() != self._pid:
             # The handler forked, and the child returned from it. The child must not act as a second worker.
             os._exit(1)
-        state, result = self.state, b""
+
+        state = self.state
+        result = b""
         if error is None and not state.has_seen_cancellation:
             try:
                 result = _encode_result(state.task, returned)
             except Dead as unstorable:
                 error = Dead(*unstorable.args)  # The original's traceback would form a reference cycle.
+
         if error is None:
             self.end_span(None, NO_REPORT)
             return AttemptOutcome(result)
+
         shown = state.conceal(error)
         report = report_failure(shown, state.log) if state.stores_traceback else NO_REPORT
         self.end_span(shown, report)
@@ -164,16 +171,20 @@ class Executor:
         """End the span, if there is one. An attempt that was postponed or canceled has not failed."""
         if self._span is None:
             return
+
         if isinstance(self.state.cancel_reason, TimedOut):
             error = TimeoutError(self.state.cancel_reason)
         elif error is not None and (self.state.is_interrupted(error) or _is_postponement(error)):
             error = None
+
         self._span.end(error, report)
 
     def _call_sync(self) -> object:
         with ExitStack() as stack:
-            entered: list[AbstractContextManager[object]] = [self._supervise()]
-            stack.enter_context(entered[0])
+            supervisor = self._supervise()
+            stack.enter_context(supervisor)
+            entered: list[AbstractContextManager[object]] = [supervisor]
+
             for middleware in self._handler.middleware:
                 manager = middleware(self._attempt)
                 if not isinstance(manager, AbstractContextManager):
@@ -181,28 +192,37 @@ class Executor:
                     manager = AsyncMiddleware(manager)
                 stack.enter_context(manager)
                 entered.append(manager)
+
+            # This runs before any middleware exits and resets its context variables.
             stack.callback(self._save_context)
+
             result = self._handler.function(self.state.task)
             if not inspect.isawaitable(result):
                 check_has_run(self._handler.function, result)
                 return result
+
             # A synchronous decorator around an async function returns before that function has run.
+            # The managers therefore stay open, and the returned coroutine exits them.
             stack.pop_all()
             running = self._await_within(entered, result)
-            for bridge in (item for item in entered if isinstance(item, AsyncMiddleware)):
-                # If the coroutine is canceled before it starts, it does not exit the middleware.
-                weakref.finalize(running, bridge.abandon)
+
+            # If the coroutine is canceled before it starts, it does not exit the middleware.
+            for open_manager in entered:
+                if isinstance(open_manager, AsyncMiddleware):
+                    weakref.finalize(running, open_manager.abandon)
             return running
 
     async def _await_within(
         self, entered: Sequence[AbstractContextManager[object]], result: Awaitable[object]
     ) -> object:
+        """Await `result`, and then exit the managers that `_call_sync` has entered."""
         async with AsyncExitStack() as stack:
             for manager in entered:
                 if isinstance(manager, AsyncMiddleware):
                     stack.push_async_exit(manager.exit_async)
                 else:
                     stack.push(manager)
+
             stack.callback(self._save_context)
             return await await_handler(result)
 
@@ -216,6 +236,7 @@ class Executor:
                     else:
                         _check_manager(middleware, manager)
                         stack.enter_context(manager)
+
                 try:
                     return await self._handler.function(self.state.task)
                 finally:
@@ -228,7 +249,10 @@ class Executor:
     def _supervise(self) -> Iterator[None]:
         """Raise the verdict of a step, log an exception that the middleware has not caught, and clean up."""
         # Without a scope for each attempt, Sentry would mix the tags and breadcrumbs of different tasks.
-        with getattr(sys.modules.get("sentry_sdk"), "isolation_scope", nullcontext)():
+        sentry = sys.modules.get("sentry_sdk")
+        isolation_scope = getattr(sentry, "isolation_scope", nullcontext)
+
+        with isolation_scope():
             try:
                 with self.state.apply_step_verdict():
                     yield
@@ -241,16 +265,19 @@ class Executor:
                 self.state.end()
 
     def _log_failure(self, error: BaseException) -> None:
+        # z4 raises these two verdicts itself, so the log shows the application's exception behind them.
         cause = error.__cause__ if isinstance(error, FailedAttempt | FailedTask) else None
-        task, shown = self.state.task, self.state.conceal(cause or error)
-        fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
+        task = self.state.task
+        shown = self.state.conceal(cause or error)
+
         if isinstance(error, FailedTask) and cause is None:
             # An earlier attempt has timed out, which its worker has logged as an error.
             log.warning("task_dead task=%s: it has no attempts left: %s", task.id, shown)
             return
-        (self._innermost_context or copy_context()).run(
-            log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields
-        )
+
+        fields = {"task_id": task.id, "namespace": task.namespace, "attempt": task.attempts}
+        context = self._innermost_context or copy_context()
+        context.run(log.error, "handler_failed task=%s", task.id, exc_info=shown, extra=fields)
 
 
 def _find_log() -> AttemptLog | None:
@@ -264,7 +291,8 @@ def _is_postponement(error: BaseException) -> bool:
 
 def _check_manager(middleware: Middleware, manager: object) -> None:
     if not (hasattr(manager, "__enter__") or hasattr(manager, "__aenter__")):
-        name, kind = getattr(middleware, "__name__", type(middleware).__name__), type(manager).__name__
+        name = getattr(middleware, "__name__", type(middleware).__name__)
+        kind = type(manager).__name__
         raise TypeError(PublicText(f"the middleware {name} returns {kind} instead of a context manager"))
 
 
@@ -287,13 +315,16 @@ def _encode_result(task: Task, returned: object) -> bytes:
     try:
         if returned is None:
             return b""
+
         if isinstance(returned, bytearray | memoryview):
             returned = bytes(returned)
         elif not isinstance(returned, str | bytes):
             returned = json.dumps(returned, ensure_ascii=False, allow_nan=False)
         return encode_result(returned)
     except Exception as error:  # Encoding a container can run the handler's code.
-        problem = "the handler finished, but its result cannot be stored"
         log.error("result_rejected task=%s: %s", task.id, format_error(error))
-        kind = PublicText if isinstance(error, InvalidArgument) else str  # That message has only the size.
-        raise Dead(kind(f"{problem}: {error}")) from None
+
+        message = f"the handler finished, but its result cannot be stored: {error}"
+        if isinstance(error, InvalidArgument):
+            message = PublicText(message)  # That message has only the size.
+        raise Dead(message) from None

@@ -53,7 +53,11 @@ class FailedTask(Dead):
 def find_verdict(error: BaseException) -> Dead | Retry | Snooze | None:
     """Return the verdict in `error`, which may be a group. The most severe one takes precedence."""
     errors = flatten_errors(error)
-    return next((item for kind in (Dead, Retry, Snooze) for item in errors if isinstance(item, kind)), None)
+    for kind in (Dead, Retry, Snooze):
+        for member in errors:
+            if isinstance(member, kind):
+                return member
+    return None
 
 
 def is_failure(error: BaseException, *, is_canceled: bool) -> bool:
@@ -75,11 +79,14 @@ def release_frames(error: BaseException) -> None:
 
 
 def _clear_frames(error: BaseException) -> None:
-    pending, seen = [error], set()
+    pending = [error]
+    seen: set[int] = set()
     while pending:
-        if id(link := pending.pop()) in seen:
+        link = pending.pop()
+        if id(link) in seen:
             continue
         seen.add(id(link))
+
         pending += [cause for cause in (link.__cause__, link.__context__) if cause is not None]
         pending += link.exceptions if isinstance(link, BaseExceptionGroup) else ()
         for frame, _ in traceback.walk_tb(link.__traceback__):
@@ -106,18 +113,27 @@ def report_failure(
     if isinstance(error, FailedAttempt | FailedTask):
         # z4 has raised these itself, so only their cause has frames of the application.
         return report.truncate() if error.__cause__ is None else report_failure(error.__cause__, log, callers)
+
     with suppress(BaseException):  # Formatting runs the exception's own code.
-        stack, chain = list(callers), [error]
-        while len(chain) < _MAX_CAUSES and (cause := _find_cause(chain[-1])) is not None:
+        chain = [error]
+        while len(chain) < _MAX_CAUSES:
+            cause = _find_cause(chain[-1])
+            if cause is None:
+                break
             chain.append(cause)
+
+        stack = list(callers)
         for link in chain:
             stack += traceback.extract_tb(link.__traceback__)
         frames = [Frame(frame.filename, frame.name, frame.line or "") for frame in stack]
+
+        # The failure is named after the first exception that is not a verdict or a group.
         wrappers = HandlerVerdict | BaseExceptionGroup
         main = next((link for link in chain if not isinstance(link, wrappers)), chain[-1])
         name = type(main).__name__
         fingerprint = compute_fingerprint(name, frames, format_error(main), _find_http_status(chain))
         report = report._replace(error_type=name, fingerprint=fingerprint)
+
         lines = traceback.format_exception(type(error), error, _skip_worker_frames(error.__traceback__))
         if error.__traceback__ is None:
             lines[:0] = traceback.format_list(list(callers))
@@ -161,14 +177,20 @@ def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:
 
 def describe_error(error: BaseException) -> str:
     """Return the message of a handler's exception, followed by the notes that steps have added to it."""
-    text, notes = format_error(error), {}
+    text = format_error(error)
+
+    # Only the last note of each kind is retained.
+    notes: dict[str, str] = {}
     with suppress(Exception):  # The notes may be anything.
         for link in (error.__cause__, flatten_errors(error)[0]):
             for note in getattr(link, "__notes__", ()):
                 for prefix in filter(note.startswith, _STEP_NOTE_PREFIXES):
                     notes[prefix] = f" ({note})"
+
     suffix = "".join(notes.values())
-    return text[: _MAX_STEP_ERROR_CHARACTERS - len(suffix)] + suffix if suffix else text
+    if not suffix:
+        return text
+    return text[: _MAX_STEP_ERROR_CHARACTERS - len(suffix)] + suffix
 
 
 def describe_errors(error: BaseException) -> str:

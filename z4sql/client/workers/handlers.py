@@ -69,6 +69,7 @@ class HandlerRun:
         """A future of the outcome. It never resolves if the handler hangs."""
         self.decided: asyncio.Future[None] = self.ended.get_loop().create_future()
         """A future that resolves when the handler ends, times out or has definitely lost its lease."""
+
         self.state = executor.state
         self._executor = executor
         self._loop = starter.loop
@@ -76,15 +77,18 @@ class HandlerRun:
         self.needs_loop = threads is None
         """True if the handler is async, or has returned an awaitable."""
         self._running: asyncio.Task[tuple[object, BaseException | None]] | None = None
-        if (timeout := self.state.timeout) is not None:
+
+        timeout = self.state.timeout
+        if timeout is not None:
             timer = self.ended.get_loop().call_later(timeout.total_seconds(), self._on_timeout)
             self.ended.add_done_callback(lambda _: timer.cancel())
+
         if threads is None:
             starter.add(self, executor.call)
         else:
             try:
                 threads.start(self._run_in_thread)
-            except RuntimeError as error:
+            except RuntimeError as error:  # The system cannot start a thread.
                 self.conclude(None, error)
 
     @property
@@ -99,12 +103,14 @@ class HandlerRun:
         cancellation flag set.
         """
         self.state.cancel(reason)
+
         if self._child is not None:
             self.state.is_stopped = True
             self._child.kill()
         else:
             # A synchronous handler, such as Django's, may run a coroutine on an event loop in another thread.
-            self.state.is_stopped |= cancel_asyncio_task(self._running or self.state.asyncio_task)
+            task = self._running or self.state.asyncio_task
+            self.state.is_stopped |= cancel_asyncio_task(task)
 
     def on_lease_lost(self, reason: str) -> None:
         """Cancel the handler, unless it is already cleaning up after a cancellation."""
@@ -137,11 +143,14 @@ class HandlerRun:
     def _run_in_thread(self) -> None:
         executor = self._executor
         executor.start_span()
+
         if self._child is None:
             returned, error = capture_call(executor.context, executor.call)
         else:
             returned, error = capture_call(executor.context, self._child.run, self.state)
+
         if self._child is not None and error is None:
+            # The child process has concluded the attempt, and has returned its `AttemptOutcome`.
             executor.end_span(returned.error, returned.report)
             self._report(returned)
         elif inspect.isawaitable(returned):
@@ -150,11 +159,13 @@ class HandlerRun:
             _start_on_loop(self._loop, [(self, lambda: returned)])
         else:
             self.conclude(returned, error)
+
         del error  # Its traceback can reach this frame.
 
     def start_async(self, call: Callable[[], Any]) -> None:
         """Await ``call()`` in a new asyncio task. Call this on the event loop of the async handlers."""
         self._executor.start_span()
+
         coroutine = capture_outcome(call)
         try:
             self._running = self._loop.create_task(coroutine, context=self._executor.context)
@@ -163,12 +174,17 @@ class HandlerRun:
             coroutine.close()
             self.conclude(None, error)
             return
+
         self._running.add_done_callback(self._on_done)
+        # `cancel` may have been called before the asyncio task existed.
         if self.state.cancel_reason:
             self._running.cancel()
 
     def _on_done(self, running: asyncio.Task[tuple[object, BaseException | None]]) -> None:
-        self.conclude(*((None, asyncio.CancelledError()) if running.cancelled() else running.result()))
+        if running.cancelled():
+            self.conclude(None, asyncio.CancelledError())
+        else:
+            self.conclude(*running.result())
 
     def conclude(self, returned: object, error: BaseException | None) -> None:
         """Resolve `ended` with the handler's value or exception. Any thread may call this."""
@@ -263,6 +279,7 @@ class DaemonThreads(ThreadPoolExecutor):
         super().__init__(size, name)
         self._name = name
         self._size = size
+
         self._jobs: deque[Callable[[], None]] = deque()
         self._changed = threading.Condition()
         self._thread_count = 0
@@ -296,6 +313,7 @@ class DaemonThreads(ThreadPoolExecutor):
         def job() -> None:
             if not future.set_running_or_notify_cancel():
                 return
+
             try:
                 result = function(*args, **kwargs)
             except BaseException as error:
@@ -319,15 +337,19 @@ class DaemonThreads(ThreadPoolExecutor):
             self._changed.notify()
 
     def _add_thread(self, job_count: int) -> None:
-        if self._thread_count < min(self._size + len(self._abandoned), job_count):
-            try:
-                threading.Thread(target=self._work, name=self._name, daemon=True).start()
-            except RuntimeError:
-                # An existing thread will run the job eventually.
-                if not self._thread_count:
-                    raise
-            else:
-                self._thread_count += 1
+        """Start a thread if `job_count` jobs need another one and the size allows it. Hold the lock."""
+        max_threads = self._size + len(self._abandoned)
+        if self._thread_count >= min(max_threads, job_count):
+            return
+
+        try:
+            threading.Thread(target=self._work, name=self._name, daemon=True).start()
+        except RuntimeError:
+            # An existing thread will run the job eventually.
+            if not self._thread_count:
+                raise
+        else:
+            self._thread_count += 1
 
     def _work(self) -> None:
         while True:
@@ -336,8 +358,10 @@ class DaemonThreads(ThreadPoolExecutor):
                     self._thread_count -= 1
                     return
                 job = self._jobs.popleft()
+
             job()
-            del job
+            del job  # An idle thread must not retain the objects of its last job.
+
             with self._changed:
                 self._pending_jobs -= 1
 
@@ -363,20 +387,28 @@ def handler_loop() -> Iterator[tuple[asyncio.AbstractEventLoop, DaemonThreads]]:
     On exit, the tasks that remain on the loop are canceled. Tasks that ignore the cancellation are abandoned
     after a short wait.
     """
-    loop, executor = asyncio.new_event_loop(), DaemonThreads("z4 executor", _MAX_EXECUTOR_THREADS)
+    loop = asyncio.new_event_loop()
+    executor = DaemonThreads("z4 executor", _MAX_EXECUTOR_THREADS)
     loop.set_default_executor(executor)
+
     finished = threading.Event()
     thread = threading.Thread(target=run_handlers, args=(loop, finished), name="z4 handlers", daemon=True)
     thread.start()
+
     try:
         yield loop, executor
     finally:
         cancellation = asyncio.run_coroutine_threadsafe(_cancel_others(), loop)
         with suppress(Exception):  # The wait timed out, or a handler broke the loop.
             cancellation.result(_EXIT_TIMEOUT_S)
+
+        # Set `finished` first, because `run_handlers` would otherwise restart the loop.
         finished.set()
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(_EXIT_TIMEOUT_S if cancellation.done() else 0)
+
+        # Do not wait a second time for a loop that has not completed the cancellation.
+        join_timeout_s = _EXIT_TIMEOUT_S if cancellation.done() else 0
+        thread.join(join_timeout_s)
         if thread.is_alive():
             log.warning("handlers_abandoned: async handlers did not exit after cancellation")
         else:
@@ -414,8 +446,10 @@ def _restore_signals() -> None:
     """
     if handled_signals:
         signal.set_wakeup_fd(-1)
+
     for number in handled_signals:
-        signal.signal(number, signal.default_int_handler if number is signal.SIGINT else signal.SIG_DFL)
+        default_handler = signal.default_int_handler if number is signal.SIGINT else signal.SIG_DFL
+        signal.signal(number, default_handler)
     handled_signals.clear()
 
 

@@ -46,8 +46,10 @@ class LoopProbe:
         previous, self._task = self._task, asyncio.current_task(self.loop)
         if self._responded.is_set():
             self._send()
+        elif self._task is previous:
+            self._blocked_s += CHECK_INTERVAL_S
         else:
-            self._blocked_s = CHECK_INTERVAL_S + (self._blocked_s if self._task is previous else 0.0)
+            self._blocked_s = CHECK_INTERVAL_S
 
     def _send(self) -> None:
         self._blocked_s = 0.0
@@ -126,14 +128,18 @@ class HealthMonitor:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self.probe.poll()
+
             if self.probe.blocked_s >= _BLOCKED_S and (blocker := self.probe.find_blocker()):
                 self._last_block = blocker.task.id, time.monotonic()
                 if self.probe.blocked_s == _BLOCKED_WARNING_S:
                     log.warning(
                         "event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id
                     )
+
             if self.probe.blocked_s >= self.stall_s and not self.has_loop_failed:
                 self._check_loop(slots)
+
+            # Too many abandoned runs are a failure only if that lasts for `stall_s` without a break.
             count = max((item.abandoned_count for item in slots), default=0)
             if self.probe.executor is not None:
                 count = max(count, self.probe.executor.abandoned_count)
@@ -143,6 +149,7 @@ class HealthMonitor:
                     f"{count} abandoned handlers are still running, and the limit is {self.max_abandoned}; "
                     "run code that can hang in child processes"
                 )
+
             if self.failure:
                 on_failure()
 

@@ -53,10 +53,12 @@ class LifespanRun:
         failure = None
         try:
             async with AsyncExitStack() as stack:
-                if isinstance(manager := lifespan(), AbstractAsyncContextManager):
+                manager = lifespan()
+                if isinstance(manager, AbstractAsyncContextManager):
                     self.value = await stack.enter_async_context(manager)
                 else:
                     self.value = stack.enter_context(manager)
+
                 self.entered.set_result(None)
                 await self._stopped.wait()
             if not self._stopped.is_set():
@@ -64,6 +66,7 @@ class LifespanRun:
         except BaseException as error:
             if not (isinstance(error, asyncio.CancelledError) and self._stopped.is_set()):
                 failure = error
+
         self.ended.set_result(failure)
         if not self.entered.done():
             self.entered.set_result(None)
@@ -87,11 +90,15 @@ class LifespanRun:
 
     def report_end(self) -> str:
         """Log and return why the lifespan has failed or has not ended. Return an empty string otherwise."""
-        problem, error = f"the lifespan did not exit within {EXIT_TIMEOUT_S:g} s", None
+        error = None
         if self.ended.done():
-            if (error := self.ended.result()) is None:
+            error = self.ended.result()
+            if error is None:
                 return ""
             problem = f"the lifespan raised {type(error).__name__}: {format_error(error)}"
+        else:
+            problem = f"the lifespan did not exit within {EXIT_TIMEOUT_S:g} s"
+
         log.error("lifespan_failed: %s", problem, exc_info=error)
         return problem
 
@@ -123,7 +130,8 @@ class WorkerLifespan:
     async def close(self) -> None:
         """Exit the lifespan, or cancel it if it is still being entered."""
         self._run.stop()
-        if not (await asyncio.wait([self._ended], timeout=EXIT_TIMEOUT_S))[0]:
+        done, _ = await asyncio.wait([self._ended], timeout=EXIT_TIMEOUT_S)
+        if not done:
             self._report_end()
 
     def _report_end(self) -> None:

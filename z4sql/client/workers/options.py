@@ -49,7 +49,11 @@ class WorkerOptions(TypedDict, total=False):
 
 def _parse_seconds(text: str) -> float:
     try:
-        seconds = float(text[:-1]) * _UNITS_S[text[-1]] if text[-1:] in _UNITS_S else float(text)
+        unit = text[-1:]
+        if unit in _UNITS_S:
+            seconds = float(text[:-1]) * _UNITS_S[unit]
+        else:
+            seconds = float(text)
     except ValueError:
         seconds = math.nan
     if not 0 <= seconds < timedelta.max.total_seconds():
@@ -60,7 +64,11 @@ def _parse_seconds(text: str) -> float:
 def _parse_bytes(text: str) -> int:
     if not (size := re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMG])(i?)B?", text, re.IGNORECASE)):
         raise ArgumentTypeError(f"invalid size {text!r}; use a unit, as in 500MB or 2GiB")
-    return int(float(size[1]) * (1024 if size[3] else 1000) ** " KMG".index(size[2].upper()))
+
+    number, prefix, binary_mark = size.groups()
+    base = 1024 if binary_mark else 1000
+    exponent = " KMG".index(prefix.upper())
+    return int(float(number) * base**exponent)
 
 
 def add_worker_arguments(parser: ArgumentParser) -> None:

@@ -37,10 +37,14 @@ class PrefetchBuffer:
 
     def add(self, delivery: AsyncDelivery) -> None:
         """Queue a delivery. It is released if its lease is revoked or cannot be confirmed."""
-        task, now_s, expires_s = delivery.task, lease_clock_s(), math.inf
+        task = delivery.task
+        now_s = lease_clock_s()
+
+        expires_s = math.inf
         if task.expire_at is not None and task.last_attempt_at is not None:
             # The leader's clock applies to both timestamps, so clock skew does not affect the difference.
             expires_s = now_s + (task.expire_at - task.last_attempt_at).total_seconds()
+
         self._waiting[delivery] = _Entry(LeaseRenewer(delivery, _Waiter(self, delivery)), now_s, expires_s)
 
     def take(self) -> AsyncDelivery | None:

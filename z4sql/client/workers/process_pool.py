@@ -136,7 +136,9 @@ class ProcessPool:
                 log.error("handler_process_failed: %s", failure)
                 if not self._ready_count and time.monotonic() - self._empty_since_s >= self._health.stall_s:
                     self._health.fail(f"it has no handler process left: {failure}")
-                await asyncio.sleep(delay_s := min(2 * delay_s, self._health.stall_s))
+
+                delay_s = min(2 * delay_s, self._health.stall_s)
+                await asyncio.sleep(delay_s)
             else:
                 self._ready_count += 1
                 self._starts.discard(asyncio.current_task())
@@ -144,7 +146,10 @@ class ProcessPool:
                 return
 
     async def _start(self) -> Process:
-        process, has_imported = self._template.fork(), False
+        process = self._template.fork()
+        has_imported = False
+
+        # The process reports twice: after its import, and when it is ready for the handler's tasks.
         try:
             async with asyncio.timeout(self._limits.startup_s):
                 await _wait_for_success(process)

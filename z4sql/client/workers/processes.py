@@ -121,13 +121,20 @@ class Process:
     def receive_outcome(self, state: AttemptState | None = None) -> AttemptOutcome:
         """Return the outcome of the process's startup or attempt, and forward its messages to `state`."""
         try:
-            while isinstance(message := self.connection.recv(), str | NewStep | None):
+            while True:
+                # `_AttemptPipe` sends progress as a string, a step to store, or None before a step starts.
+                message = self.connection.recv()
+                if not isinstance(message, str | NewStep | None):
+                    break
+
                 assert state is not None
                 _forward(message, state, self.connection)
+
             outcome, self.memory_bytes = message
         except Exception:
             # The template was killed first, or the handler wrote to the connection's file descriptor.
             return _describe_exit("lost the connection to the handler's process")
+
         return cast(AttemptOutcome, outcome)
 
 
@@ -142,16 +149,20 @@ class Template:
         No more can be started then.
         """
         self._numbers = count(1)
+
         self._control, child_end = socket.socketpair()
         self._control.setblocking(True)
         child_end.setblocking(True)
         _controls.add(self._control)
+
+        # The template inherits a mask that blocks all signals. Its children restore the original `mask`.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
             self._pid = program.spawn_template(child_end.fileno())
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             child_end.close()
+
         # `watch` reports it if the template has died.
         with suppress(OSError), _open_connection(os.dup(self._control.fileno())) as connection:
             connection.send((program, mask))
@@ -163,10 +174,12 @@ class Template:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Kill the template and the remaining handler processes."""
+        # After the end of its input, the template kills its children and closes the socket.
         self._control.settimeout(_EXIT_TIMEOUT_S)
         with self._control, suppress(OSError):
             self._control.shutdown(socket.SHUT_WR)
             self._control.recv(1)
+
         with suppress(ProcessLookupError, ChildProcessError):
             os.kill(self._pid, signal.SIGKILL)
             os.waitpid(self._pid, 0)
@@ -183,6 +196,7 @@ class Template:
             self.is_lost = True
             on_lost()
 
+        # The template never writes to the socket, so it becomes readable only when it is closed.
         loop.add_reader(self._control, on_readable)
 
     def fork(self) -> Process:
@@ -200,12 +214,14 @@ class Template:
             for end in (parent_end, child_end):
                 # gevent creates non-blocking sockets.
                 os.set_blocking(end.fileno(), True)
-            reader, lifeline = map(_open_connection, os.pipe())
+
+            lifeline_reader, lifeline = map(_open_connection, os.pipe())
             _controls.add(lifeline)
-            socket.send_fds(
-                self._control, [number.to_bytes(_NUMBER_BYTES)], [child_end.fileno(), reader.fileno()]
-            )
-            return Process(number, parent_end, lifeline, (child_end, reader))
+
+            # A number with descriptors requests a fork. Without them, it requests a kill.
+            descriptors = [child_end.fileno(), lifeline_reader.fileno()]
+            socket.send_fds(self._control, [number.to_bytes(_NUMBER_BYTES)], descriptors)
+            return Process(number, parent_end, lifeline, sent_ends=(child_end, lifeline_reader))
         except OSError as error:
             raise ProcessStartFailed(error.strerror) from error
 
@@ -243,19 +259,26 @@ class ProcessCall:
             if not self.is_process_usable:
                 return AttemptOutcome(error=asyncio.CancelledError())
             self._is_running = True
+
         self.process.task_count += 1
         self.process.send((state.task, export_trace_context()))
         outcome = self.process.receive_outcome(state)
+
         if isinstance(outcome.error, ProcessExited):
             if self._is_killed:
-                outcome = AttemptOutcome(b"", asyncio.CancelledError(), FailureReport(log=outcome.report.log))
+                # The worker has requested this exit, so it is a cancellation and not a crash.
+                report = FailureReport(log=outcome.report.log)
+                outcome = AttemptOutcome(error=asyncio.CancelledError(), report=report)
             else:
                 log.error("handler_process_failed task=%s: %s", state.task.id, outcome.error)
                 self.kill()
+
         with self._lock:
-            self._is_running, self._is_finished = False, True
+            self._is_running = False
+            self._is_finished = True
             if self._is_killed:
                 self.process.connection.close()
+
         return outcome
 
     def kill(self) -> None:
@@ -271,6 +294,7 @@ def _forward(message: str | NewStep | None, state: AttemptState, connection: Con
     if isinstance(message, str):
         state.progress_sink.report(message)
         return
+
     verdict = state.step_sink.submit(message).result()
     with suppress(OSError):  # If the process has exited, its exit report can still be read.
         connection.send(verdict)
@@ -308,13 +332,17 @@ def run_template(descriptor: int) -> None:
     _close_inherited_descriptors()
     with _open_connection(os.dup(descriptor)) as connection:
         program, mask = connection.recv()
+
     with socket.socket(fileno=descriptor) as control:
         child = _Template(control).run()
     if child is None:
         return
+
+    # Only a handler process gets here. It installs its signal handlers before it unblocks the signals.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _ignore_stop_signals()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
     try:
         with suppress(EOFError, ConnectionError):  # The worker has exited.
             _serve(child.connection, memoryview(child.log), program)
@@ -364,14 +392,18 @@ class _Template:
         # A garbage collection would write to every object, and so copy the memory that the children share.
         gc.freeze()
         _adopt_orphans()
+
+        # SIGCHLD writes to this pipe, so that one poll waits for both requests and exits.
         wakeup_reader, wakeup_writer = os.pipe()
         os.set_blocking(wakeup_writer, False)
         signal.set_wakeup_fd(wakeup_writer)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGCHLD})
+
         poll = select.poll()
         poll.register(wakeup_reader, select.POLLIN)
         poll.register(self._control, select.POLLIN)
+
         while True:
             ready = {descriptor for descriptor, _ in poll.poll()}
             if wakeup_reader in ready:
@@ -379,16 +411,25 @@ class _Template:
                 self._reap()
             if self._control.fileno() not in ready:
                 continue
+
+            # Numbers start at 1, so 0 is the empty message that shows that the worker has disconnected.
             message, descriptors, *_ = socket.recv_fds(self._control, _NUMBER_BYTES, 2)
-            if not (number := int.from_bytes(message)):
+            number = int.from_bytes(message)
+            if not number:
                 break
+
             if not descriptors:
                 self._kill(number)
-            elif (forked := self._fork(number, *descriptors)) is not None:
+                continue
+
+            forked = self._fork(number, *descriptors)
+            if forked is not None:
+                # This is the new process, which must not share the template's pipe.
                 signal.set_wakeup_fd(-1)
                 os.close(wakeup_reader)
                 os.close(wakeup_writer)
                 return forked
+
         for child in self._children.values():
             self._kill(child.number)
         return None
@@ -398,20 +439,26 @@ class _Template:
         for received in (descriptor, lifeline):
             os.set_inheritable(received, False)
         connection = _open_connection(descriptor)
+
         try:
-            child = _Child(number, connection, mmap.mmap(-1, MAX_LOG_BYTES))
+            shared_log = mmap.mmap(-1, MAX_LOG_BYTES)
+            child = _Child(number, connection, shared_log)
             pid = os.fork()
         except OSError as error:
             _send_final_outcome(connection, AttemptOutcome(error=ProcessStartFailed(error.strerror)))
         else:
             if pid == 0:
+                # A separate process group allows killing the child together with its subprocesses.
                 os.setpgid(0, 0)
                 _die_with_worker(lifeline)
-                for other in self._children.values():
-                    other.connection.close()
-                    other.log.close()
+
+                for sibling in self._children.values():
+                    sibling.connection.close()
+                    sibling.log.close()
                 return child
+
             self._children[pid] = child
+
         os.close(lifeline)
         return None
 
@@ -419,18 +466,26 @@ class _Template:
         for pid, child in self._children.items():
             if child.number == number:
                 _kill_group(pid)
+                # The child may not have created its process group yet, or may have left it.
                 with suppress(PermissionError):  # The child now runs as another user.
                     os.kill(pid, signal.SIGKILL)
 
     def _reap(self) -> None:
-        with suppress(ChildProcessError):
-            while (exited := os.waitpid(-1, os.WNOHANG))[0]:
-                pid, status = exited
-                if (child := self._children.pop(pid, None)) is None:
+        """Report each handler process that has exited to the worker, and kill its subprocesses."""
+        with suppress(ChildProcessError):  # No child is left.
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG)
+                if not pid:
+                    break  # The other children are still running.
+
+                child = self._children.pop(pid, None)
+                if child is None:
                     continue  # An adopted orphan.
+
                 _kill_group(pid)
                 reason = _format_exit_code(os.waitstatus_to_exitcode(status))
-                _send_final_outcome(child.connection, _describe_exit(reason, decode_shared_log(child.log[:])))
+                lines = decode_shared_log(child.log[:])
+                _send_final_outcome(child.connection, _describe_exit(reason, lines))
 
 
 def _ignore_stop_signals() -> None:
@@ -487,8 +542,11 @@ def _describe_exit(reason: str, lines: str = "") -> AttemptOutcome:
 def _format_exit_code(code: int) -> str:
     if code >= 0:
         return f"the handler's process exited with status {code}"
+
+    number = -code
     names = {item.value: item.name for item in signal.Signals}
-    return f"the handler's process was killed by {names.get(-code, f'signal {-code}')}"
+    name = names.get(number, f"signal {number}")
+    return f"the handler's process was killed by {name}"
 
 
 class _AttemptPipe:
@@ -524,7 +582,8 @@ def _serve(connection: Connection, shared_log: memoryview, program: Program) -> 
     """Load the application, enter its lifespan and handle tasks, and report each stage to the worker."""
 
     def report(problem: str = "") -> None:
-        connection.send((AttemptOutcome(error=ProcessStartFailed(problem) if problem else None), 0))
+        failure = ProcessStartFailed(problem) if problem else None
+        connection.send((AttemptOutcome(error=failure), 0))
 
     try:
         worker = program.load()
@@ -532,37 +591,50 @@ def _serve(connection: Connection, shared_log: memoryview, program: Program) -> 
         traceback.print_exc()
         report(f"importing the application raised {type(error).__name__}: {format_error(error)}")
         return
+
     # The application may have installed its own signal handlers.
     _ignore_stop_signals()
     report()
-    if (request := connection.recv()) is None:
+
+    # The worker now identifies the handler, or sends None to stop this process.
+    request = connection.recv()
+    if request is None:
         return
+
     key, measures_memory = request
-    if (handler := worker._find_child_handler(key)) is None:
+    handler = worker._find_child_handler(key)
+    if handler is None:
         report(
             f"the imported application has no handler with process=True for {', '.join(key.namespaces)}; "
             "register it at import, and restart the worker if the code has changed"
         )
         return
+
+    # In the simple case, this thread runs the event loop itself, and only during an async handler.
     function, lifespan, may_need_loop = handler
     if lifespan is None and not may_need_loop:
         report()
         _handle_tasks(connection, shared_log, function, asyncio.new_event_loop(), measures_memory)
         return
+
     # The background tasks of a lifespan must also run between tasks, and during a synchronous handler.
     with handler_loop() as (loop, _):
         run = LifespanRun(lifespan or nullcontext, loop)
         async_handler_loop.set(loop)
+
+        # Until this process is ready, the connection is readable only if the worker stops it or has exited.
         while not (run.entered.done() or connection.poll()):
             wait([run.entered], _POLL_S)
         if run.ended.done():
             report(run.report_end())
             return
+
         if run.entered.done():
             report()
             lifespan_value.set(run.value)
             run.ended.add_done_callback(lambda _: _exit_without_lifespan(run))
             _handle_tasks(connection, shared_log, function, loop, measures_memory)
+
         run.stop()
         wait([run.ended], EXIT_TIMEOUT_S)
         run.report_end()
@@ -590,9 +662,12 @@ def _handle_tasks(
         outcome = _execute(
             Executor(handler, task, copy_context(), pipe, pipe, shared_log=shared_log), trace, loop
         )
+
         _flush_output()
         pipe.close()
-        connection.send((outcome, _measure_memory_bytes() if measures_memory else 0))
+        memory_bytes = _measure_memory_bytes() if measures_memory else 0
+        connection.send((outcome, memory_bytes))
+
         if outcome.error is not None:
             log.flush()  # Until then, the log retains the local variables of the failed attempt.
 
@@ -600,10 +675,15 @@ def _handle_tasks(
 def _measure_memory_bytes() -> int:
     """Return the resident memory of this process, or its peak on a system that does not report it."""
     with suppress(OSError):
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        # The fields are counts of pages: the total size, the resident size, and others.
+        fields = Path("/proc/self/statm").read_bytes().split()
+        resident_pages = int(fields[1])
+        return resident_pages * os.sysconf("SC_PAGE_SIZE")
+
     import resource  # Windows lacks this module.
 
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit_bytes
 
 
 def _execute(executor: Executor, trace: dict[str, str], loop: asyncio.AbstractEventLoop) -> AttemptOutcome:
@@ -612,11 +692,13 @@ def _execute(executor: Executor, trace: dict[str, str], loop: asyncio.AbstractEv
     returned, error = capture_call(executor.context, executor.call)
     if inspect.isawaitable(returned):
         returned, error = _run_to_completion(returned, loop, executor.context)
+
     outcome = executor.conclude(returned, error)
     if error is not None:
         release_frames(error)
     if executor.state.log is not None:
         executor.state.log.stop_sharing()
+
     del error  # Its traceback can reach this frame.
     return outcome
 
@@ -625,17 +707,21 @@ def _run_to_completion(
     awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop, context: Context
 ) -> tuple[object, BaseException | None]:
     """Return the outcome of `awaitable` on `loop`, which this thread runs unless another one does."""
-    is_running, finished, process = loop.is_running(), threading.Event(), os.getpid()
+    has_loop_thread = loop.is_running()
+    finished = threading.Event()
+    pid = os.getpid()
 
-    def end(_: object) -> None:
-        if os.getpid() != process:
+    def on_done(_: object) -> None:
+        if os.getpid() != pid:
             os._exit(1)  # The handler forked, and the child returned from it.
+
         finished.set()
-        if not is_running:
+        if not has_loop_thread:
             loop.stop()
 
     running = start_awaiting(awaitable, loop, context)
-    running.add_done_callback(end)
-    if not is_running:
+    running.add_done_callback(on_done)
+    if not has_loop_thread:
         run_handlers(loop, finished)
+
     return running.result()

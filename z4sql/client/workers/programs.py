@@ -73,7 +73,8 @@ class Program:
 
     def load(self) -> HandlerSource:
         """Import the application in a handler process, and return its worker."""
-        sys.argv, Program.is_loading = self._argv, True
+        sys.argv = self._argv
+        Program.is_loading = True
         try:
             return self.build_worker()
         finally:
@@ -90,6 +91,7 @@ def check_import_path(path: str) -> None:
 
 def import_object(path: str, kind: type[T]) -> T:
     """Return the variable at the import path `path`, or raise `TypeError` if it is not a `kind`."""
-    if not isinstance(found := resolve_name(path), kind):
+    found = resolve_name(path)
+    if not isinstance(found, kind):
         raise TypeError(f"import_path: {path} must be of type {kind.__name__}, got {type(found).__name__}")
     return found

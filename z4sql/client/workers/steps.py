@@ -105,6 +105,8 @@ class StepWriter:
                 return resolve_with(Snooze(delay=0, reason=_STOPPING))
             if not (self._delivery.lost.is_set() or self._delivery.is_settled):
                 return resolve_with(None)
+
+        # Either there is a step to store, or the lease is in doubt.
         sending = self._send(step)
         try:
             return asyncio.run_coroutine_threadsafe(sending, self._loop)
@@ -114,16 +116,26 @@ class StepWriter:
 
     async def _send(self, step: NewStep | None) -> HandlerVerdict | None:
         """Store `step`. Without one, an extension confirms the lease."""
-        delivery, outcome = self._delivery, Outcome.UNKNOWN
+        delivery = self._delivery
+        outcome = Outcome.UNKNOWN
+
+        # Repeat the request until its outcome is known, or until it can no longer be sent.
         while not (delivery.is_settled or self._outbox.is_closed):
             try:
-                outcome = await (delivery.extend() if step is None else delivery.store_step(*step))
+                if step is None:
+                    outcome = await delivery.extend()
+                else:
+                    outcome = await delivery.store_step(step.name, step.value)
             except Z4Error as error:
                 return Dead(PublicText(f"cannot store a step: {error}"))
+
             if outcome is not Outcome.UNKNOWN:
                 break
             await asyncio.sleep(_RETRY_S)
-        return None if outcome is Outcome.DONE else Snooze(delay=0, reason=INTERRUPTED)
+
+        if outcome is Outcome.DONE:
+            return None
+        return Snooze(delay=0, reason=INTERRUPTED)
 
 
 class StepState(Protocol):
@@ -163,12 +175,14 @@ class StepRunner:
     def __init__(self, attempt: StepState, sink: StepSink) -> None:
         self._attempt = attempt
         self._sink = sink
+
         self._values = {step.name: step.value for step in attempt.task.steps}
         self._sleeps = {step.name for step in attempt.task.steps if step.wake_at is not None}
         self._unpassed = list(self._values)
         """The keys that earlier attempts have stored and this one has not reached, oldest first."""
         self._exempt: set[str] = set()
         """The keys to which the third rule does not apply."""
+
         self._used_names: set[str] = set()
         self._call: _Call | None = None
         self._failure: tuple[str, BaseException] | None = None
@@ -178,15 +192,22 @@ class StepRunner:
 
     def raise_verdict(self, error: BaseException | None) -> None:
         """Raise the exception that replaces the handler's outcome, if any. `error` is None if it returned."""
-        verdict, errors = self._verdict, [] if error is None else flatten_errors(error)
+        verdict = self._verdict
+        errors = [] if error is None else flatten_errors(error)
+
         if verdict is None:
             if error is None and self._call is not None and not self._call.is_canceled:
                 problem = f"the handler has returned before step {self._call.name!r} finished"
                 raise TypeError(PublicText(f"{problem}; await the step"))
-        elif isinstance(verdict, Dead) or all(isinstance(one, Suspended) for one in errors):
+            return
+
+        # `Dead` replaces any outcome. Another verdict replaces only a return or `Suspended`, so that it
+        # does not hide a different exception of the handler.
+        if isinstance(verdict, Dead) or all(isinstance(member, Suspended) for member in errors):
             if isinstance(error, Suspended) and verdict.__context__ is not None:
                 # Raising a step's exception again must not hide the exception that has led to it.
-                error.__context__, error.__suppress_context__ = verdict.__context__, False
+                error.__context__ = verdict.__context__
+                error.__suppress_context__ = False
             raise verdict
 
     def close(self) -> None:
@@ -201,16 +222,21 @@ class StepRunner:
 
     def run(self, name: str, function: Callable[..., Any], invoke: Callable[[], Any]) -> Any:
         """Return the value of the step `name`. Unless it is stored, `invoke` calls `function` to get it."""
-        with self._running(call := self._claim(name)):
+        call = self._claim(name)
+        with self._running(call):
             if call.is_stored:
                 return self._load(name, function)
+
             serializer = self._prepare(name, function)
             self._wait(self._request_start())
-            if inspect.isawaitable(returned := invoke()):
+
+            returned = invoke()
+            if inspect.isawaitable(returned):
                 if inspect.iscoroutine(returned):
-                    returned.close()
+                    returned.close()  # This prevents the warning that it was never awaited.
                 problem = f"the function of step {name!r} is asynchronous; use await step_async(...)"
                 raise TypeError(PublicText(problem))
+
             step, value = self._encode(name, returned, serializer)
             self._wait(self._sink.submit(step))
             return value
@@ -230,20 +256,25 @@ class StepRunner:
         with self._running_async(call):
             if call.is_stored:
                 return self._load(call.name, function)
+
             serializer = self._prepare(call.name, function)
             await self._wait_async(self._request_start())
-            if isinstance(returned := invoke(), Awaitable):
+
+            returned = invoke()
+            if isinstance(returned, Awaitable):
                 returned = await returned
             if call.is_canceled:
                 # The function has caught a cancellation, which matters if the worker requested it.
                 self._check_canceled()
+
             step, value = self._encode(call.name, returned, serializer)
             await self._wait_async(self._sink.submit(step))
             return value
 
     def sleep(self, name: str, delay: timedelta | float) -> None:
         """Suspend the attempt for `delay`, unless the sleep `name` is stored."""
-        with self._running(call := self._claim(name, is_sleep=True)):
+        call = self._claim(name, is_sleep=True)
+        with self._running(call):
             if not call.is_stored:
                 verdict = self._prepare_sleep(name, delay)
                 self._wait(self._request_start())
@@ -264,41 +295,57 @@ class StepRunner:
 
     def _prepare_sleep(self, name: str, delay: timedelta | float) -> Sleep:
         """Return the verdict that starts a sleep, after checking that the sleep can be stored."""
-        if (span := to_timedelta(delay, "delay")).total_seconds() > MAX_DELAY_S:
+        span = to_timedelta(delay, "delay")
+        if span.total_seconds() > MAX_DELAY_S:
             raise ValueError(f"delay: must be at most 366 days, got {span}; use several sleeps")
-        if problem := find_step_name_problem(key := self._sign_sleep(name)):
+
+        key = self._sign_sleep(name)
+        if problem := find_step_name_problem(key):
             raise ValueError(PublicText(f"invalid step name {name!r}: with its signature, it {problem}"))
         self._check_size(key, "")
+
         # A delay that is computed from a deadline is negative once the deadline has passed.
         return Sleep(max(span, timedelta(0)), key)
 
     def _sign_sleep(self, name: str) -> str:
-        return name if (cipher := self._attempt.step_cipher) is None else cipher.sign_sleep(name)
+        cipher = self._attempt.step_cipher
+        return name if cipher is None else cipher.sign_sleep(name)
 
     def _claim(self, name: str, *, is_sleep: bool = False) -> _Call:
         """Return the call of the step `name`, or end the attempt if that would break one of the rules."""
         _check_name(name)
         key = self._sign_sleep(name) if is_sleep else name
-        call = _Call(name, key in self._values)
+        call = _Call(name, is_stored=key in self._values)
+
         with self._lock:
             self._check_active()
-            if (running := self._call) is not None:
+
+            # Rule 1: steps run one at a time. A step that was canceled counts as failed instead.
+            running = self._call
+            if running is not None:
                 if not running.is_canceled:
                     self._end_if(self._refuse_overlap(call, running))
                 self._failure = running.name, asyncio.CancelledError()
+
+            # Rule 2: no step starts after a failed one.
             if self._failure is not None:
                 self._end_if(_refuse_after_failure(name, *self._failure))
+
             if name in self._used_names:
                 problem = f"the step name {name!r} is used twice in one attempt"
                 raise ValueError(PublicText(f"{problem}; in a loop, add the item to it"))
             if name in self._values and is_sleep != (name in self._sleeps):
                 raise ValueError(PublicText(f"the step name {name!r} is used for both a step and a sleep"))
+
+            # Rule 3: a new step starts only after all stored ones have been passed.
             if call.is_stored:
                 self._unpassed.remove(key)
             elif key not in self._exempt:
                 self._check_all_passed(name)
+
             self._used_names.add(name)
             self._call = call
+
         return call
 
     def _refuse_overlap(self, call: _Call, running: _Call) -> HandlerVerdict:
@@ -307,27 +354,36 @@ class StepRunner:
             "finished. Await each step, call no step or sleep inside a step, and run concurrent calls inside "
             "one step"
         )
+
         if call.is_stored or running.is_stored:
             # Another version of the code or of z4 has run these steps, and can still finish the task.
             return postpone_incompatible(self._attempt.task, problem)
+
         # Each retry would start the running step again, and would never store it.
         return Dead(PublicText(f"{problem}. A redrive then continues after the stored steps"))
 
     def _check_all_passed(self, name: str) -> None:
+        """End the attempt if starting the new step `name` would skip a stored step that is not exempt."""
         for key in self._unpassed:
-            if key not in self._exempt:
-                unsigned = key.rpartition(" #")[0]
-                skipped = unsigned if self._sign_sleep(unsigned) == key else key
-                # A stored reason is truncated, so the warning precedes the remedy.
-                problem = (
-                    f"a resumed task must pass its stored steps first, but {name!r} comes before "
-                    f"{skipped!r}. Make decisions inside steps. To run the new step, even if it was only "
-                    "renamed, use allow_step_changes"
-                )
-                self._end_if(postpone_incompatible(self._attempt.task, problem))
+            if key in self._exempt:
+                continue
+
+            # The message names a signed sleep without its signature.
+            unsigned, _, _ = key.rpartition(" #")
+            is_signed_sleep = self._sign_sleep(unsigned) == key
+            skipped = unsigned if is_signed_sleep else key
+
+            # A stored reason is truncated, so the warning precedes the remedy.
+            problem = (
+                f"a resumed task must pass its stored steps first, but {name!r} comes before "
+                f"{skipped!r}. Make decisions inside steps. To run the new step, even if it was only "
+                "renamed, use allow_step_changes"
+            )
+            self._end_if(postpone_incompatible(self._attempt.task, problem))
 
     @contextmanager
     def _running(self, call: _Call) -> Iterator[None]:
+        """Record an exception of the block as the failure of `call`, and mark `call` as finished."""
         try:
             self._check_active()
             yield
@@ -341,7 +397,9 @@ class StepRunner:
 
     @contextmanager
     def _running_async(self, call: _Call) -> Iterator[None]:
-        call.coroutine, call.asyncio_task = None, asyncio.current_task()
+        call.coroutine = None
+        call.asyncio_task = asyncio.current_task()
+
         with self._running(call):
             try:
                 yield
@@ -356,12 +414,15 @@ class StepRunner:
         if not callable(function):
             raise TypeError(f"step {name!r} needs a function; write step(name, f, x), not step(name, f(x))")
         self._check_size(name, "")
-        serializer = build_result_serializer(function, is_confidential=self._attempt.step_cipher is not None)
+
+        is_confidential = self._attempt.step_cipher is not None
+        serializer = build_result_serializer(function, is_confidential=is_confidential)
         serializer.check_result_storable()
         return serializer
 
     def _decrypt(self, key: str) -> bytes:
-        cipher, stored = self._attempt.step_cipher, self._values[key].encode()
+        cipher = self._attempt.step_cipher
+        stored = self._values[key].encode()
         return stored if cipher is None else cipher.decrypt(stored, key)
 
     def _load(self, name: str, function: Callable[..., Any]) -> Any:
@@ -377,28 +438,37 @@ class StepRunner:
         """Return the step to store, and the value as a later attempt would load it."""
         if inspect.isgenerator(returned) or inspect.isasyncgen(returned):
             raise TypeError(PublicText(f"step {name!r} returns a generator, which would not run; use a list"))
+
         # The value may be incomplete if the function has noticed a cancellation, or has caught a refusal.
         if self._attempt.has_seen_cancellation:
             self._end(Snooze(delay=0, reason=INTERRUPTED))
         self._check_active()
+
         cipher = self._attempt.step_cipher
         try:
-            value = serializer.load_result(data := serializer.encode_step(returned))
+            data = serializer.encode_step(returned)
+            value = serializer.load_result(data)
         except Exception as error:  # A retry would repeat the step's effects and fail again.
             # Only the serializer of an encrypted step never quotes the value.
             problem = (
                 f"step {name!r} finished, but its value cannot be stored, so a redrive repeats this step: "
                 f"{error}"
             )
-            self._end(Dead(problem if cipher is None else PublicText(problem)))
-        text = (data if cipher is None else cipher.encrypt(data, name)).decode()
+            if cipher is not None:
+                problem = PublicText(problem)
+            self._end(Dead(problem))
+
+        stored = data if cipher is None else cipher.encrypt(data, name)
+        text = stored.decode()
         self._check_size(name, text)
         self._values[name] = text
         return NewStep(name, text), value
 
     def _check_size(self, key: str, value: str) -> None:
+        """End the attempt if storing `value` under `key` would exceed a limit on the task's steps."""
         steps = [*self._values.items(), (key, value)]
-        if excess := find_step_excess({name.encode(): len((name + text).encode()) for name, text in steps}):
+        bytes_by_name = {name.encode(): len((name + text).encode()) for name, text in steps}
+        if excess := find_step_excess(bytes_by_name):
             problem = f"cannot store step {key!r}: the task would have {excess}"
             self._end(Dead(PublicText(f"{problem}. Return IDs, or split the task. A redrive runs this step")))
 
@@ -436,11 +506,13 @@ class StepRunner:
             self._end(verdict)
 
     def _end(self, verdict: Exception) -> NoReturn:
+        """Unwind the handler, and record `verdict` unless the attempt already has one."""
         if self._verdict is None:
             self._verdict = verdict
             # Middleware must see a permanent failure, so that it can report it.
             if isinstance(verdict, Dead):
                 raise verdict from verdict.__cause__
+
         raise Suspended(
             PublicText(f"a step has ended the attempt with {type(self._verdict).__name__}")
         ) from None
@@ -456,9 +528,12 @@ def _check_name(name: str) -> None:
 def _refuse_after_failure(name: str, failed_name: str, error: BaseException) -> Exception:
     """Return the exception of a failed step, with a note that the step `name` was refused."""
     if not isinstance(error, Exception):
+        # A cancellation must not be raised again, so an ordinary exception stands for it.
         outcome = "was canceled" if isinstance(error, asyncio.CancelledError) else "was interrupted"
-        cause, error = error, RuntimeError(PublicText(f"step {failed_name!r} {outcome}"))
+        cause = error
+        error = RuntimeError(PublicText(f"step {failed_name!r} {outcome}"))
         error.__cause__ = cause
+
     remedy = (
         "To continue after an error or a timeout, handle it inside the step's function and return a value"
     )
@@ -470,5 +545,6 @@ def _add_note(error: BaseException, note: str) -> None:
     # The stored error of a group consists of its members, or of only its verdict if it has one.
     with suppress(Exception):  # The exception may be immutable.
         first, *others = flatten_errors(error)
-        for member in (first, *(one for one in others if isinstance(one, HandlerVerdict))):
+        verdicts = [other for other in others if isinstance(other, HandlerVerdict)]
+        for member in (first, *verdicts):
             member.add_note(PublicText(note))

@@ -162,6 +162,7 @@ def run_child(guide: Page, directory: str) -> None:
         run_examples(guide)
     except BaseException as error:
         fail(error)
+    sys.stdout.flush()
     os._exit(0)
 
 

@@ -1,10 +1,11 @@
-"""Runs the Python and SQL examples of every how-to guide against a real peer.
+"""Runs the Python and SQL examples of every how-to guide, and those of docstrings, against a real peer.
 
 Select a guide with ``-k NAME``. `tests.documents.example_runner` describes how the Python blocks run.
 """
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import re
@@ -14,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import pymysql
 import pytest
@@ -22,6 +24,8 @@ from tests.documents.example_runner import OUTPUT
 from tests.documents.pages import GUIDES, ROOT, Page
 from tests.documents.sql_examples import try_execute
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.app import App, TaskFunction
+from z4sql.client import AsyncClient, Client, Worker
 from z4sql.server.config import without_settings
 from z4sql.testing import TestCluster
 
@@ -122,3 +126,66 @@ def test_planted_mistake_is_reported(
     (tmp_path / "page.md").write_text(text)
     errors = examples.find_errors(Page(tmp_path / "page.md"), tmp_path)
     assert error in errors if error else not errors, errors
+
+
+class Docstring(NamedTuple):
+    """A docstring that must have an example, which is a complete program."""
+
+    owner: object
+    output: str
+    """A line that the example prints."""
+    before: str = ""
+    """The code that runs before the example."""
+    after: str = ""
+    """The code that runs after the example, to call the functions that it only declares or schedules."""
+
+    @property
+    def text(self) -> str:
+        return inspect.cleandoc(self.owner.__doc__)
+
+    @property
+    def examples(self) -> list[str]:
+        return [block.code for block in Page(ROOT, self.text).find_examples("python")]
+
+
+# The example blocks in `Worker.run`, so stop it as an operator would, once it has run a task. The function
+# imports its own names, so that they cannot replace an import that the example lacks.
+STOP_AFTER_ONE_TASK = """
+def stop_after_one_task():
+    import os, signal
+    from z4sql.client import Client
+
+    try:
+        with Client() as client:
+            client.wait("welcome_emails", client.create("welcome_emails", payload=b"ada@example.com"))
+    finally:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+__import__("threading").Thread(target=stop_after_one_task, daemon=True).start()
+"""
+DOCSTRINGS = {
+    "App": Docstring(App, "Welcome, bob", after="send_welcome.enqueue('bob').wait()"),
+    "App.task": Docstring(
+        App.task,
+        "Deleting old carts",
+        after="send_receipt.enqueue(1).wait()\ndelete_old_carts.enqueue().wait()",
+    ),
+    "enqueue": Docstring(TaskFunction.enqueue, "5"),
+    "Client": Docstring(Client, "scheduled"),
+    "AsyncClient": Docstring(AsyncClient, "scheduled"),
+    "Worker": Docstring(Worker, "Welcome, ada@example.com", before=STOP_AFTER_ONE_TASK),
+}
+
+
+@pytest.mark.parametrize("name", DOCSTRINGS)
+def test_docstring_has_an_example_that_runs(name: str, examples: Examples, tmp_path: Path) -> None:
+    docstring = DOCSTRINGS[name]
+    assert docstring.examples, f"the docstring of {name} has no Python example"
+
+    blocks = [docstring.before, *docstring.examples, docstring.after]
+    path = tmp_path / "docstring.md"
+    path.write_text("".join(f"```python\n{code}\n```\n" for code in blocks))
+    if errors := examples.find_errors(Page(path), tmp_path):
+        pytest.fail(errors, pytrace=False)
+
+    assert docstring.output in (tmp_path / OUTPUT).read_text().splitlines()

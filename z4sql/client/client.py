@@ -120,6 +120,15 @@ class _InlineClient(AsyncClient):
 class Client(Blocking[AsyncClient]):
     """A blocking client with the same methods as `AsyncClient`. It is safe to share between threads.
 
+    ```python
+    from z4sql.client import Client
+
+    with Client() as client:
+        task_id = client.create("welcome_emails", payload=b"ada@example.com", delay=60)
+        task = client.get("welcome_emails", task_id)
+        print(task.state)  # scheduled
+    ```
+
     It also works in the child of any fork, and cooperates with gevent. Only `consume` and the watches,
     mirrors and self-renewing leases of `keys` need gRPC and a background thread.
 

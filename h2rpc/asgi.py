@@ -39,6 +39,7 @@ The response is a single HEADERS frame, which the standard events cannot express
 _CHUNK_BYTES: Final = 56
 """The memory that a part of a body takes in addition to its data, which can be a single byte."""
 _COLON: Final = 58
+"""The first byte of a pseudo-header's name."""
 
 _log = structlog.get_logger()
 
@@ -67,15 +68,23 @@ class Request:
         """Create a request that `share` pays for. `ended` is True if the request has no body."""
         self._connection = connection
         self._stream_id = stream_id
+
         self._body: list[bytes] = []
         self._has_more_body = not ended
         self._end_delivered = False
         self._is_awaited = False
         """True once the application has waited for body data."""
         self._data_ready: asyncio.Future[None] | None = None
+
         self._writable: asyncio.Future[None] | None = None
         self._without_body = scope["method"] == "HEAD"
-        self._with_trailers = self._started = self._complete = self._is_closed = False
+        self._with_trailers = False
+        self._started = False
+        """True once the response headers have been queued."""
+        self._complete = False
+        """True once the whole response has been queued."""
+        self._is_closed = False
+
         self.share = share
         self._application = application
         self._scope = scope
@@ -92,9 +101,13 @@ class Request:
 
         Always return False, which tells the scheduler that no input remains.
         """
-        if self._task is None and not (self._disconnected or self._connection.postpone_if_congested(self)):
-            charged_s = self._connection.scheduler.charge(REQUEST_S, self.share)
-            self._task = self._connection.loop.create_task(self._run(charged_s))
+        if self._task is not None or self._disconnected:
+            return False
+        if self._connection.postpone_if_congested(self):
+            return False
+
+        charged_s = self._connection.scheduler.charge(REQUEST_S, self.share)
+        self._task = self._connection.loop.create_task(self._run(charged_s))
         return False
 
     def on_input_drained(self) -> None:
@@ -105,20 +118,25 @@ class Request:
     async def receive(self) -> Event:
         """Return an ASGI event with the body data received since the last call, waiting if necessary."""
         while not (self._disconnected or self._complete):
-            if self._body or (self._end_delivered < (not self._has_more_body)):
+            # The end of the body is reported once, even if no data comes with it.
+            if self._body or (not self._has_more_body and not self._end_delivered):
                 data = self._body[0] if len(self._body) == 1 else b"".join(self._body)
                 self._body.clear()
                 self._release_unread()
                 self._end_delivered = not self._has_more_body
+
                 if data:
+                    # The client may now send as much again.
                     self._connection.engine.consumed(len(data), self._stream_id)
                     self._connection.flush_soon()
                 return {"type": "http.request", "body": data, "more_body": self._has_more_body}
+
             if not self._is_awaited:
                 self._is_awaited = True
                 self._send_continue()
             self._data_ready = self._connection.loop.create_future()
             await self._data_ready
+
         return {"type": "http.disconnect"}
 
     async def send(self, event: Event) -> None:
@@ -132,33 +150,43 @@ class Request:
             raise BrokenPipeError("the client has disconnected")
         if self._complete:
             raise RuntimeError(f"cannot send {event['type']}: the response is already complete")
-        connection, stream_id = self._connection, self._stream_id
+
+        connection = self._connection
+        stream_id = self._stream_id
         match event["type"]:
             case "http.response.start":
                 self._started = True
                 self._with_trailers = event.get("trailers", False)
                 connection.engine.respond(stream_id, _build_response_headers(event))
+
             case "http.response.body":
                 data = b"" if self._without_body else event.get("body", b"")
-                ends = not (event.get("more_body", False) or self._with_trailers)
-                if data or ends:
-                    connection.engine.send(stream_id, data, end_stream=ends)
-                self._complete = ends
-                more = event.get("more_body", False)
-                if not more:
+                has_more = event.get("more_body", False)
+                ends_stream = not (has_more or self._with_trailers)
+                if data or ends_stream:
+                    connection.engine.send(stream_id, data, end_stream=ends_stream)
+                self._complete = ends_stream
+
+                # The last part counts against the memory limits. Earlier parts are subject to backpressure.
+                if not has_more:
                     connection.track_unsent_response(stream_id)
-                while more and not self._disconnected and connection.is_full(stream_id):
+                while has_more and not self._disconnected and connection.is_full(stream_id):
                     connection.flush_soon()
                     self._writable = connection.loop.create_future()
                     await self._writable
+
             case "http.response.trailers":
                 connection.engine.send_trailers(stream_id, event["headers"])
                 self._complete = True
+
             case other if other == HEADERS_ONLY:
-                self._started = self._complete = True
+                self._started = True
+                self._complete = True
                 connection.engine.respond(stream_id, _build_response_headers(event), end_stream=True)
+
             case other:
                 raise RuntimeError(f"unsupported ASGI event type {other!r}")
+
         if self._complete and self._has_more_body:
             connection.mark_responded(stream_id)
         connection.flush_soon()
@@ -171,8 +199,10 @@ class Request:
 
     def on_data(self, data: bytes, ended: bool) -> None:
         if self._complete or self._disconnected:
+            # The application will read no more, so discard the data and reopen the flow control windows.
             self._connection.engine.consumed(len(data), self._stream_id)
             return
+
         if data:
             self._body.append(data)
             self._count_unread(len(data) + _CHUNK_BYTES)
@@ -185,12 +215,14 @@ class Request:
     def on_closed(self) -> int:
         self._is_closed = True
         self._release_unread()
+
         if self._task is not None and not self._complete:
             self._connection.scheduler.cancellations.submit(partial(self._cancel, self._task))
             self._task = None  # A cancelled task refers to this request, and the cycle would retain it.
         else:
             _wake(self._data_ready)
             _wake(self._writable)
+
         unread_bytes = sum(map(len, self._body))
         self._body.clear()
         return unread_bytes
@@ -198,6 +230,7 @@ class Request:
     def stop(self) -> None:
         if self._complete:
             return
+
         if self._task is None:
             self._task = self._connection.loop.create_task(self._run(0.0))
         # Cancel after the task's first step, so that the application can report the cancellation.
@@ -208,17 +241,22 @@ class Request:
 
         Some clients delay the body until then. For example, curl waits for one second.
         """
-        if not self._started and any(
-            name == b"expect" and value.lower() == b"100-continue" for name, value in self._scope["headers"]
-        ):
+        if self._started:
+            return
+
+        headers = self._scope["headers"]
+        if any(name == b"expect" and value.lower() == b"100-continue" for name, value in headers):
             self._connection.engine.send_continue(self._stream_id)
             self._connection.flush_soon()
 
     def _count_unread(self, more_bytes: int) -> None:
+        """Count received body data, and evict requests while `MAX_UNREAD_BYTES` is exceeded."""
         Request._all_unread_bytes += more_bytes
         Request._all_unread[self] = Request._all_unread.get(self, 0) + more_bytes
+
         while Request._all_unread_bytes > MAX_UNREAD_BYTES:
-            next(iter(Request._all_unread))._evict()
+            slowest = next(iter(Request._all_unread))
+            slowest._evict()
 
     def _release_unread(self) -> None:
         Request._all_unread_bytes -= Request._all_unread.pop(self, 0)
@@ -236,6 +274,7 @@ class Request:
         task.cancel()
 
     async def _run(self, charged_s: float) -> None:
+        """Run the application, and report an error to the client if it leaves the response incomplete."""
         status = 500
         try:
             handler = self._application(self._scope, self.receive, self.send)
@@ -245,8 +284,11 @@ class Request:
         except Exception:
             if not self._disconnected:
                 _log.exception("request_failed", path=self._scope["path"])
+
         if self._complete or self._disconnected:
             return
+
+        # Once the status has been sent, only a reset can report the failure.
         if self._started:
             self._connection.engine.reset(self._stream_id, INTERNAL_ERROR)
             self._connection.flush_soon()
@@ -280,8 +322,10 @@ def build_scope(shared: Scope, headers: Headers) -> Scope | None:
         elif name == b":authority":
             authority = value
             fields.append((b"host", value))
+
     if path[:1] != b"/" or not path.isascii():
         return None
+
     raw_path, _, query = path.partition(b"?")
     text = raw_path.decode("ascii")
     return {
@@ -302,9 +346,11 @@ def tls_extension(transport: asyncio.Transport) -> dict[str, Any]:
     secured: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
     if secured is None:
         return {}
+
     certificate = secured.getpeercert(binary_form=True)
     if certificate is None:
         return {"tls": {"client_cert_name": None, "client_cert_chain": ()}}
+
     # Imported lazily, because only servers that receive client certificates need it.
     from cryptography import x509
 

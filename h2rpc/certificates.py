@@ -22,12 +22,12 @@ def describe_validity_problem(certificate: bytes) -> str:
     # Imported lazily, because it is slow to import and rarely needed.
     from cryptography import x509
 
-    parsed, now = x509.load_pem_x509_certificate(certificate), datetime.now(UTC)
-    name, not_before, not_after = (
-        parsed.subject.rfc4514_string(),
-        parsed.not_valid_before_utc,
-        parsed.not_valid_after_utc,
-    )
+    parsed = x509.load_pem_x509_certificate(certificate)
+    now = datetime.now(UTC)
+    name = parsed.subject.rfc4514_string()
+    not_before = parsed.not_valid_before_utc
+    not_after = parsed.not_valid_after_utc
+
     if now > not_after:
         return f"the certificate of {name} expired at {not_after:%Y-%m-%d %H:%M:%S} UTC"
     if now < not_before:
@@ -44,7 +44,9 @@ def describe_remote_validity_problem(address: str) -> str:
     Return "" if it is valid or cannot be fetched. This function blocks, so call it in a thread.
     """
     with suppress(ValueError):
-        return describe_validity_problem(certificate) if (certificate := fetch_certificate(address)) else ""
+        certificate = fetch_certificate(address)
+        if certificate:
+            return describe_validity_problem(certificate)
     return ""
 
 

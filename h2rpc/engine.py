@@ -38,11 +38,16 @@ limit closes the connection.
 _MAX_RESETS_PER_SECOND: Final = 1_000
 """Maximum sustained rate of stream resets per second. A higher rate closes the connection."""
 _MIN_MESSAGE_BYTES: Final = 5
+"""The size of an empty gRPC message. A DATA frame with less data counts as nearly empty."""
 _PREFACE_BYTES: Final = 24
+"""The size of the fixed string that a client sends before its first frame (RFC 9113 §3.4)."""
 _FRAME_HEAD_BYTES: Final = 9
+"""The size of a frame header: length (3 bytes), type (1), flags (1) and stream ID (4) (RFC 9113 §4.1)."""
 _HEADERS_TYPE: Final = 1
 _PART_BYTES: Final = 16 << 10
+"""The cost at which `Http2Engine.receive` takes no further frame, as a number of payload bytes."""
 _REQUEST_COST_BYTES: Final = 1 << 10
+"""The fixed cost of a HEADERS frame, expressed as an equivalent number of payload bytes."""
 _FRAME_COST_BYTES: Final = 32
 """The fixed cost of parsing a frame other than HEADERS, expressed as an equivalent number of payload
 bytes.
@@ -61,6 +66,7 @@ _TABLE_BYTES: Final = 4096
 _MALFORMED_RESET: Final = re.compile(
     re.escape(b"\0\0\x04\x03\0") + b"(.{4})" + re.escape(PROTOCOL_ERROR.to_bytes(4, "big")), re.DOTALL
 )
+"""A RST_STREAM frame (length 4, type 3, no flags) with PROTOCOL_ERROR. The group is its stream ID."""
 
 
 class ProtocolError(Exception):
@@ -124,12 +130,16 @@ class Http2Engine:
             # A proxy may cancel the calls of all its clients at the same time on one connection.
             stream_reset_rate_limit=(max_streams, _MAX_RESETS_PER_SECOND),
         )
+
         self._idle_events = 0
         self._head = b""
         """The received prefix of an incomplete frame header."""
         self._frame_left_bytes = 0 if client else _PREFACE_BYTES
+        """The bytes of the current frame, or of the preface, that precede the next frame header."""
+
         role = ngh2.Role.CLIENT if client else ngh2.Role.SERVER
-        self._connection = connection = ngh2.Connection(role, limits)
+        connection = ngh2.Connection(role, limits)
+        self._connection = connection
         settings = {
             ngh2.Setting.MAX_CONCURRENT_STREAMS: max_streams,
             ngh2.Setting.INITIAL_WINDOW_SIZE: stream_window_bytes,
@@ -140,6 +150,7 @@ class Http2Engine:
         connection.initiate_connection(settings)
         if client:
             connection.set_local_window_size(connection_window_bytes)
+
         # Bind the library's methods directly, because a Python wrapper would double the cost of a call.
         self.request = connection.send_request
         self.send = connection.send_data
@@ -202,31 +213,47 @@ class Http2Engine:
             self._connection.receive_data(data[:size])
         except ngh2.NGH2Error as error:
             raise ProtocolError(str(error)) from None
+
         self._dispatch_events()
         if self._idle_events > _MAX_IDLE_EVENTS:
             raise ProtocolError("received too many empty frames")
         return size
 
     def _part_bytes(self, data: bytes) -> int:
-        """Return how many bytes at the start of `data` can be parsed without blocking the event loop for
-        long.
+        """Return how many bytes at the start of `data` can be parsed without blocking the loop for long.
 
         The cost is estimated per frame and depends on the frame's type, because a ten-byte request takes as
-        long to process as kilobytes of body data.
+        long to process as kilobytes of body data. The caller must parse exactly that many bytes, because this
+        method tracks the frame boundaries from one call to the next.
         """
-        held = len(self._head)
-        if not (held or self._frame_left_bytes) and len(data) == _FRAME_HEAD_BYTES + int.from_bytes(data[:3]):
-            return len(data)  # The data is exactly one frame.
-        text = self._head + data if held else data
-        at, size, cost = self._frame_left_bytes, len(text), 0
+        held_bytes = len(self._head)
+        if not (held_bytes or self._frame_left_bytes):
+            # The data starts with a frame header, whose first three bytes are the payload's length.
+            if len(data) == _FRAME_HEAD_BYTES + int.from_bytes(data[:3]):
+                return len(data)  # The data is exactly one frame.
+
+        # Step from one frame header to the next. `at` passes `size` if the last frame is incomplete.
+        frames = self._head + data if held_bytes else data
+        size = len(frames)
+        at = self._frame_left_bytes
+        cost = 0
         while at + _FRAME_HEAD_BYTES <= size and cost < _PART_BYTES:
-            length = int.from_bytes(text[at : at + 3], "big")
-            cost += length + (_REQUEST_COST_BYTES if text[at + 3] == _HEADERS_TYPE else _FRAME_COST_BYTES)
-            at += _FRAME_HEAD_BYTES + length
+            payload_bytes = int.from_bytes(frames[at : at + 3], "big")
+            if frames[at + 3] == _HEADERS_TYPE:
+                cost += payload_bytes + _REQUEST_COST_BYTES
+            else:
+                cost += payload_bytes + _FRAME_COST_BYTES
+            at += _FRAME_HEAD_BYTES + payload_bytes
+
         if cost >= _PART_BYTES and at < size:
-            self._head, self._frame_left_bytes = b"", 0
-            return at - held
-        self._head, self._frame_left_bytes = text[at:], max(0, at - size)
+            # Stop between two frames. The held bytes were parsed earlier, and are not part of `data`.
+            self._head = b""
+            self._frame_left_bytes = 0
+            return at - held_bytes
+
+        # Take all the data, which may end inside a frame header or inside a payload.
+        self._head = frames[at:]
+        self._frame_left_bytes = max(0, at - size)
         return len(data)
 
     def reset_idle_count(self) -> None:
@@ -257,18 +284,22 @@ class Http2Engine:
             table_bytes = self._connection.remote_settings[ngh2.Setting.HEADER_TABLE_SIZE]
             if table_bytes < _TABLE_BYTES:
                 return data  # The library must first announce its smaller header table.
+
+        # A zero byte starts a literal field without indexing (RFC 7541 §6.2.2). Such a field leaves the
+        # client's header table unchanged, so that table still matches the library's.
         block = b"".join(
             b"\0" + _encode_hpack_string(name) + _encode_hpack_string(value) for name, value in headers
         )
-        head = len(block).to_bytes(3, "big") + _HEADERS_FRAME
-        left = {stream.to_bytes(4, "big") for stream in streams}
+        length_type_flags = len(block).to_bytes(3, "big") + _HEADERS_FRAME
+        unanswered_ids = {stream.to_bytes(4, "big") for stream in streams}
 
         def replace_reset(reset: re.Match[bytes]) -> bytes:
-            number = reset[1]
-            if number not in left:
+            stream_id = reset[1]
+            if stream_id not in unanswered_ids:
                 return reset[0]
-            left.remove(number)
-            return head + number + block
+
+            unanswered_ids.remove(stream_id)
+            return length_type_flags + stream_id + block
 
         return _MALFORMED_RESET.sub(replace_reset, data)
 
@@ -308,8 +339,12 @@ def _encode_hpack_string(text: bytes) -> bytes:
     """Encode an HPACK string literal, whose length is an integer with a 7-bit prefix (RFC 7541 §5)."""
     if len(text) < 0x7F:
         return bytes((len(text),)) + text
-    rest, length = len(text) - 0x7F, b"\x7f"
+
+    # A full prefix is followed by the rest of the length in groups of 7 bits, least significant first.
+    # The high bit of a byte is set if another group follows.
+    length = b"\x7f"
+    rest = len(text) - 0x7F
     while rest > 0x7F:
-        length += bytes((rest & 0x7F | 0x80,))
+        length += bytes(((rest & 0x7F) | 0x80,))
         rest >>= 7
     return length + bytes((rest,)) + text

@@ -83,14 +83,17 @@ class GrpcApp:
     def handler(self, path: str) -> grpc.RpcMethodHandler | None:
         """Return the handler for a path of the form ``/package.Service/Method``, or None."""
         found = self._found.get(path)
-        if found is None:
-            details = _CallDetails(path)
-            found = next(
-                (handler for each in self._handlers if (handler := each.service(details)) is not None), None
-            )
+        if found is not None:
+            return found
+
+        # Only matches are cached, so unknown paths cannot fill the memory.
+        details = _CallDetails(path)
+        for generic_handler in self._handlers:
+            found = generic_handler.service(details)
             if found is not None:
                 self._found[path] = found
-        return found
+                return found
+        return None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one POST request with the content type application/grpc."""
@@ -98,12 +101,15 @@ class GrpcApp:
             await send({"type": "http.response.start", "status": 426, "headers": ((b"upgrade", b"h2c"),)})
             await send({"type": "http.response.body", "body": b"gRPC requires HTTP/2\n"})
             return
+
         with suppress(OSError):  # The client has disconnected.
             await self._serve_request(scope, receive, send)
 
     async def _serve_request(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Run the call's handler, and send its outcome as the status of the call."""
         path = scope["path"]
         call = ServerCall(scope, receive, send)
+
         try:
             handler = self.handler(path)
             if handler is None:
@@ -139,14 +145,21 @@ class ServerCall:
         self._client = scope.get("client")
         self._receive = receive
         self._send = send
-        self._messages = MessageParser(0)
+        self._messages = MessageParser(0)  # `run` replaces it once the size limit is known.
         self._task = asyncio.current_task()
         self.eviction_status: CallEnded | None = None
         """The status to report if the call was cancelled to free its message buffer."""
+
         self._decode: Callable[[bytes], Any] | None = None
         self._encode: Callable[[Any], bytes] | None = None
         self._deadline_s: float | None = None
-        self._half_closed = self._started = self._body_ended = False
+
+        self._half_closed = False
+        """True once the whole request body has been received."""
+        self._started = False
+        """True once the response headers have been sent."""
+        self._body_ended = False
+        """True once the last part of the response body has been sent."""
         self._messages_since_yield = 0
         self._has_backlog = False
         """True while parsed messages wait for the handler, and count against the memory limit."""
@@ -178,9 +191,12 @@ class ServerCall:
         if self._messages_since_yield >= _MESSAGES_PER_ITERATION:
             self._messages_since_yield = 0
             await asyncio.sleep(0)
+
         messages = self._messages
         if self.eviction_status is not None:
             raise self.eviction_status  # Messages were discarded, so the later ones must not be read.
+
+        # Receive body data until it completes a message.
         while not messages.complete:
             if self._half_closed:
                 if messages.is_truncated:
@@ -188,22 +204,28 @@ class ServerCall:
                         StatusCode.INTERNAL, "the request body is truncated in the middle of a message"
                     )
                 return grpc.aio.EOF
+
             event = await self._receive()
             if event["type"] != "http.request":
-                raise asyncio.CancelledError
+                raise asyncio.CancelledError  # The client has disconnected, or the response is complete.
+
             messages.take(event.get("body", b""), self._cancel_with_status)
             self._half_closed = not event.get("more_body", False)
             if len(messages.complete) > 1:
                 # A handler that waits for its client to read would hold these messages indefinitely.
                 messages.count_buffered(self._cancel_with_status)
                 self._has_backlog = True
+
         data = messages.complete.popleft()
         if self._has_backlog and not messages.complete:
+            # Counting again releases the memory of the backlog.
             self._has_backlog = False
             messages.count_buffered(self._cancel_with_status)
+
         if isinstance(data, CompressedMessage):
             data = await data.decompress_in_background()
-        self._messages_since_yield += len(data) >> 10
+        self._messages_since_yield += len(data) >> 10  # Each KiB counts as a message.
+
         if self._decode is None:
             return data
         try:
@@ -215,13 +237,17 @@ class ServerCall:
     async def write(self, message: Any) -> None:
         if not self._started:
             await self.send_initial_metadata(())
+
         body = framed(message if self._encode is None else self._encode(message))
-        self._messages_since_yield += len(body) >> 10
+        self._messages_since_yield += len(body) >> 10  # Each KiB counts as a message.
         await self._send({"type": "http.response.body", "body": body, "more_body": True})
 
     async def send_initial_metadata(self, metadata: Metadata) -> None:
         self._started = True
-        await self._send({**_START, "headers": (*_HEADERS, *fields(metadata))} if metadata else _START)
+        if metadata:
+            await self._send({**_START, "headers": (*_HEADERS, *fields(metadata))})
+        else:
+            await self._send(_START)
 
     async def abort(self, code: StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
         raise CallEnded(code, details, tuple(trailing_metadata))
@@ -241,23 +267,33 @@ class ServerCall:
             CallEnded: If the call is rejected or aborted. The exception holds the status to send.
         """
         options = CallOptions.of(self._headers)
-        self._messages = MessageParser(admit(self.invocation_metadata(), self.peer()), options.encoding)
+        max_message_bytes = admit(self.invocation_metadata(), self.peer())
+        self._messages = MessageParser(max_message_bytes, options.encoding)
         if options.timeout_s is not None:
             self._deadline_s = asyncio.get_running_loop().time() + options.timeout_s
-        self._decode, self._encode = handler.request_deserializer, handler.response_serializer
+
+        self._decode = handler.request_deserializer
+        self._encode = handler.response_serializer
         behavior = (
             handler.unary_unary or handler.stream_stream or handler.unary_stream or handler.stream_unary
         )
+
+        # `GrpcApp` reports this cancellation as DEADLINE_EXCEEDED.
         timer = None
         if self._deadline_s is not None and self._task is not None:
             timer = asyncio.get_running_loop().call_at(self._deadline_s, self._task.cancel)
+
         try:
             request = self._requests() if handler.request_streaming else await self._read_unary_request()
             response = behavior(request, self)
+
+            # An asynchronous generator yields its response messages.
             if hasattr(response, "__aiter__"):
                 async for message in response:
                     await self.write(message)
                 return
+
+            # A coroutine returns its only message, or streams its messages by calling `write`.
             message = await response
             if not handler.response_streaming:
                 await self._write_unary_response(message)
@@ -280,6 +316,7 @@ class ServerCall:
 
         if not self._body_ended:
             await self._send({"type": "http.response.body"})
+
         if code is StatusCode.OK:
             await self._send(_OK)
             return
@@ -295,6 +332,7 @@ class ServerCall:
         if not self._started:
             self._started = True
             await self._send(_START)
+
         self._body_ended = True
         body = framed(message if self._encode is None else self._encode(message))
         await self._send({"type": "http.response.body", "body": body})

@@ -64,13 +64,15 @@ class Channel:
         """
         connection = self._connection
         if connection is None or connection.transport.is_closing():
-            connection = self._connection = await self._connect()
+            connection = await self._connect()
+            self._connection = connection
         return self.open_call(connection, path, metadata, on_writable)
 
     async def _connect(self) -> Http2Connection:
         host, _, port = self._address.rpartition(":")
         context = None if self._tls is None else self._tls()
         connection = Http2Connection(None, self._limits)
+
         try:
             await asyncio.get_running_loop().create_connection(
                 lambda: connection, host.strip("[]"), int(port), ssl=context
@@ -81,9 +83,7 @@ class Channel:
         return connection
 
     def _credentials(self, connection: Http2Connection) -> Metadata:
-        """Return the authentication metadata for a call on ``connection``. Subclasses override this
-        method.
-        """
+        """Return the authentication metadata for a call on `connection`. Subclasses override this method."""
         return ()
 
     def open_call(
@@ -122,6 +122,8 @@ class Channel:
         call = await self.call(path, metadata)
         try:
             call.write(request() if callable(request) else request, last=True)
+
+            # The second read waits for the status, and raises it if the call failed.
             response = await call.read()
             if response is None or await call.read() is not None:
                 raise CallEnded(StatusCode.INTERNAL, "invalid response: expected exactly one message")
@@ -182,6 +184,7 @@ class ClientCall:
                 return None
             self._data_ready.clear()
             await self._data_ready.wait()
+
         message = complete.popleft()
         if isinstance(message, CompressedMessage):
             message = await message.decompress_in_background()
@@ -197,8 +200,10 @@ class ClientCall:
     # Called by the connection.
 
     def on_headers(self, headers: Headers, ended: bool) -> None:
-        if (status := decode_status(headers)) is not None:
-            self._end(None if status.code is StatusCode.OK else status)
+        status = decode_status(headers)
+        if status is not None:
+            error = None if status.code is StatusCode.OK else status
+            self._end(error)
         elif ended:
             self._end(CallEnded(StatusCode.INTERNAL, "invalid response: missing gRPC status"))
 
@@ -207,13 +212,15 @@ class ClientCall:
             self._messages.take(data, self._end)
         except CallEnded as problem:
             self._end(problem)
+
         self._unread_bytes += len(data)
         self._replenish_window()
         self._data_ready.set()
 
     def on_closed(self) -> int:
-        self._end(_LOST)
-        unread_bytes, self._unread_bytes = self._unread_bytes, 0
+        self._end(_LOST)  # This has no effect if the status has already arrived.
+        unread_bytes = self._unread_bytes
+        self._unread_bytes = 0
         return unread_bytes
 
     def stop(self) -> None:

@@ -16,6 +16,7 @@ from h2rpc.connection import Http2Connection
 from h2rpc.engine import Headers
 from h2rpc.grpc_messages import (
     CONTENT_TYPE,
+    PREFIX_BYTES,
     CallEnded,
     CallOptions,
     CompressedMessage,
@@ -47,13 +48,16 @@ class DirectCall:
         self._headers = headers
         self._metadata: Metadata | None = None
         self._half_closed = ended
+        """True once the client has sent its whole request."""
         self.has_ended = False
         """True once the response has been sent or the client has cancelled the call."""
+
         self._options = _NO_OPTIONS
         try:
             self._options = CallOptions.of(headers)
         except CallEnded as error:
             self.end(error)
+
         self._max_message_bytes = max_message_bytes
         self._has_data = False
 
@@ -89,10 +93,13 @@ class DirectCall:
     def on_data(self, data: bytes, ended: bool) -> None:
         self._half_closed = ended
         self._has_data = True
+
+        # The window reopens immediately, because the data is processed, buffered or discarded in this call.
         if data:
             self._connection.engine.consumed(len(data), self._stream_id)
         if self.has_ended:
             return
+
         try:
             self._messages.take(data, self.end)
             self._process_messages()
@@ -146,6 +153,7 @@ class SinkCall(DirectCall):
         self._receive: Callable[[bytes], None]
         if self.has_ended:
             return
+
         try:
             self._receive = admit(dict(self.invocation_metadata()))
             self._process_messages()
@@ -153,22 +161,30 @@ class SinkCall(DirectCall):
             self.end(error)
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        size = len(data) - 5
-        is_one_message = int.from_bytes(data[:5]) == size <= self._max_message_bytes
+        # If the prefix equals the size of the rest, the data is exactly one uncompressed message.
+        size = len(data) - PREFIX_BYTES
+        is_one_message = int.from_bytes(data[:PREFIX_BYTES]) == size and size <= self._max_message_bytes
+
+        # Data that continues a truncated message can look like a whole message by chance.
         if not is_one_message or ended or self.has_ended or self._messages.is_truncated:
             super().on_data(data, ended)
             return
+
         # Most frames hold one uncompressed message, which needs no parser.
         self._connection.engine.consumed(len(data), self._stream_id)
         try:
-            self._receive(data[5:])
+            self._receive(data[PREFIX_BYTES:])
         except CallEnded as error:
             self.end(error)
 
     def _process_messages(self) -> None:
         while self._messages.complete:
             message = self._messages.complete.popleft()
-            self._receive(message.unpack() if isinstance(message, CompressedMessage) else message)
+            if isinstance(message, CompressedMessage):
+                self._receive(message.unpack())
+            else:
+                self._receive(message)
+
         if self._half_closed:
             raise CallEnded(StatusCode.OK)
 
@@ -201,14 +217,17 @@ class UnaryCall(DirectCall):
         return self._options.timeout_s
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        size = len(data) - 5
+        # Most requests are one uncompressed message in one frame, which needs no parser.
+        # The prefix of such a message equals the size of the rest.
+        size = len(data) - PREFIX_BYTES
         is_only_frame = ended and not (self._has_data or self.has_ended)
-        if is_only_frame and size <= self._max_message_bytes and int.from_bytes(data[:5], "big") == size:
-            # Most requests are one uncompressed message in one frame, which needs no parser.
-            self._half_closed = True
-            self._connection.engine.consumed(len(data), self._stream_id)
-            self._begin(data[5:], self)
-            return
+        if is_only_frame and size <= self._max_message_bytes:
+            if int.from_bytes(data[:PREFIX_BYTES], "big") == size:
+                self._half_closed = True
+                self._connection.engine.consumed(len(data), self._stream_id)
+                self._begin(data[PREFIX_BYTES:], self)
+                return
+
         super().on_data(data, ended)
 
     def on_closed(self) -> int:
@@ -218,22 +237,30 @@ class UnaryCall(DirectCall):
 
     def respond(self, message: bytes) -> None:
         """Send the response message with status OK. Do nothing if the call has already finished."""
-        engine, stream_id = self._connection.engine, self._stream_id
-        if self.can_respond and engine.respond(stream_id, _START):
-            engine.send(stream_id, framed(message))
-            engine.send_trailers(stream_id, _OK)
-            self._connection.track_unsent_response(stream_id)
-            self._close()
+        engine = self._connection.engine
+        stream_id = self._stream_id
+        if not self.can_respond:
+            return
+        if not engine.respond(stream_id, _START):
+            return  # The stream or the connection has just closed.
+
+        engine.send(stream_id, framed(message))
+        engine.send_trailers(stream_id, _OK)
+        self._connection.track_unsent_response(stream_id)
+        self._close()
 
     def _process_messages(self) -> None:
         messages = self._messages
-        if len(messages.complete) > 1 or (
-            self._half_closed and (not messages.complete or messages.is_truncated)
-        ):
+        has_too_many = len(messages.complete) > 1
+        is_cut_short = self._half_closed and (not messages.complete or messages.is_truncated)
+        if has_too_many or is_cut_short:
             raise CallEnded(StatusCode.UNIMPLEMENTED, "this method requires exactly one request message")
+
+        # The call starts only at the end of the request, because a second message could still arrive.
         if not self._half_closed:
             messages.count_buffered(self.end)
             return
+
         request = messages.complete.popleft()
         if isinstance(request, CompressedMessage):
             self._decompression = request.decompress_in_background()
@@ -244,11 +271,13 @@ class UnaryCall(DirectCall):
     def _on_decompressed(self, request: asyncio.Future[bytes]) -> None:
         if request.cancelled():
             return
+
         try:
             data = request.result()
         except CallEnded as error:
             self.end(error)
             return
+
         if self.can_respond:
             self._begin(data, self)
 

@@ -20,9 +20,16 @@ from h2rpc.engine import Headers
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
+PREFIX_BYTES: Final = 5
+"""The size of the prefix of a message: a compression flag (1 byte) and a big-endian length (4 bytes).
+
+Read as one integer, the prefix of an uncompressed message is its length. That of a compressed message is at
+least 2**32.
+"""
 MAX_INCOMPLETE_BYTES = 512 << 20
 """Process-wide limit on the bytes buffered for incomplete messages and unfinished requests."""
 _PROGRESS_BYTES: Final = 64 << 10
+"""A parser makes progress whenever the size of its buffer crosses a multiple of this size."""
 _MAX_INLINE_DECOMPRESSED_BYTES: Final = 256 << 10
 _ORDINARY_RATIO: Final = 8
 """The highest compression ratio at which a small message is always decompressed on the event loop.
@@ -80,8 +87,10 @@ class MessageParser:
         self._encoding = encoding
         self.complete: deque[bytes | CompressedMessage] = deque()
         self._rest = bytearray()
+        """The received part of the next message, including its prefix."""
         self._counted_bytes = 0
-        self._needed = 5
+        """This parser's part of `_incomplete_bytes`."""
+        self._needed = PREFIX_BYTES
         """Minimum size of the next message in bytes, including its five-byte prefix."""
 
     def __del__(self) -> None:
@@ -121,21 +130,28 @@ class MessageParser:
         While the limit is exceeded, the call that has gone longest without progress is failed and its buffer
         is freed. That need not be the call whose data has just arrived.
         """
-        before_bytes, self._counted_bytes = self._counted_bytes, held_bytes
+        before_bytes = self._counted_bytes
+        self._counted_bytes = held_bytes
         MessageParser._incomplete_bytes += held_bytes - before_bytes
+
+        # Removing and inserting a parser moves it to the end of the eviction order.
         incomplete = MessageParser._incomplete
-        if not held_bytes or before_bytes // _PROGRESS_BYTES != held_bytes // _PROGRESS_BYTES:
+        has_progressed = before_bytes // _PROGRESS_BYTES != held_bytes // _PROGRESS_BYTES
+        if not held_bytes or has_progressed:
             incomplete.pop(self, None)
         if held_bytes:
             incomplete.setdefault(self, WeakMethod(on_evict))
+
         while incomplete and MessageParser._incomplete_bytes > MAX_INCOMPLETE_BYTES:
             slowest = next(iter(incomplete))
-            end = incomplete.pop(slowest)()
+            weak_callback = incomplete.pop(slowest)
+            fail_call = weak_callback()  # This is None if the call no longer exists.
             slowest._drop()
+
             if slowest is self:
                 raise _overload_error()
-            if end is not None:
-                end(_overload_error())
+            if fail_call is not None:
+                fail_call(_overload_error())
 
     def _drop(self) -> None:
         self._rest.clear()
@@ -144,50 +160,66 @@ class MessageParser:
         self._counted_bytes = 0
 
     def _parse(self, data: bytes) -> None:
+        """Append the messages that `data` completes to `complete`, and store the remainder in `_rest`."""
+        # Continue an incomplete message. It is copied out of the buffer only once enough has arrived.
         if self._rest:
             self._rest += data
             if len(self._rest) < self._needed:
                 return
             data = bytes(self._rest)
             self._rest.clear()
-        at, size, inflated_bytes = 0, len(data), 0
-        while size - at >= 5:
-            length = int.from_bytes(data[at + 1 : at + 5], "big")
+
+        at = 0
+        size = len(data)
+        inflated_bytes = 0
+        while size - at >= PREFIX_BYTES:
+            start = at + PREFIX_BYTES
+            length = int.from_bytes(data[at + 1 : start], "big")
             if length > self._max_bytes:
                 raise _size_error(f"a message of {length} bytes", self._max_bytes)
-            end = at + 5 + length
+
+            end = start + length
             if end > size:
-                self._needed = 5 + length
+                self._needed = PREFIX_BYTES + length
                 break
-            message = data[at + 5 : end]
-            if data[at]:
+
+            message = data[start:end]
+            is_compressed = data[at]
+            if is_compressed:
                 # A few kilobytes can hold hundreds of messages that each inflate to the limit.
                 budget_bytes = min(_MAX_INLINE_DECOMPRESSED_BYTES, self._max_bytes) - inflated_bytes
                 inflated = self._decompress_inline(message, budget_bytes)
-                inflated_bytes += (
-                    len(inflated) if isinstance(inflated, bytes) else _MAX_INLINE_DECOMPRESSED_BYTES
-                )
+                if isinstance(inflated, bytes):
+                    inflated_bytes += len(inflated)
+                else:
+                    inflated_bytes += _MAX_INLINE_DECOMPRESSED_BYTES  # The attempt uses up the budget.
                 self.complete.append(inflated)
             else:
                 self.complete.append(message)
             at = end
         else:
-            self._needed = 5
+            self._needed = PREFIX_BYTES  # The length of the next message is not known yet.
+
         if at < size:
             self._rest += data[at:]
 
     def _decompress_inline(self, message: bytes, budget_bytes: int) -> bytes | CompressedMessage:
+        """Return the decompressed message, or a `CompressedMessage` if it is too large to decompress now."""
         if self._encoding not in (b"gzip", b"deflate"):
             named = self._encoding[:MAX_QUOTED_CHARACTERS].decode("latin-1")
             raise CallEnded(
                 StatusCode.UNIMPLEMENTED, f"unsupported message encoding {named!r}; use gzip or deflate"
             )
+
+        # An ordinary ratio is allowed even if the budget is used up. To zlib, a limit of 0 means no limit.
+        allowed_bytes = max(budget_bytes, _ORDINARY_RATIO * len(message), 1)
+        allowed_bytes = min(allowed_bytes, _MAX_INLINE_DECOMPRESSED_BYTES)
+
         inflater = zlib.decompressobj(_GZIP_OR_DEFLATE)
-        allowed_bytes = min(
-            max(budget_bytes, _ORDINARY_RATIO * len(message), 1), _MAX_INLINE_DECOMPRESSED_BYTES
-        )
-        prefix = _decompress(inflater, message, min(self._max_bytes, allowed_bytes))
-        return prefix if inflater.eof else CompressedMessage(message, self._max_bytes)
+        inflated = _decompress(inflater, message, min(self._max_bytes, allowed_bytes))
+        if inflater.eof:
+            return inflated
+        return CompressedMessage(message, self._max_bytes)
 
 
 class CompressedMessage:
@@ -212,6 +244,7 @@ class CompressedMessage:
         Raises:
             CallEnded: If the message is corrupt or too large.
         """
+        # One byte more than the limit is enough to detect an oversized message.
         complete = _decompress(zlib.decompressobj(_GZIP_OR_DEFLATE), self._message, self._max_bytes + 1)
         if len(complete) > self._max_bytes:
             raise _size_error("the decompressed message", self._max_bytes)
@@ -225,13 +258,17 @@ class CompressedMessage:
         Raises:
             CallEnded: If the oldest queued message has already waited too long.
         """
-        loop, all_submitted_s = asyncio.get_running_loop(), CompressedMessage._submitted_s
+        loop = asyncio.get_running_loop()
+        all_submitted_s = CompressedMessage._submitted_s
         now_s = loop.time()
+
+        # The futures are in order of submission, so the first unfinished one is the oldest.
         oldest_s = next(
             (submitted_s for future, submitted_s in all_submitted_s.items() if not future.done()), now_s
         )
         if now_s - oldest_s > _MAX_DECOMPRESSION_WAIT_S:
             raise _overload_error()
+
         unpacking = loop.run_in_executor(_decompressor, self.unpack)
         all_submitted_s[unpacking] = now_s
         return unpacking
@@ -250,6 +287,8 @@ def _decompress(inflater: zlib._Decompress, packed: bytes, max_bytes: int) -> by
         part = inflater.decompress(packed, max_bytes)
     except zlib.error as error:
         raise _decompression_error(str(error)) from None
+
+    # Output that stops short of the limit and of the end of the stream means that the input ran out.
     if len(part) < max_bytes and not inflater.eof:
         raise _decompression_error("the data is truncated")
     return part
@@ -314,12 +353,14 @@ class CallOptions(NamedTuple):
         Raises:
             CallEnded: If the timeout is malformed or a binary header is not valid base64.
         """
-        timeout, encoding = None, b"identity"
+        timeout_s = None
+        encoding = b"identity"
         for name, value in headers:
             if name in _PROTOCOL_HEADERS:
                 continue
+
             if name == b"grpc-timeout":
-                timeout = _timeout_s(value)
+                timeout_s = _timeout_s(value)
             elif name == b"grpc-encoding":
                 encoding = value
             elif name.endswith(b"-bin"):
@@ -330,12 +371,14 @@ class CallOptions(NamedTuple):
                     raise CallEnded(
                         StatusCode.INVALID_ARGUMENT, f"invalid metadata {quoted!r}: the value is not base64"
                     ) from None
-        return cls(timeout, encoding)
+
+        return cls(timeout_s, encoding)
 
 
 def status_fields(ended: CallEnded) -> list[tuple[bytes, bytes]]:
     """Return the HTTP/2 trailers that carry a call's final status and metadata."""
-    status = [(b"grpc-status", b"%d" % ended.code.value[0])]
+    number, _ = ended.code.value
+    status = [(b"grpc-status", b"%d" % number)]
     if ended.details:
         status.append((b"grpc-message", quote(ended.details, safe=_PRINTABLE).encode()))
     return [*status, *fields(ended.metadata)]
@@ -344,24 +387,29 @@ def status_fields(ended: CallEnded) -> list[tuple[bytes, bytes]]:
 def decode_status(headers: Headers) -> CallEnded | None:
     """Return the call's final status from response headers or trailers, or None if they have none."""
     named = dict(headers)
-    if (code := named.get(b"grpc-status")) is None:
-        if (http := named.get(b":status", b"200")) == b"200":
-            return None
-        return CallEnded(
-            StatusCode.UNIMPLEMENTED, f"not a gRPC response (HTTP status {http.decode('latin-1')})"
-        )
-    details = unquote(named.get(b"grpc-message", b"").decode("latin-1"))
-    return CallEnded(_CODES.get(code, StatusCode.UNKNOWN), details)
+    code = named.get(b"grpc-status")
+    if code is not None:
+        details = unquote(named.get(b"grpc-message", b"").decode("latin-1"))
+        return CallEnded(_CODES.get(code, StatusCode.UNKNOWN), details)
+
+    http_status = named.get(b":status", b"200")  # Trailers have no HTTP status.
+    if http_status == b"200":
+        return None
+    return CallEnded(
+        StatusCode.UNIMPLEMENTED, f"not a gRPC response (HTTP status {http_status.decode('latin-1')})"
+    )
 
 
 def _timeout_s(value: bytes) -> float:
-    unit = _UNITS_S.get(value[-1:].decode("latin-1"))
-    if unit is None or not value[:-1].isdigit() or len(value) > 9:
+    """Convert a ``grpc-timeout`` to seconds. For example, ``250m`` is 0.25."""
+    digits = value[:-1]
+    unit_s = _UNITS_S.get(value[-1:].decode("latin-1"))
+    if unit_s is None or not digits.isdigit() or len(digits) > 8:
         raise CallEnded(
             StatusCode.INTERNAL,
             "invalid grpc-timeout: expected up to 8 digits followed by H, M, S, m, u or n",
         )
-    return int(value[:-1]) * unit
+    return int(digits) * unit_s
 
 
 def _decode_base64(value: bytes) -> bytes:

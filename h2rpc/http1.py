@@ -40,6 +40,7 @@ Proxies keep idle connections for 60 s and Go clients for 90 s. Closing earlier 
 """
 _BLANK_LINE: Final = b"\r\n\r\n"
 _ABSOLUTE_TARGET: Final = re.compile(rb"(?i:https?)://([^/?#@]+)(/[^?]*)?(\?.*)?")
+"""Pattern for a target such as ``http://HOST/PATH?QUERY``. The groups are the host, path and query."""
 _INT: Final = struct.Struct("i")
 _ACKED: Final = struct.Struct("Q")
 _ACKED_AT: Final = 120
@@ -97,22 +98,32 @@ class Http1(asyncio.Protocol):
         self._port = port
         self._loop = asyncio.get_running_loop()
         self._shared: Scope = {}
+
         self._parser = HttpRequestParser(self)
         self._unparsed = bytearray()
         self._request: Http1Request | None = None
         """The request whose body is still arriving or whose response is incomplete."""
+
+        # The parser's callbacks collect the next request's head in these attributes.
         self._target = b""
         self._headers: list[tuple[bytes, bytes]] = []
-        self._has_head = self._keep_alive = False
+        self._has_head = False
+        self._keep_alive = False
+
         self._overhead_bytes = 0
         """The bytes parsed since the last message or body data: a head, a chunk header or trailers."""
         self._body_bytes_left: int | None = None
         """The unparsed part of the current request's ``Content-Length``, or None if it is chunked."""
-        self._is_scheduled = self._is_read_paused = self._drains = False
+
+        self._is_scheduled = False
+        """True while the scheduler is running this connection or has queued it."""
+        self._is_read_paused = False
+        self._drains = False
         self._timer: asyncio.TimerHandle | None = None
         """The timeout for the part of the request that the client must send next."""
         self._active_s = self._loop.time()
         self._acked_bytes = -1
+        """The client's progress in reading at the previous `_watch`."""
         self._response_bytes = 0
         """The size of the part of the response body that the current request is sending."""
         self._watch_timer: asyncio.TimerHandle
@@ -156,11 +167,15 @@ class Http1(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._stop_waiting()
         self._watch_timer.cancel()
-        request, self._request = self._request, None
+
+        request = self._request
+        self._request = None
         if request is not None:
             request.on_disconnected()
+
         self._unparsed.clear()
-        self._target, self._headers = b"", []
+        self._target = b""
+        self._headers = []
         del self._parser  # It refers to this object, and the cycle would retain the buffers.
         self._port.ended(self)
 
@@ -170,15 +185,17 @@ class Http1(asyncio.Protocol):
         """Close the connection after the requests that have been received."""
         self._drains = True
         if self._request is not None:
-            self._request.keep_alive &= bool(self._unparsed)
+            # The connection stays open only if more data, such as a pipelined request, has arrived.
+            if not self._unparsed:
+                self._request.keep_alive = False
         elif not (self._unparsed or self._overhead_bytes):
             self.transport.close()
 
     def stop_streams(self) -> None:
-        if self._request is None or not self._request.cancel():
-            self.transport.abort()
+        if self._request is not None and self._request.cancel():
+            self._request.keep_alive = False  # The connection closes after the response.
         else:
-            self._request.keep_alive = False
+            self.transport.abort()
 
     def abort(self) -> None:
         self.transport.abort()
@@ -202,12 +219,16 @@ class Http1(asyncio.Protocol):
         request = self._request
         if request is None:
             return
+
         if request.is_complete:
             self._finish(request)
         else:
-            request.body, request.buffered_bytes = [], 0
+            # The client gets one timeout for the whole rest of the body.
+            request.body = []
+            request.buffered_bytes = 0
             self._stop_waiting()
             self._timer = self._loop.call_later(self._port.client_timeout_s, self.transport.abort)
+
         if self._unparsed:
             self._loop.call_soon(self._schedule)  # The caller does not expect another request to start.
 
@@ -222,8 +243,10 @@ class Http1(asyncio.Protocol):
         if self.transport.is_closing() or not self._unparsed:
             self._unparsed.clear()
             return False
+
+        request = self._request
         try:
-            if (request := self._request) is None:
+            if request is None:
                 self._read_head()
             else:
                 self._read_body(request)
@@ -231,6 +254,7 @@ class Http1(asyncio.Protocol):
             self._reject(HTTPStatus.BAD_REQUEST)
         except _Rejected as rejection:
             self._reject(*rejection.args)
+
         return bool(self._unparsed) and self._can_parse()
 
     def on_input_drained(self) -> None:
@@ -240,8 +264,12 @@ class Http1(asyncio.Protocol):
         if self._unparsed and self._can_parse():
             self._schedule()
             return
-        if self._is_read_paused != bool(self._unparsed):
-            self._set_read_paused(not self._is_read_paused)
+
+        # Stop reading while data is waiting that cannot be parsed yet, and resume once there is none.
+        is_blocked = bool(self._unparsed)
+        if self._is_read_paused != is_blocked:
+            self._set_read_paused(is_blocked)
+
         request = self._request
         if request is None:
             # The head must arrive in full within the timeout.
@@ -260,7 +288,8 @@ class Http1(asyncio.Protocol):
         self._headers.append((name.lower(), value.rstrip(b" \t")))
 
     def on_headers_complete(self) -> None:
-        self._has_head, self._keep_alive = True, self._parser.should_keep_alive()
+        self._has_head = True
+        self._keep_alive = self._parser.should_keep_alive()
 
     def on_body(self, data: bytes) -> None:
         request = self._request
@@ -278,31 +307,46 @@ class Http1(asyncio.Protocol):
         """Parse the received data now or when the scheduler has time, unless parsing is blocked."""
         if self._is_scheduled:
             return
+
         if self._unparsed and self._can_parse():
             self._is_scheduled = True
             if not self.scheduler.read(self):
+                # The scheduler has queued this connection, and will call `on_input_drained` itself.
                 self._set_read_paused(True)
                 return
         self.on_input_drained()
 
     def _set_read_paused(self, is_paused: bool) -> None:
-        if not self.transport.is_closing():
-            self._is_read_paused = is_paused
-            (self.transport.pause_reading if is_paused else self.transport.resume_reading)()
+        if self.transport.is_closing():
+            return
+
+        self._is_read_paused = is_paused
+        if is_paused:
+            self.transport.pause_reading()
+        else:
+            self.transport.resume_reading()
 
     def _can_parse(self) -> bool:
-        if (request := self._request) is None:
+        request = self._request
+        if request is None:
+            # A client that is not reading its responses cannot start another request.
             return not self.is_write_paused
+
+        # Data after a complete request belongs to the next one, which must wait for the response.
         return not request.is_complete and request.buffered_bytes < _MAX_BUFFERED_BYTES
 
     def _feed(self, size: int) -> None:
+        """Pass up to `size` received bytes to the parser, and enforce the limits on headers."""
         part = self._unparsed[:size]
         del self._unparsed[:size]
+
+        # All bytes count as overhead until `on_body` resets the count. A body of known length is exempt.
         self._overhead_bytes += len(part)
-        if self._overhead_bytes > MAX_HEADER_BYTES and (
-            self._request is None or self._body_bytes_left is None
-        ):
-            raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+        if self._overhead_bytes > MAX_HEADER_BYTES:
+            is_head_or_chunked = self._request is None or self._body_bytes_left is None
+            if is_head_or_chunked:
+                raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+
         self._parser.feed_data(part)
         if len(self._headers) > _MAX_HEADER_FIELDS:
             raise _Rejected(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
@@ -328,10 +372,16 @@ class Http1(asyncio.Protocol):
 
         Both end with a blank line, which may have started in the previous part if `may_be_split` is True.
         """
-        if may_be_split and (at := self._unparsed.find(b"\n", 0, len(_BLANK_LINE) - 1)) >= 0:
-            return at + 1
+        if may_be_split:
+            # The rest of a split blank line has at most three bytes, and ends with a line feed.
+            at = self._unparsed.find(b"\n", 0, len(_BLANK_LINE) - 1)
+            if at >= 0:
+                return at + 1
+
         at = self._unparsed.find(_BLANK_LINE, 0, _PART_BYTES)
-        return at + len(_BLANK_LINE) if at >= 0 else _PART_BYTES
+        if at >= 0:
+            return at + len(_BLANK_LINE)
+        return _PART_BYTES
 
     def _read_head(self) -> None:
         """Parse a part of a request's head, and start the request if the head is complete."""
@@ -343,60 +393,90 @@ class Http1(asyncio.Protocol):
         if not self._has_head:
             self._count_head(self._target, self._headers, is_authenticated=self.share.is_authenticated)
             return
-        parser, named = self._parser, dict(self._headers)
+
+        # Build and validate the request.
+        parser = self._parser
+        named = dict(self._headers)
         request = Http1Request(self, parser.get_method(), self._target, self._headers)
         request.version = parser.get_http_version()
         request.keep_alive = self._keep_alive and request.version == "1.1" and not self._drains
         is_unique = len(named) == len(request.headers)
         _check_head(request, named, is_unique=is_unique)
-        size = (
-            None
-            if b"transfer-encoding" in named
-            else int(named.get(b"content-length", b"").lstrip(b"0") or 0)
-        )
+
+        body_bytes: int | None = None  # The size of a chunked body is unknown.
+        if b"transfer-encoding" not in named:
+            # `int` rejects thousands of digits, even if they are leading zeros.
+            digits = named.get(b"content-length", b"").lstrip(b"0")
+            body_bytes = int(digits or 0)
+
         if is_upgrade:
             # The upgrade is declined, but the parser has skipped the body as if the protocol had changed.
-            self._parser, self._headers = HttpRequestParser(self), []
-            framing = b"transfer-encoding: chunked" if size is None else b"content-length: %d" % size
+            # A new parser gets a head with the same framing, so that it expects the body.
+            self._parser = HttpRequestParser(self)
+            self._headers = []
+            if body_bytes is None:
+                framing = b"transfer-encoding: chunked"
+            else:
+                framing = b"content-length: %d" % body_bytes
             self._parser.feed_data(b"POST / HTTP/1.1\r\n%s\r\n\r\n" % framing)
-        self._target, self._headers, self._has_head, self._overhead_bytes = b"", [], False, 0
-        self._request, self._body_bytes_left = request, size
+
+        # Switch from reading a head to reading this request's body.
+        self._target = b""
+        self._headers = []
+        self._has_head = False
+        self._overhead_bytes = 0
+        self._request = request
+        self._body_bytes_left = body_bytes
         if self._timer is not None:
             self._stop_waiting()
-        is_small = size is not None and size <= len(self._unparsed) and size <= _MAX_BUFFERED_BYTES
+
+        # A small body that has already arrived is parsed now, so that the request can bypass ASGI.
+        is_small = (
+            body_bytes is not None and body_bytes <= len(self._unparsed) and body_bytes <= _MAX_BUFFERED_BYTES
+        )
         if is_small:
-            if size:
-                self._feed(size)
+            if body_bytes:
+                self._feed(body_bytes)
             request.is_complete = True
+
+        # The connection is authenticated once, but each request's own credentials select its memory budget.
         if not self.share.is_authenticated:
             self._port.authenticate(self, request.headers)
-
         is_authenticated = self._port.has_credentials(request.headers)
         self._count_head(request.target, request.headers, is_authenticated=is_authenticated)
         if self.transport.is_closing():
-            return
+            return  # Exceeding a budget can abort this connection.
 
         may_bypass = is_small and is_unique and self.share.is_authenticated and request.method == b"POST"
-        if not (may_bypass and self._port.small_request(request)):
-            expectation = named.get(b"expect", b"").lower()
-            request.expects_continue = expectation == b"100-continue" and request.version == "1.1"
-            # A request that outlived its connection would hold memory that no budget counts.
-            request.cancels_on_disconnect = not is_authenticated or request.method in (b"GET", b"HEAD")
-            request.serve(self._port.application, self._shared)
+        if may_bypass and self._port.small_request(request):
+            return
+
+        expectation = named.get(b"expect", b"").lower()
+        request.expects_continue = expectation == b"100-continue" and request.version == "1.1"
+        # A request that outlived its connection would hold memory that no budget counts.
+        request.cancels_on_disconnect = not is_authenticated or request.method in (b"GET", b"HEAD")
+        request.serve(self._port.application, self._shared)
 
     def _read_body(self, request: Http1Request) -> None:
+        """Parse a part of the request's body, and finish the request if its response is also complete."""
         before_bytes = len(self._unparsed)
         if self._body_bytes_left is None:
             self._feed(self._find_blank_line(may_be_split=True))
-            self._target, self._headers = b"", []  # Trailers are ignored.
-            if self._has_head:
+
+            # Trailers are ignored.
+            self._target = b""
+            self._headers = []
+            if self._has_head:  # The parser has read past the body, through the head of another request.
                 raise _Rejected(HTTPStatus.BAD_REQUEST)
         else:
             size = min(self._body_bytes_left, len(self._unparsed), _MAX_BUFFERED_BYTES)
             self._body_bytes_left -= size
             self._feed(size)
-        self.memory.record_body(_REQUEST_ID, before_bytes - len(self._unparsed))
+
+        parsed_bytes = before_bytes - len(self._unparsed)
+        self.memory.record_body(_REQUEST_ID, parsed_bytes)
         request.wake()
+
         if request.is_complete:
             self._overhead_bytes = 0
             self._stop_waiting()
@@ -404,19 +484,25 @@ class Http1(asyncio.Protocol):
                 self._finish(request)
 
     def _finish(self, request: Http1Request) -> None:
-        self._request, self._active_s = None, self._loop.time()
+        """Release a request that has been both received and answered in full."""
+        self._request = None
+        self._active_s = self._loop.time()
+
         self.memory.close_request(_REQUEST_ID)
         if self._response_bytes:
             self._response_bytes = 0
             self._count_output()
+
         if not request.keep_alive or (self._drains and not self._unparsed):
             self.transport.close()
 
     def _reject(self, status: int) -> None:
         """Respond with `status` if no response has started, and close the connection."""
+        # If the head is invalid, there is no request yet, and an empty one sends the response.
         request = self._request or Http1Request(self, b"", b"", [])
         self._request = None
         self._unparsed.clear()
+
         request.reject(status)
         request.on_disconnected()
         self.transport.close()
@@ -441,16 +527,20 @@ class Http1(asyncio.Protocol):
 
         Pings serve the same purpose in HTTP/2.
         """
-        waiting, acked = _socket_send_counts(self.transport) or (
-            self.transport.get_write_buffer_size(),
-            self.parts_sent,
-        )
+        counts = _socket_send_counts(self.transport)
+        if counts is None:
+            # Without the kernel's counts, the number of writes is the measure of progress.
+            counts = (self.transport.get_write_buffer_size(), self.parts_sent)
+        waiting_bytes, progress = counts
+
+        is_stalled = waiting_bytes > 0 and progress == self._acked_bytes
         is_idle = self._request is None and not (self._unparsed or self._overhead_bytes)
-        if waiting and acked == self._acked_bytes:
+        if is_stalled:
             self.transport.abort()
         elif is_idle and self._loop.time() - self._active_s >= _IDLE_S:
             self.transport.close()
-        self._acked_bytes = acked
+
+        self._acked_bytes = progress
         self._watch_timer = self._loop.call_later(self._port.ping_s, self._watch)
 
 
@@ -460,19 +550,36 @@ def _check_head(request: Http1Request, named: dict[bytes, bytes], *, is_unique: 
     An absolute target such as ``http://HOST/PATH`` is replaced by its path, and its host overrides the Host
     header (RFC 9112 §3.2.2). `named` holds the headers by name, and `is_unique` is True if none is repeated.
     """
-    is_valid = b"host" in named if request.version == "1.1" else request.version == "1.0"
+    if request.version == "1.1":
+        if b"host" not in named:
+            raise _Rejected(HTTPStatus.BAD_REQUEST)
+    elif request.version != "1.0":
+        raise _Rejected(HTTPStatus.BAD_REQUEST)
+
+    # A proxy might use another occurrence of a repeated header.
     if not is_unique:
         names = [name for name, _ in request.headers]
-        is_valid &= names.count(b"host") <= 1 and names.count(b"transfer-encoding") <= 1
-    if (encoding := named.get(b"transfer-encoding")) is not None:
-        is_valid &= encoding.lower() == b"chunked" and request.version == "1.1"
-        is_valid &= b"content-length" not in named
-    if request.target[:1] != b"/":
-        if (address := _ABSOLUTE_TARGET.fullmatch(request.target)) is None:
+        if names.count(b"host") > 1 or names.count(b"transfer-encoding") > 1:
             raise _Rejected(HTTPStatus.BAD_REQUEST)
-        request.target = (address[2] or b"/") + (address[3] or b"")
-        request.headers = [(b"host", address[1]), *(item for item in request.headers if item[0] != b"host")]
-    if not (is_valid and request.target.isascii()):
+
+    # A body whose end is ambiguous could hide another request from a proxy.
+    encoding = named.get(b"transfer-encoding")
+    if encoding is not None:
+        is_chunked = encoding.lower() == b"chunked" and request.version == "1.1"
+        if not is_chunked or b"content-length" in named:
+            raise _Rejected(HTTPStatus.BAD_REQUEST)
+
+    if request.target[:1] != b"/":
+        address = _ABSOLUTE_TARGET.fullmatch(request.target)
+        if address is None:
+            raise _Rejected(HTTPStatus.BAD_REQUEST)
+
+        host, path, query = address.groups()
+        request.target = (path or b"/") + (query or b"")
+        other_headers = [(name, value) for name, value in request.headers if name != b"host"]
+        request.headers = [(b"host", host), *other_headers]
+
+    if not request.target.isascii():
         raise _Rejected(HTTPStatus.BAD_REQUEST)
 
 
@@ -485,9 +592,12 @@ def _socket_send_counts(transport: asyncio.Transport) -> tuple[int, int] | None:
     connection = transport.get_extra_info("socket")
     if connection is None or sys.platform != "linux":
         return None
+
     try:
-        (waiting,) = _INT.unpack(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(_INT.size)))
-        state = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED_AT + _ACKED.size)
-        return waiting, _ACKED.unpack_from(state, _ACKED_AT)[0]
+        queue_size = fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(_INT.size))
+        (waiting_bytes,) = _INT.unpack(queue_size)
+        tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACKED_AT + _ACKED.size)
+        (acked_bytes,) = _ACKED.unpack_from(tcp_info, _ACKED_AT)
+        return waiting_bytes, acked_bytes
     except (OSError, struct.error):  # QEMU's user mode returns only four bytes of TCP_INFO.
         return None

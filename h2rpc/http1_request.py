@@ -61,9 +61,15 @@ class Http1Request:
 
     # These defaults are class attributes because most requests never change them.
     buffered_bytes = 0
-    is_complete = expects_continue = is_response_started = is_response_complete = False
-    _is_disconnected = _is_end_delivered = _is_chunked = _has_response_body = False
+    is_complete = False
+    expects_continue = False
+    is_response_started = False
+    is_response_complete = False
     cancels_on_disconnect = False
+    _is_disconnected = False
+    _is_end_delivered = False
+    _is_chunked = False
+    _has_response_body = False
     _unsent_bytes: int | None = None
     """The part of the declared ``Content-Length`` that the application has not sent yet."""
     _task: asyncio.Task[None] | None = None
@@ -89,13 +95,18 @@ class Http1Request:
         """
         if self.is_response_started or self._is_disconnected:
             return
-        self.is_response_started = self.is_response_complete = True
-        connection, close = self.connection, b"" if self.keep_alive else _CLOSE
+
+        self.is_response_started = True
+        self.is_response_complete = True
+
+        connection = self.connection
+        close = b"" if self.keep_alive else _CLOSE
         if not connection.transport.is_closing():
             connection.transport.write(
                 b"%s%s%scontent-length: %d\r\n\r\n%s"
                 % (_format_status(status), fields, close, len(body), body)
             )
+
         connection.parts_sent += 1
         connection.on_response_complete()
 
@@ -147,7 +158,8 @@ class Http1Request:
             self.respond(status, b"", b"")
 
     def _start_task(self, handler: Callable[[], Awaitable[None]]) -> None:
-        scheduler, share = self.connection.scheduler, self.connection.share
+        scheduler = self.connection.scheduler
+        share = self.connection.share
         charged_s = scheduler.charge(HTTP1_REQUEST_S, share)
 
         async def run() -> None:
@@ -157,32 +169,46 @@ class Http1Request:
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Log the handler's exception, and report an error to the client if the response is incomplete."""
         self._task = None
-        if not task.cancelled() and (error := task.exception()) is not None:
-            _log.error("request_failed", path=self.target.partition(b"?")[0].decode(), exc_info=error)
-        if not (self.is_response_complete or self._is_disconnected):
-            self.reject(
-                HTTPStatus.SERVICE_UNAVAILABLE if task.cancelled() else HTTPStatus.INTERNAL_SERVER_ERROR
-            )
+        error = None if task.cancelled() else task.exception()
+        if error is not None:
+            path, _, _ = self.target.partition(b"?")
+            _log.error("request_failed", path=path.decode(), exc_info=error)
+
+        if self.is_response_complete or self._is_disconnected:
+            return
+        if task.cancelled():
+            self.reject(HTTPStatus.SERVICE_UNAVAILABLE)
+        else:
+            self.reject(HTTPStatus.INTERNAL_SERVER_ERROR)
 
     # Called by the application.
 
     async def _receive(self) -> Event:
+        """Return an ASGI event with the body data received since the last call, waiting if necessary."""
         if self.expects_continue and not (self.is_response_started or self._is_disconnected):
             self.expects_continue = False
             self._write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
         while not (self._is_disconnected or self.is_response_complete):
+            # The end of the body is reported once, even if no data comes with it.
             if self.body or (self.is_complete and not self._is_end_delivered):
                 event = {
                     "type": "http.request",
                     "body": b"".join(self.body),
                     "more_body": not self.is_complete,
                 }
-                self.body, self.buffered_bytes, self._is_end_delivered = [], 0, self.is_complete
+                self.body = []
+                self.buffered_bytes = 0
+                self._is_end_delivered = self.is_complete
+
                 if not self.is_complete:
                     self.connection.on_body_read()
                 return event
+
             await self._wait()
+
         return {"type": "http.disconnect"}
 
     async def _send(self, event: Event) -> None:
@@ -193,52 +219,68 @@ class Http1Request:
         """
         if self._is_disconnected:
             return
+
         expected = "http.response.body" if self.is_response_started else "http.response.start"
         if event["type"] != expected or self.is_response_complete:
             raise RuntimeError(f"unexpected ASGI event {event['type']!r}")
         if not self.is_response_started:
             self._start_response(event["status"], event.get("headers", ()))
             return
+
         body = event.get("body", b"") if self._has_response_body else b""
         is_last = not event.get("more_body", False)
         if self._unsent_bytes is not None and self._has_response_body:
             self._unsent_bytes -= len(body)
             if self._unsent_bytes < 0 or (is_last and self._unsent_bytes):
                 raise RuntimeError("the size of the response body differs from its Content-Length")
+
         self.connection.on_response_body(len(body))
         for at in range(0, len(body), _RESPONSE_CHUNK_BYTES):
             while self.connection.is_write_paused and not self._is_disconnected:
                 await self._wait()
             part = body[at : at + _RESPONSE_CHUNK_BYTES]
-            self._write(b"%x\r\n%s\r\n" % (len(part), part) if self._is_chunked else part)
+            if self._is_chunked:
+                self._write(b"%x\r\n%s\r\n" % (len(part), part))
+            else:
+                self._write(part)
+
         if is_last:
             if self._is_chunked:
-                self._write(b"0\r\n\r\n")
+                self._write(b"0\r\n\r\n")  # An empty chunk ends the body.
             self.is_response_complete = True
             self.wake()
             self.connection.on_response_complete()
 
     def _start_response(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> None:
+        """Send the head of the response, and decide how the end of its body is marked."""
         lines = [_format_status(status)]
         for name, value in headers:
-            if not _VALID_FIELD.fullmatch(line := b"%s: %s\r\n" % (name, value)):
+            line = b"%s: %s\r\n" % (name, value)
+            if not _VALID_FIELD.fullmatch(line):
                 raise RuntimeError(f"invalid response header {name!r}")
+
             match name.lower():
                 case b"connection":
-                    self.keep_alive &= b"close" not in value.lower()
+                    # The application can close the connection, but this method writes the header.
+                    if b"close" in value.lower():
+                        self.keep_alive = False
                     continue
                 case b"content-length":
                     self._unsent_bytes = int(value)
             lines.append(line)
+
         self._has_response_body = self.method != b"HEAD" and status not in _WITHOUT_BODY
         # HTTP/1.0 has no chunks, so closing the connection marks the end of the body.
         if self._has_response_body and self._unsent_bytes is None and self.version != "1.0":
             self._is_chunked = True
             lines.append(b"transfer-encoding: chunked\r\n")
+
         if self.expects_continue and not self.is_complete:
             self.keep_alive = False  # It is unknown whether the client will still send the body.
+        close = b"" if self.keep_alive else _CLOSE
+
         self.is_response_started = True
-        self._write(b"".join((*lines, b"" if self.keep_alive else _CLOSE, b"\r\n")))
+        self._write(b"".join((*lines, close, b"\r\n")))
 
     def _write(self, data: bytes) -> None:
         if not self.connection.transport.is_closing():

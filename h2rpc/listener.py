@@ -30,7 +30,7 @@ from h2rpc.client_memory import (
 from h2rpc.connection import ConnectionLimits, Http2Connection, Stream
 from h2rpc.engine import ENHANCE_YOUR_CALM, REFUSED_STREAM, Headers
 from h2rpc.grpc_direct import SmallCall, UnaryCall
-from h2rpc.grpc_messages import CONTENT_TYPE, CallEnded, is_grpc, status_fields
+from h2rpc.grpc_messages import CONTENT_TYPE, PREFIX_BYTES, CallEnded, is_grpc, status_fields
 from h2rpc.http1 import Http1, SmallRequest
 from h2rpc.proxied_client import ProxiedClient
 from h2rpc.read_scheduler import HTTP1_REQUEST_S, ReadScheduler, Share
@@ -138,9 +138,7 @@ class ListenerConfig:
 
 
 class _Connection(Protocol):
-    """The interface through which the listener closes a connection, whether or not it is fully
-    established.
-    """
+    """The interface through which the listener closes a connection, even one that is not established yet."""
 
     @property
     def share(self) -> Share: ...
@@ -203,16 +201,19 @@ class Listener:
         self._tls = tls
         self.config = config
         self.scheduler = ReadScheduler()
+
         self._sockets = listening_sockets(host, port)
         self.port: int = self._sockets[0].getsockname()[1]
         self.is_stopping = False
         self._open: dict[_Connection, ConnectionMemory] = {}
+
         self.unauthenticated_memory = MemoryBudget(config.max_unauthenticated_memory_bytes)
         self.authenticated_memory = MemoryBudget(config.max_authenticated_memory_bytes)
         self._transport_bytes = CONNECTION_BYTES if tls is None else CONNECTION_BYTES + TLS_BYTES
         capacity = config.max_unauthenticated_memory_bytes // self._transport_bytes
         self._opened_s: deque[float] = deque(maxlen=max(capacity // 2, 1))
         """The start times of the latest connections, which could fill half of the unauthenticated budget."""
+
         self._get_share = lru_cache(_MAX_ADDRESSES)(lambda _host: Share(is_new_connection=True))
         """Returns the record of the time that one client address has spent on opening connections.
 
@@ -250,16 +251,23 @@ class Listener:
             asyncio.get_running_loop().remove_reader(each)
             each.close()
         self._sockets.clear()
+
+        # Escalate in three steps: let the requests finish, cancel them, and abort the connections.
         for connection in list(self._open):
             connection.drain()
-        if not await self._wait_until_closed(grace_s):
+        is_closed = await self._wait_until_closed(grace_s)
+
+        if not is_closed:
             self.scheduler.is_stopping = True
             for connection in list(self._open):
                 connection.stop_streams()
-            if not await self._wait_until_closed(_CLOSE_TIMEOUT_S):
-                for connection in list(self._open):
-                    connection.abort()
-                await self._wait_until_closed(_CLOSE_TIMEOUT_S)
+            is_closed = await self._wait_until_closed(_CLOSE_TIMEOUT_S)
+
+        if not is_closed:
+            for connection in list(self._open):
+                connection.abort()
+            await self._wait_until_closed(_CLOSE_TIMEOUT_S)
+
         await self.scheduler.cancellations.wait_until_idle()
 
     def opened(self, connection: _Connection, host: str) -> ConnectionMemory:
@@ -296,16 +304,18 @@ class Listener:
         self._open[connection].add_transport(self._transport_bytes)
 
     def ended(self, connection: _Connection) -> None:
-        """Stop tracking a connection object, because it has closed or has handed its socket to another
-        one.
-        """
-        if (memory := self._open.pop(connection, None)) is not None:
+        """Stop tracking a connection object that has closed or has handed its socket to another one."""
+        memory = self._open.pop(connection, None)
+        if memory is not None:
             memory.close()
+
+        # The share of a new connection belongs to its address, whose other sockets may still be queued.
         if not (connection.share.is_authenticated or connection.share.is_new_connection):
             self.scheduler.discard(connection.share)
         if self.config.shares is not None:
             self.config.shares.release(connection)
         self._unauthenticated.pop(connection, None)
+
         if not self._open:
             self._all_closed.set()
 
@@ -316,14 +326,20 @@ class Listener:
         """
         if not self.config.is_authenticated(headers):
             return False
-        if (shares := self.config.shares) is not None:
+
+        shares = self.config.shares
+        if shares is not None:
             limit = min(self.config.max_connections, connection_file_limit() - self._other_files)
             # An HTTP/1.1 request can start after its connection has ended, and would never release the slot.
-            if connection not in self._open or not shares.acquire(connection, headers, limit):
+            if connection not in self._open:
                 return False
+            if not shares.acquire(connection, headers, limit):
+                return False
+
         connection.share.is_authenticated = True
         self._unauthenticated.pop(connection, None)
-        if (memory := self._open.get(connection)) is not None:
+        memory = self._open.get(connection)
+        if memory is not None:
             memory.mark_authenticated()
         return True
 
@@ -336,29 +352,40 @@ class Listener:
             asyncio.get_running_loop().add_reader(listening, self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
+        """Accept a batch of connections. At a limit, each one must displace an unauthenticated connection."""
         max_files = connection_file_limit()
         max_connections = min(self.config.max_connections, max_files)
+
         for _ in range(_ACCEPT_BATCH_SIZE):
             try:
                 accepted, address = listening.accept()
             except (BlockingIOError, ConnectionAbortedError):
                 return
             except OSError:
+                # The system has probably run out of sockets. Retrying immediately would keep the loop busy.
                 loop = asyncio.get_running_loop()
                 loop.remove_reader(listening)
                 loop.call_later(_ACCEPT_RETRY_S, self._listen, listening)
                 self._drop_oldest_unauthenticated()
                 return
+
             # Descriptors are allocated lowest first, so the new one approximates the number of open files.
             self._other_files = max(accepted.fileno() - len(self._open), 0)
-            is_full = len(self._open) >= max_connections or accepted.fileno() >= max_files
-            if (
-                is_full or len(self._unauthenticated) >= self.config.max_unauthenticated_connections
-            ) and not (self._drop_oldest_unauthenticated()):
-                accepted.close()
-                continue
+            is_full = (
+                len(self._open) >= max_connections
+                or accepted.fileno() >= max_files
+                or len(self._unauthenticated) >= self.config.max_unauthenticated_connections
+            )
+            if is_full:
+                has_capacity = self._drop_oldest_unauthenticated()
+                if not has_capacity:
+                    accepted.close()
+                    continue
+
             accepted.setblocking(False)
-            self.opened(_AcceptedSocket(self, accepted, self._tls, self._get_share(address[0])), address[0])
+            host = address[0]
+            connection = _AcceptedSocket(self, accepted, self._tls, self._get_share(host))
+            self.opened(connection, host)
 
     def _drop_oldest_unauthenticated(self) -> bool:
         """Close one unauthenticated connection to free capacity. Return False if there is none.
@@ -368,8 +395,11 @@ class Listener:
         """
         if not self._unauthenticated:
             return False
-        [(busiest, _)] = Counter(self._unauthenticated.values()).most_common(1)
-        oldest = next(item for item, host in self._unauthenticated.items() if host == busiest)
+
+        connections_by_host = Counter(self._unauthenticated.values())
+        [(busiest_host, _)] = connections_by_host.most_common(1)
+        oldest = next(item for item, host in self._unauthenticated.items() if host == busiest_host)
+
         del self._unauthenticated[oldest]
         oldest.abort()
         return True
@@ -438,28 +468,37 @@ class _Http2(Http2Connection):
 
         named = dict(headers)
         is_authenticated = self._has_credentials(headers, named.get(b"authorization", b""))
-        self.memory.open_request(
-            stream_id, estimate_request_bytes(headers), is_authenticated=is_authenticated
-        )
+        head_bytes = estimate_request_bytes(headers)
+        self.memory.open_request(stream_id, head_bytes, is_authenticated=is_authenticated)
         if self.transport.is_closing():
-            return None
+            return None  # Exceeding a budget can abort this connection.
+
         return self._route(stream_id, headers, named, ended)
 
     def _admit(self, stream_id: int, headers: Headers, ended: bool) -> bool:
         """Authenticate the connection if possible. Return False if the request was rejected."""
         authenticator = self._listener.config.authenticator
-        if authenticator is not None and (rejection := authenticator.check_request(self, headers)):
-            self._reject(stream_id, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
+        if authenticator is not None:
+            rejection = authenticator.check_request(self, headers)
+            if rejection is not None:
+                # gRPC reports an error in its own headers, with the HTTP status 200.
+                self._reject(stream_id, b"200", ended, (CONTENT_TYPE, *status_fields(rejection)))
+                return False
+
+        if self.share.is_authenticated:
+            return True
+        if self._listener.authenticate(self, headers):
+            self.engine.widen_window()
+            return True
+
+        # The connection remains unauthenticated, so the lower limits apply.
+        config = self._listener.config
+        if self.streams_count >= config.max_unauthenticated_streams:
+            self.engine.reset(stream_id, REFUSED_STREAM)
             return False
-        if not self.share.is_authenticated:
-            if self._listener.authenticate(self, headers):
-                self.engine.widen_window()
-            elif self.streams_count >= self._listener.config.max_unauthenticated_streams:
-                self.engine.reset(stream_id, REFUSED_STREAM)
-                return False
-            elif _header_list_bytes(headers) > self._listener.config.max_unauthenticated_header_bytes:
-                self._reject(stream_id, b"431", ended)
-                return False
+        if _header_list_bytes(headers) > config.max_unauthenticated_header_bytes:
+            self._reject(stream_id, b"431", ended)
+            return False
         return True
 
     def _has_credentials(self, headers: Headers, authorization: bytes) -> bool:
@@ -478,17 +517,28 @@ class _Http2(Http2Connection):
     def _route(
         self, stream_id: int, headers: Headers, named: dict[bytes, bytes], ended: bool
     ) -> Stream | None:
+        """Return the handler of an admitted request, or reject it and return None if its path is invalid."""
         path = named.get(b":path", b"")
-        handler, begin = self._listener.direct.get(path), self._listener.small_calls.get(path)
-        share, config = self.share, self._listener.config
-        if (name := named.get(config.client_header)) and share.is_authenticated and config.is_proxy(headers):
-            client = self._listener.get_proxied(hash((self.client_address, name)))
-            share, begin = client.share, None if begin is None else partial(client.submit, begin)
-        if (handler or begin) and named[b":method"] == b"POST" and is_grpc(named.get(b"content-type", b"")):
-            if handler is not None:
-                return handler(self, stream_id, headers, ended)
+        direct = self._listener.direct.get(path)
+        begin = self._listener.small_calls.get(path)
+
+        # If a trusted proxy names its client, that client pays for the request instead of the connection.
+        share = self.share
+        config = self._listener.config
+        client_name = named.get(config.client_header)
+        if client_name and share.is_authenticated and config.is_proxy(headers):
+            client = self._listener.get_proxied(hash((self.client_address, client_name)))
+            share = client.share
+            if begin is not None:
+                begin = partial(client.submit, begin)
+
+        # Only gRPC calls can bypass the application.
+        if (direct or begin) and named[b":method"] == b"POST" and is_grpc(named.get(b"content-type", b"")):
+            if direct is not None:
+                return direct(self, stream_id, headers, ended)
             if begin is not None and self.share.is_authenticated and not ended:
                 return _NewCall(self, stream_id, headers, begin, share)
+
         scope = build_scope(self._shared, headers)
         if scope is None:
             self._reject(stream_id, b"400", ended)
@@ -536,16 +586,22 @@ class _NewCall:
         self.on_data(b"", ended)
 
     def on_data(self, data: bytes, ended: bool) -> None:
-        connection, data = self._connection, self._data + data
+        connection = self._connection
+        data = self._data + data
+
         # The first byte of the prefix is the compression flag, so a compressed message counts as huge.
-        is_small = int.from_bytes(data[:5], "big") <= _MAX_SMALL_CALL_BYTES and not connection.is_congested
-        if is_small and not ended and len(data) <= _MAX_HELD_BYTES:
+        message_bytes = int.from_bytes(data[:PREFIX_BYTES], "big")
+        may_bypass = message_bytes <= _MAX_SMALL_CALL_BYTES and not connection.is_congested
+
+        if may_bypass and not ended and len(data) <= _MAX_HELD_BYTES:
+            # Wait for the rest of the request.
             self._data = data
-        elif is_small and ended and data and not connection.scheduler.admit_small_call(self.share):
+        elif may_bypass and ended and data and not connection.scheduler.admit_small_call(self.share):
+            # The request is complete, but other work comes first. `read_part` starts the call.
             self._data = data
             connection.scheduler.wait(self)
         else:
-            self._start(data, ended, is_direct=is_small and ended)
+            self._start(data, ended, is_direct=may_bypass and ended)
 
     def read_part(self) -> bool:
         """Start the call that has waited, unless it was closed. Always return False."""
@@ -557,17 +613,21 @@ class _NewCall:
         """Do nothing, because the whole request has arrived."""
 
     def _start(self, data: bytes, ended: bool, *, is_direct: bool) -> None:
+        """Hand the stream over to its final handler, and pass it the data received so far."""
         connection = self._connection
         stream: Stream
         if is_direct:
             stream = UnaryCall(
-                *(connection, self._stream_id, self._headers),
+                connection,
+                self._stream_id,
+                self._headers,
                 ended=False,
                 begin=self._begin,
                 max_message_bytes=_MAX_SMALL_CALL_BYTES,
             )
         else:
             stream = connection.pass_to_application(self._stream_id, self._headers, self.share)
+
         connection.hand_over(self._stream_id, stream)
         stream.on_data(data, ended)
 
@@ -575,8 +635,9 @@ class _NewCall:
         """Do nothing, because no response has started."""
 
     def on_closed(self) -> int:
-        unread, self._data = self._data, b""
-        return len(unread)
+        unread_bytes = len(self._data)
+        self._data = b""
+        return unread_bytes
 
     def stop(self) -> None:
         self._data = b""
@@ -635,13 +696,18 @@ class _AcceptedSocket:
         """
         if self._is_disconnected():
             self._end()
-        elif self._tls is not None and not self._listener.admit_transport(self.share):
-            self._timer = self._loop.call_later(_ACCEPT_RETRY_S, self._listener.scheduler.read, self)
-        else:
-            self._listener.scheduler.charge(_OPENING_S if self._tls is None else _HANDSHAKE_S, self.share)
-            self._opening = self._loop.create_task(self._open())
-            self._opening.add_done_callback(self._on_opened)
-            self._listener.count_transport(self)
+            return False
+
+        scheduler = self._listener.scheduler
+        if self._tls is not None and not self._listener.admit_transport(self.share):
+            self._timer = self._loop.call_later(_ACCEPT_RETRY_S, scheduler.read, self)
+            return False
+
+        estimate_s = _OPENING_S if self._tls is None else _HANDSHAKE_S
+        scheduler.charge(estimate_s, self.share)
+        self._opening = self._loop.create_task(self._open())
+        self._opening.add_done_callback(self._on_opened)
+        self._listener.count_transport(self)
         return False
 
     def on_input_drained(self) -> None:
@@ -710,18 +776,23 @@ class _ProtocolDetector(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(self._listener.client_timeout_s, self.transport.abort)
-        self._host = (transport.get_extra_info("peername") or ("",))[0]
+
+        address = transport.get_extra_info("peername")  # It is None if the client has disconnected.
+        self._host = address[0] if address else ""
         self._listener.opened(self, self._host)
         self._listener.count_transport(self)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
         if len(self._data) < len(_PREFACE) and _PREFACE.startswith(self._data):
-            return
+            return  # The data could still become the preface of HTTP/2.
+
         self._timer.cancel()
         if self.transport.get_extra_info("peername") is None:
             self.transport.abort()  # The client has disconnected.
             return
+
+        # The detected protocol replaces this object among the listener's connections.
         self._listener.ended(self)
         protocol: _Http2 | Http1
         if self._data.startswith(_PREFACE):
@@ -729,17 +800,21 @@ class _ProtocolDetector(asyncio.Protocol):
         else:
             protocol = Http1(self._listener, self.share)
         protocol.memory = self._listener.opened(protocol, self._host)
+
+        # Authenticate from the raw bytes, so that the first request does not wait among unauthenticated ones.
         if isinstance(protocol, Http1):
             credentials = _AUTHORIZATION.findall(self._data, 0, _MAX_SCANNED_BYTES)
-            if not self._listener.authenticate(
-                protocol, [(b"authorization", value) for value in credentials]
-            ):
+            headers = [(b"authorization", value) for value in credentials]
+            if not self._listener.authenticate(protocol, headers):
                 # Otherwise a flood of first requests would run before clients that are about to authenticate.
                 self.share.used_s += HTTP1_REQUEST_S
+
         self.transport.set_protocol(protocol)
         protocol.connection_made(self.transport)
         self._listener.count_transport(protocol)
-        data, self._data = self._data, b""
+
+        data = self._data
+        self._data = b""
         protocol.data_received(data)
         if self._listener.is_stopping:
             protocol.drain()

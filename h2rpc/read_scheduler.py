@@ -65,7 +65,11 @@ class _Exempt(threading.local):
     total_s = 0.0
 
     def on_collection(self, phase: str, _details: object) -> None:
-        self.total_s += thread_time() if phase == "stop" else -thread_time()
+        # Subtracting the clock at the start and adding it at the end adds the collection's duration.
+        if phase == "stop":
+            self.total_s += thread_time()
+        else:
+            self.total_s -= thread_time()
 
 
 _exempt: Final = _Exempt()
@@ -102,16 +106,21 @@ class Share:
 
     def forgive(self) -> None:
         """Reduce the usage for the time since the client's work last left the queue."""
-        self.used_s = max(0.0, self.used_s - _FORGIVEN_SHARE * (perf_counter() - self._since_s))
+        idle_s = perf_counter() - self._since_s
+        self.used_s = max(0.0, self.used_s - _FORGIVEN_SHARE * idle_s)
 
     def rank(self) -> int:
         """Return the client's priority class. A client with a lower number runs first.
 
         The number increases by one for each doubling of the client's recent use of event loop time.
         """
+        # The usage decays exponentially. The decay since the previous call is applied now.
         now_s = perf_counter()
-        self.used_s *= 0.5 ** ((now_s - self._since_s) / _HALF_LIFE_S)
+        half_lives = (now_s - self._since_s) / _HALF_LIFE_S
+        self.used_s *= 0.5**half_lives
         self._since_s = now_s
+
+        # The rank is 0 below the threshold, 1 below twice the threshold, 2 below four times, and so on.
         return int(self.used_s / _TOP_PRIORITY_USAGE_S).bit_length()
 
 
@@ -138,11 +147,17 @@ class Reader(Protocol):
         ...
 
 
+_Entry = tuple[int, int, int, Reader]
+"""A queued reader, as (priority, sequence number, rank when it was queued, reader). The lowest runs first."""
+
+
 class _Queue:
     """A priority queue of readers, with its remaining time budget for this loop iteration."""
 
     def __init__(self, budget_s: float) -> None:
-        self.budget_s = self.left_s = budget_s
+        self.budget_s = budget_s
+        self.left_s = budget_s
+        """The unused part of the budget, which is negative after an overrun."""
         self.renewal_s = budget_s * 0.75
         """The remaining time below which the budget is renewed.
 
@@ -150,25 +165,30 @@ class _Queue:
         """
         self.stepped_s = 0.0
         """How long request handlers have run in this loop iteration, in seconds."""
-        self.waiting: list[tuple[int, int, int, Reader]] = []
-        """A heap of (priority, sequence number, rank, reader) entries."""
+
+        self.waiting: list[_Entry] = []
+        """A heap of the readers that compete for the budget."""
         self.backlogs: dict[Share, deque[tuple[int, int, Reader]]] = {}
         """The further readers of each authenticated client, as (iteration, sequence number, reader).
 
         Only a client's first reader is in the heap, so pausing or demoting the client moves one entry.
         """
-        self.paused: dict[Share, list[tuple[int, int, int, Reader]]] = {}
+        self.paused: dict[Share, list[_Entry]] = {}
         """The clients that are repaying an overrun, with their entries of `waiting`."""
 
     def push(self, iteration: int, number: int, reader: Reader) -> None:
         """Add the first reader of an authenticated client, which has waited since `iteration`."""
+        # A client competes as if it had arrived later by a delay that grows with its rank.
         rank = reader.share.rank()
-        heappush(self.waiting, (iteration + rank * _ITERATIONS_PER_RANK, number, rank, reader))
+        priority = iteration + rank * _ITERATIONS_PER_RANK
+        heappush(self.waiting, (priority, number, rank, reader))
 
     def advance(self, share: Share) -> None:
         """Move the next reader of a client to the heap, after its first one was removed."""
-        if backlog := self.backlogs.get(share):
-            self.push(*backlog.popleft())
+        backlog = self.backlogs.get(share)
+        if backlog:
+            iteration, number, reader = backlog.popleft()
+            self.push(iteration, number, reader)
         else:
             self.backlogs.pop(share, None)
 
@@ -179,8 +199,13 @@ class ReadScheduler:
     def __init__(self) -> None:
         if _exempt.on_collection not in gc.callbacks:
             gc.callbacks.append(_exempt.on_collection)
-        self._unauthenticated, self._arrivals = _Queue(_UNAUTHENTICATED_BUDGET_S), _Queue(_ACCEPT_BUDGET_S)
-        self._authenticated, self._requests = _Queue(_AUTHENTICATED_BUDGET_S), _Queue(_AUTHENTICATED_BUDGET_S)
+
+        # Each kind of work has its own budget. See `_select_queue`.
+        self._unauthenticated = _Queue(_UNAUTHENTICATED_BUDGET_S)
+        self._arrivals = _Queue(_ACCEPT_BUDGET_S)
+        self._authenticated = _Queue(_AUTHENTICATED_BUDGET_S)
+        self._requests = _Queue(_AUTHENTICATED_BUDGET_S)
+
         self._iteration = 0
         self._numbers = count()
         self._steps: dict[Metered[Any], int] = {}
@@ -191,7 +216,9 @@ class ReadScheduler:
         self._resumptions: dict[int, list[tuple[_Queue, Share]]] = {}
         """The paused clients, by the iteration in which they continue."""
         self._charged_s = 0.0
+        """The sum of the estimates that the running reader has added with `charge`."""
         self._is_scheduled = False
+
         self.cancellations = Pacer(_CANCELLATIONS_PER_ITERATION)
         """Spreads the cancellation of disconnected clients' calls over several loop iterations.
 
@@ -211,9 +238,12 @@ class ReadScheduler:
         `Reader.on_input_drained` is called when it finishes.
         """
         queue = self._select_queue(reader)
+
+        # A reader runs immediately only if it would not overtake a queued one.
         while queue.left_s > 0 and not queue.waiting and reader.share not in queue.paused:
             if not self._read_part(reader, queue):
                 return True
+
         self.wait(reader)
         return False
 
@@ -241,7 +271,11 @@ class ReadScheduler:
         queue = self._select_queue(step)
         if step.share in queue.paused:
             return False
-        return queue.stepped_s < queue.budget_s if is_granted else queue.left_s > 0 and not queue.waiting
+
+        if is_granted:
+            # The step's estimate is already deducted from `left_s`, so only the measured time counts.
+            return queue.stepped_s < queue.budget_s
+        return queue.left_s > 0 and not queue.waiting
 
     def admit_small_call(self, share: Share) -> bool:
         """Return True if a call that bypasses the application may start now, and False if it must `wait`.
@@ -249,11 +283,14 @@ class ReadScheduler:
         While requests are queued, a client may start one such call per iteration, unless its own requests are
         among them. Further calls count as requests, because their commits and responses cannot be measured.
         """
-        if not (backlogs := self._requests.backlogs):
+        backlogs = self._requests.backlogs
+        if not backlogs:
             return True
+
         if share.small_call_iteration == self._iteration:
             share.used_s += REQUEST_S
             return False
+
         share.small_call_iteration = self._iteration
         return share not in backlogs
 
@@ -263,16 +300,23 @@ class ReadScheduler:
         Among unauthenticated clients of equal rank, the newest runs first. In FIFO order, a flood would make
         every client wait until it timed out.
         """
-        share, number, queue = reader.share, next(self._numbers), self._select_queue(reader)
+        share = reader.share
+        number = next(self._numbers)
+        queue = self._select_queue(reader)
+
         if not share.is_authenticated:
+            # The priority is the rank alone, and the negated number puts the newest reader first.
             rank = share.rank()
             heappush(queue.waiting, (rank, -number, rank, reader))
         elif share in queue.backlogs:
+            # The client already has a queued reader, and its readers run in order.
             queue.backlogs[share].append((self._iteration, number, reader))
         else:
+            # The client had no work in this queue. Even an empty backlog records that it has some now.
             queue.backlogs[share] = deque()
             share.forgive()
             queue.push(self._iteration, number, reader)
+
         if isinstance(reader, Metered) and share.is_authenticated:
             self._steps[reader] = number
         self._schedule_iteration()
@@ -283,7 +327,13 @@ class ReadScheduler:
         A flood can keep them at the end of the queue, where they would retain the connection's memory.
         """
         waiting = self._unauthenticated.waiting
-        remaining = [entry for entry in waiting if entry[3].share is not share or type(entry[3]) is Metered]
+        remaining: list[_Entry] = []
+        for entry in waiting:
+            _, _, _, reader = entry
+            # A handler that has a task stays queued, because that task waits for the scheduler.
+            if reader.share is not share or type(reader) is Metered:
+                remaining.append(entry)
+
         if len(remaining) < len(waiting):
             waiting[:] = remaining
             heapify(waiting)
@@ -300,43 +350,62 @@ class ReadScheduler:
         """
         queue = self._select_queue(step)
         queue.stepped_s += elapsed_s
+
+        # Replace the estimate with the measurement. Unauthenticated clients carry an overrun into later
+        # iterations, so their budget pays only for CPU time.
         spent_s = elapsed_s if step.share.is_authenticated else step_s
         queue.left_s = min(queue.left_s - spent_s + charged_s, queue.budget_s)
         step.share.used_s += step_s - charged_s
+
         if step_s > queue.budget_s:
             self._pause(queue, step.share, step_s)
+
+        # Renew the budget once a quarter of it is used, by either of the two measures in `has_time`.
         if queue.left_s < queue.renewal_s or queue.stepped_s > queue.budget_s - queue.renewal_s:
             self._schedule_iteration()
 
     def _pause(self, queue: _Queue, share: Share, used_s: float) -> None:
-        if share.is_authenticated and share not in queue.paused:
-            queue.paused[share] = []
-            iteration = self._iteration + int(used_s / queue.budget_s)
-            self._resumptions.setdefault(iteration, []).append((queue, share))
-            self._schedule_iteration()
+        """Exclude an authenticated client from `queue` for one iteration per whole budget in `used_s`."""
+        if not share.is_authenticated or share in queue.paused:
+            return
+
+        queue.paused[share] = []
+        resume_iteration = self._iteration + int(used_s / queue.budget_s)
+        self._resumptions.setdefault(resume_iteration, []).append((queue, share))
+        self._schedule_iteration()
 
     def _read_part(self, reader: Reader, queue: _Queue) -> bool:
-        outer_s, self._charged_s = self._charged_s, 0.0
-        exempt_s, started_s = _exempt.total_s, thread_time()
-        more = reader.read_part()
+        """Run one part of a reader's work, charge its client and `queue`, and return True if more remains."""
+        # Calls can nest: a connection that parses a request passes that request to `read`.
+        outer_charged_s = self._charged_s
+        self._charged_s = 0.0
+
+        exempt_s = _exempt.total_s
+        started_s = thread_time()
+        has_more = reader.read_part()
         used_s = max(thread_time() - started_s - (_exempt.total_s - exempt_s), 0.0)
-        _exempt.total_s += used_s
+        _exempt.total_s += used_s  # An enclosing reader must not pay for this time again.
+
+        # Only measured time pauses a client. Estimates count toward the budget and the rank.
         if used_s > queue.budget_s:
             self._pause(queue, reader.share, used_s)
         used_s += self._charged_s
         queue.left_s -= used_s
         reader.share.used_s += used_s
-        self._charged_s = outer_s
+        self._charged_s = outer_charged_s
+
         if queue.left_s < queue.renewal_s:
             self._schedule_iteration()
-        return more
+        return has_more
 
     def _select_queue(self, reader: Reader) -> _Queue:
         if reader.share.is_new_connection:
             return self._arrivals
         if not reader.share.is_authenticated:
             return self._unauthenticated
-        return self._requests if reader.runs_application else self._authenticated
+        if reader.runs_application:
+            return self._requests
+        return self._authenticated
 
     def _schedule_iteration(self) -> None:
         if not self._is_scheduled:
@@ -344,51 +413,72 @@ class ReadScheduler:
             asyncio.get_running_loop().call_soon(self._start_iteration)
 
     def _start_iteration(self) -> None:
-        """Renew the time budgets for a new loop iteration, and run queued work until they are used up.
-
-        The handler that has waited longest runs second, regardless of its priority. Otherwise a client with a
-        long-lived stream, which has accumulated usage, would always run after clients that open a new
-        connection for every request.
-        """
+        """Renew the time budgets for a new loop iteration, and run queued work until they are used up."""
         self._is_scheduled = False
         self._iteration += 1
-        is_oldest_granted = False
+
+        # The clients whose pause ends now compete again, with the priorities that they had.
         for queue, share in self._resumptions.pop(self._iteration, ()):
             for entry in queue.paused.pop(share):
                 heappush(queue.waiting, entry)
         if self._resumptions:
-            self._schedule_iteration()
-        self._authenticated.left_s = self._requests.left_s = _AUTHENTICATED_BUDGET_S
+            self._schedule_iteration()  # Pauses are counted in iterations, even if there is no work.
+
+        # Authenticated clients repay an overrun by pausing, so their queues always get a full budget.
+        self._authenticated.left_s = _AUTHENTICATED_BUDGET_S
+        self._requests.left_s = _AUTHENTICATED_BUDGET_S
+
         for queue in (self._arrivals, self._unauthenticated, self._authenticated, self._requests):
             queue.stepped_s = 0.0
             if queue.left_s == queue.budget_s and not queue.waiting:
                 continue
+
+            # A debt is carried over, but unused time is not.
             queue.left_s = min(queue.left_s + queue.budget_s, queue.budget_s)
             if queue.waiting:
                 self._schedule_iteration()
-            while queue.waiting and queue.left_s > 0:
-                _, number, rank, reader = entry = heappop(queue.waiting)
-                if reader.share in queue.paused:
-                    queue.paused[reader.share].append(entry)
-                    continue
-                if reader.share.rank() > rank:  # The same client has used more time since this was queued.
-                    if reader.share in queue.backlogs:
-                        queue.push(self._iteration, number, reader)
-                    else:
-                        self.wait(reader)
-                    continue
-                queue.advance(reader.share)
-                if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
-                    continue  # Stale entry: the step has run and was queued again.
-                if self._read_part(reader, queue):
-                    self.wait(reader)
+                self._run_queue(queue)
+
+    def _run_queue(self, queue: _Queue) -> None:
+        """Run the readers of `queue` in order of priority, until none is left or the budget is used up.
+
+        In the queue of requests, the handler that has waited longest runs second, regardless of its priority.
+        Otherwise a client with a long-lived stream, which has accumulated usage, would always run after
+        clients that open a new connection for every request.
+        """
+        is_oldest_due = queue is self._requests
+        while queue.waiting and queue.left_s > 0:
+            entry = heappop(queue.waiting)
+            _, number, queued_rank, reader = entry
+            share = reader.share
+
+            # The entry of a paused client returns to the heap when the pause ends.
+            if share in queue.paused:
+                queue.paused[share].append(entry)
+                continue
+
+            # Demote a client that has used more time since this entry was queued.
+            if share.rank() > queued_rank:
+                if share in queue.backlogs:
+                    queue.push(self._iteration, number, reader)  # It stays ahead of the client's backlog.
                 else:
-                    reader.on_input_drained()
-                if queue is self._requests and not is_oldest_granted:
-                    is_oldest_granted = True
-                    oldest = next((step for step in self._steps if step.is_waiting), None)
-                    if oldest is not None and oldest.share not in queue.paused:
-                        self._read_part(oldest, queue)
+                    self.wait(reader)
+                continue
+
+            queue.advance(share)
+            if self._steps.get(reader, number) != number:  # type: ignore[call-overload]
+                continue  # Stale entry: the step has run and was queued again.
+
+            if self._read_part(reader, queue):
+                self.wait(reader)
+            else:
+                reader.on_input_drained()
+
+            if is_oldest_due:
+                is_oldest_due = False
+                oldest = next((step for step in self._steps if step.is_waiting), None)
+                if oldest is not None and oldest.share not in queue.paused:
+                    self._read_part(oldest, queue)
 
 
 class Metered(Generic[T]):
@@ -418,20 +508,28 @@ class Metered(Generic[T]):
         self._wakeup: asyncio.Future[None]
 
     def __await__(self) -> Generator[Any, Any, T]:
+        """Drive the handler as ``yield from`` would, but schedule and measure each of its steps."""
         _current_call.set(self)
-        handler, scheduler = self._handler.__await__(), self.scheduler
-        error: BaseException | None = None
+        handler = self._handler.__await__()
+        scheduler = self.scheduler
+        error: BaseException | None = None  # The exception to throw into the handler in its next step.
         has_started = False
+
         while True:
+            # Wait for time to run. If another exception interrupts the wait, it replaces the pending one.
             if error is None and not scheduler.has_time(self, is_granted=self._is_granted):
                 error = yield from self._wait()
             while has_started and error is not None and self._must_postpone(error):
                 error = (yield from self._wait()) or error
             self._is_granted = False
-            started_s, exempt_s, cpu_s = perf_counter(), _exempt.total_s, thread_time()
+
+            # Run the handler until it suspends or finishes.
+            started_s = perf_counter()
+            exempt_s = _exempt.total_s
+            cpu_s = thread_time()
             try:
                 if error is not None and not has_started and scheduler.is_stopping:
-                    handler.send(None)
+                    handler.send(None)  # Only a handler that has started can report its cancellation.
                 has_started = True
                 awaited = handler.send(None) if error is None else handler.throw(error)
             except StopIteration as ended:
@@ -439,10 +537,13 @@ class Metered(Generic[T]):
                 return result
             finally:
                 step_s = max(thread_time() - cpu_s - (_exempt.total_s - exempt_s), 0.0)
-                charged_s, self._charged_s = self._charged_s, 0.0
+                charged_s = self._charged_s
+                self._charged_s = 0.0
                 self.share.step_s += _STEP_WEIGHT * (step_s - self.share.step_s)
                 scheduler.record_step(step_s, perf_counter() - started_s, charged_s, self)
                 error = None  # The traceback refers to this frame, and the cycle would retain the request.
+
+            # The asyncio task waits for whatever the handler awaits.
             try:
                 yield awaited
             except BaseException as thrown:
@@ -496,8 +597,10 @@ def call_task(part: Awaitable[T]) -> asyncio.Task[T]:
     call = _current_call.get()
 
     async def run() -> T:
-        # There is no current call if a different server implementation runs the handler.
-        return await (part if call is None else Metered(call.scheduler, call.share, part))
+        if call is None:
+            # There is no current call if a different server implementation runs the handler.
+            return await part
+        return await Metered(call.scheduler, call.share, part)
 
     task = asyncio.create_task(run())
     if isinstance(part, Coroutine):

@@ -38,30 +38,37 @@ def listening_sockets(host: str, port: int) -> list[socket.socket]:
     """
     hosts = _BOTH_FAMILIES.get(host, (host,))
     if not socket.has_dualstack_ipv6():
-        hosts = hosts[:1]
+        hosts = hosts[:1]  # The IPv4 address comes first.
+
     sockets: list[socket.socket] = []
     try:
-        for each in hosts:
-            for family, _, _, _, address in socket.getaddrinfo(each, port, type=socket.SOCK_STREAM):
+        for name in hosts:
+            for family, _, _, _, address in socket.getaddrinfo(name, port, type=socket.SOCK_STREAM):
                 opened = socket.socket(family)
                 sockets.append(opened)
                 opened.setblocking(False)
                 opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
+                    # Leave the IPv4 port free for a separate socket.
                     opened.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+
+                ip_address, _, *flow_and_scope = address
                 try:
-                    opened.bind((address[0], port, *address[2:]))
+                    opened.bind((ip_address, port, *flow_and_scope))
                 except OSError as error:
-                    if error.errno == errno.EADDRNOTAVAIL and each != hosts[0]:
+                    if error.errno == errno.EADDRNOTAVAIL and name != hosts[0]:
                         sockets.remove(opened)
                         opened.close()
                         continue  # IPv6 is supported but disabled.
                     raise
                 opened.listen(BACKLOG)
+
+                # If the system chose the port, the remaining sockets must use the same one.
                 port = opened.getsockname()[1]
     except OSError as error:
         for opened in sockets:
             opened.close()
+
         is_taken = error.errno == errno.EADDRINUSE
         remedy = "; stop the program that uses this port, or choose another port" if is_taken else ""
         raise CannotListen(f"cannot listen on {host}:{port}: {error.strerror}{remedy}") from None
@@ -89,7 +96,8 @@ def connection_file_limit() -> int:
     A quarter of the process's limit is reserved, because storage fails if it cannot open a file.
     """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (_MAX_OPEN_FILES if soft == resource.RLIM_INFINITY else soft) * 3 // 4
+    max_files = _MAX_OPEN_FILES if soft == resource.RLIM_INFINITY else soft
+    return max_files * 3 // 4
 
 
 def address_text(address: tuple[str, int] | None) -> str:

@@ -15,24 +15,38 @@ def list_alternatives(annotation: Any) -> list[Any]:
     """Return the members of a union, without aliases and `Annotated`."""
     if type(annotation) is type:
         return [annotation]
+
+    # An alias has its target in `__value__`, and a `NewType` in `__supertype__`.
     if type(get_class(annotation)).__name__ in ("TypeAliasType", "NewType"):
-        value = getattr(annotation, "__value__", None) or annotation.__supertype__
-        return list_alternatives(bind_type_variables(value, annotation))
-    if get_origin(annotation) is Annotated:
+        target = getattr(annotation, "__value__", None) or annotation.__supertype__
+        return list_alternatives(bind_type_variables(target, annotation))
+
+    origin = get_origin(annotation)
+    if origin is Annotated:
         return list_alternatives(get_args(annotation)[0])
-    if get_origin(annotation) in (Union, UnionType):
+    if origin in (Union, UnionType):
         return [kind for member in get_args(annotation) for kind in list_alternatives(member)]
     return [annotation]
 
 
 def bind_type_variables(annotation: Any, owner: Any) -> Any:
     """Return `annotation` with the type arguments of `owner`, such as ``list[int]`` for ``Box[int]``."""
-    if not (arguments := get_args(owner)):
+    arguments = get_args(owner)
+    if not arguments:
         return annotation
-    bound = dict(zip(getattr(get_origin(owner), "__parameters__", ()), arguments, strict=False))
+
+    owner_variables = getattr(get_origin(owner), "__parameters__", ())
+    bound = dict(zip(owner_variables, arguments, strict=False))
+
+    # The annotation contains variables, as `list[T]` does.
     if variables := getattr(annotation, "__parameters__", ()):
         return annotation[tuple(bound.get(variable, variable) for variable in variables)]
-    return next((kind for variable, kind in bound.items() if variable is annotation), annotation)
+
+    # The annotation may itself be a variable. It may also be unhashable, so it cannot be looked up.
+    for variable, argument in bound.items():
+        if variable is annotation:
+            return argument
+    return annotation
 
 
 def get_class(kind: Any) -> Any:
@@ -60,13 +74,18 @@ def resolve_fields(kind: Any) -> dict[str, Any]:
     """Return the annotations of the fields of a model, dataclass, `TypedDict` or named tuple."""
     if hasattr(kind, "__pydantic_fields_set__"):
         return {name: field.annotation for name, field in get_field_options(kind).items()}
-    is_dataclass = dataclasses.is_dataclass(kind)
-    names = (
-        [field.name for field in dataclasses.fields(kind)] if is_dataclass else getattr(kind, "_fields", ())
-    )
-    hints = {}
+
+    if dataclasses.is_dataclass(kind):
+        names = [field.name for field in dataclasses.fields(kind)]
+    else:
+        names = list(getattr(kind, "_fields", ()))
+
+    # The fields of a `TypedDict` are known only from its hints. If the hints of another class cannot be
+    # resolved, its fields count as `Any`.
+    hints: dict[str, Any] = {}
     with suppress(NameError, TypeError, AttributeError, SyntaxError):
-        hints = get_type_hints(kind) if names or hasattr(kind, "__required_keys__") else {}
+        if names or hasattr(kind, "__required_keys__"):
+            hints = get_type_hints(kind)
     return {name: hints.get(name, Any) for name in names or hints}
 
 
@@ -75,21 +94,31 @@ def map_keys(kind: Any) -> dict[str, str]:
     """Return the name of the field for each key that the JSON of a class may have, including aliases."""
     names = {name: name for name in resolve_fields(kind)}
     for name, field in get_field_options(kind).items():
+        # `AliasChoices` has several aliases. An `AliasPath` is not a single key, so it is skipped.
         aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
-        names |= {key: name for key in (*aliases, field.serialization_alias) if isinstance(key, str)}
+        for key in (*aliases, field.serialization_alias):
+            if isinstance(key, str):
+                names[key] = name
     return names
 
 
 def walk(annotation: Any) -> Iterator[list[Any]]:
     """Yield the alternatives of `annotation`, and of the annotations of its items and fields."""
-    pending, seen = [annotation], defaultdict[str, list[Any]](list)
+    pending = [annotation]
+    seen_by_repr = defaultdict[str, list[Any]](list)
     while pending:
         # A generic recursive alias yields a new object at each level. Annotations may be unhashable.
         annotation = pending.pop()
-        if annotation in (similar := seen[repr(annotation)]):
+        similar = seen_by_repr[repr(annotation)]
+        if annotation in similar:
             continue
         similar.append(annotation)
-        yield (kinds := list_alternatives(annotation))
+
+        kinds = list_alternatives(annotation)
+        yield kinds
+
         for kind in kinds:
             pending += get_args(kind)
-            pending += resolve_fields(get_class(kind)).values() if isinstance(get_class(kind), type) else ()
+            origin = get_class(kind)
+            if isinstance(origin, type):
+                pending += resolve_fields(origin).values()

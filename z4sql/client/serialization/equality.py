@@ -66,12 +66,15 @@ class ValueChanged(ValueError):
 
     def __init__(self, path: Path, problem: str) -> None:
         super().__init__(path, problem)
-        self.path, self.problem = path, problem
+        self.path = path
+        self.problem = problem
 
     def describe(self, name: str, is_confidential: bool) -> str:
         """Return a sentence about the value `name`. It omits the keys and indexes of a confidential value."""
-        parts = ("[*]" if is_confidential and part[0] == "[" else part for part in self.path)
-        return f"{name}{''.join(parts)} {self.problem}"
+        location = name
+        for label in self.path:
+            location += "[*]" if is_confidential and label.startswith("[") else label
+        return f"{location} {self.problem}"
 
 
 class TypeChanged(ValueChanged):
@@ -112,20 +115,29 @@ def check_equal(before: Any, after: Any, path: Path = (), declared: Any = None) 
     """Raise `ValueChanged` for the first difference. A field has the annotation `declared`."""
     if before is after:
         return
+
     kind: Any = type(after)
     # pydantic validates neither defaults nor the fields of a dataclass, so ``price: float = 0`` has an int.
     if type(before) is int and kind in (float, Decimal) and before == after:
         return
     if isinstance(before, Iterator):
         raise ValueChanged(path, IS_ITERATOR)
+
+    # The type must be the same, except that a subclass of a standard type may arrive as that type.
     if type(before) is not kind and not (kind in _STANDARD and isinstance(before, kind)):
-        if [one for one in list_alternatives(declared) if one is not NoneType] == [type(before)]:
+        declared_kinds = [one for one in list_alternatives(declared) if one is not NoneType]
+        if declared_kinds == [type(before)]:
+            # The annotation is already exact, so another annotation is no remedy.
             raise ValueChanged(path, "is not restored by its class. Pass an ID, or a plain pydantic model")
         raise TypeChanged(path, f"would arrive as {kind.__name__}", before)
+
     if isinstance(before, datetime | time) and identify_zone(before) != identify_zone(after):
         remedy = "Use a fixed offset, or a datetime with ZoneInfo in an annotation that does not allow str"
         raise ValueChanged(path, f"would lose its time zone. {remedy}")
-    parts, other_parts = _list_parts(before, path), _list_parts(after, path)
+
+    # Compare a set by its elements, another container or an object by its parts, and a scalar as a whole.
+    parts = _list_parts(before, path)
+    other_parts = _list_parts(after, path)
     if isinstance(before, Set) and len(before) == len(after):
         # NaN, and a time that the clocks repeat, do not compare equal to their copies.
         matches = {_identify(element): element for element in after}
@@ -134,7 +146,8 @@ def check_equal(before: Any, after: Any, path: Path = (), declared: Any = None) 
     elif parts is not None and other_parts is not None and len(parts) == len(other_parts):
         fields = resolve_fields(kind) if is_record(after) else {}
         for (label, part), (_, other) in zip(parts, other_parts, strict=True):
-            check_equal(part, other, (*path, label), fields.get(label[1:]))
+            field_name = label[1:]  # The label of a field is ".name".
+            check_equal(part, other, (*path, label), fields.get(field_name))
     elif parts is not None or _identify(before) != _identify(after):
         raise ValueChanged(
             path,
@@ -147,6 +160,7 @@ def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
     """Raise `ValueChanged` unless the conversion of `given` to `valid` is known to retain the content."""
     if given is valid:
         return
+
     if type(given) is type(valid) and is_record(valid):
         check_equal(given, valid, path)
     elif (
@@ -154,13 +168,15 @@ def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
         or hasattr(type(valid), "get_secret_value")
         or isinstance(given, Enum) != isinstance(valid, Enum)
     ):
+        # The conversion may have added or removed a layer, as from "red" to Color.RED.
         check_conversion(_unwrap(given), _unwrap(valid), path)
     elif isinstance(given, Mapping) and (isinstance(valid, Mapping) or is_record(valid)):
         _check_members(_list_items(given, path), valid, path)
     elif _is_collection(given) and isinstance(valid, _SEQUENCES) and _has_same_shape(given, valid):
-        for index, pair in enumerate(zip(given, valid, strict=True)):
-            check_conversion(*pair, (*path, f"[{index}]"))
+        for index, (given_item, valid_item) in enumerate(zip(given, valid, strict=True)):
+            check_conversion(given_item, valid_item, (*path, f"[{index}]"))
     elif _is_collection(given) and isinstance(valid, Set) and len(given) == len(valid):
+        # The equal lengths show that the set has removed no duplicate.
         check_equal(set(given), set(valid), path)
     elif not _is_same_scalar(given, valid):
         if type(given) is type(valid):
@@ -171,8 +187,11 @@ def check_conversion(given: Any, valid: Any, path: Path = ()) -> None:
 
 def identify_zone(value: datetime | time) -> Any:
     """Return the IANA name of the zone of `value`, None for a fixed offset, or else the zone itself."""
-    if isinstance(zone := value.tzinfo, ZoneInfo):
+    zone = value.tzinfo
+    if isinstance(zone, ZoneInfo):
         return zone.key or zone
+
+    # Only a fixed offset is known without a date.
     if zone is None or zone.utcoffset(None) is not None:
         return None
     return getattr(zone, "zone", None) or zone  # pytz has the name in this attribute.
@@ -192,17 +211,26 @@ def read_fields(value: Any) -> dict[str, Any]:
 
 def _check_members(items: list[tuple[Any, Any]], valid: Any, path: Path) -> None:
     """Check the conversion of the `items` of a mapping to another mapping, a dataclass or a model."""
-    members, names = (read_fields(valid), map_keys(valid.__class__)) if is_record(valid) else (valid, {})
-    keys = [names.get(key, key) for key, _ in items]
-    if not is_record(valid) and len(keys) == len(valid) and not all(map(valid.__contains__, keys)):
-        check_conversion(keys, keys := list(valid), (*path, ".keys()"))
+    if is_record(valid):
+        members = read_fields(valid)
+        names_by_key = map_keys(valid.__class__)
+        names = [names_by_key.get(key, key) for key, _ in items]
+    else:
+        members = valid
+        names = [key for key, _ in items]
+        if len(names) == len(valid) and not all(name in valid for name in names):
+            # The keys themselves were converted, as from strings to UUIDs. Match them by position.
+            valid_keys = list(valid)
+            check_conversion(names, valid_keys, (*path, ".keys()"))
+            names = valid_keys
+
+    # Each member can receive only one item, so a field that is given by its name and its alias is an error.
     unused = dict(members)
-    for (key, item), name in zip(items, keys, strict=True):
+    for (key, item), name in zip(items, names, strict=True):
+        item_path = (*path, f"[{key!r}]")
         if name not in unused:
-            raise ValueChanged(
-                (*path, f"[{key!r}]"), "is not a field of its annotation. Remove or declare it"
-            )
-        check_conversion(item, unused.pop(name), (*path, f"[{key!r}]"))
+            raise ValueChanged(item_path, "is not a field of its annotation. Remove or declare it")
+        check_conversion(item, unused.pop(name), item_path)
 
 
 def _is_collection(value: Any) -> bool:
@@ -211,23 +239,37 @@ def _is_collection(value: Any) -> bool:
 
 
 def _has_same_shape(given: Any, valid: Any) -> bool:
-    names = getattr(given, "_fields", None), getattr(valid, "_fields", None)
-    return len(given) == len(valid) and (None in names or names[0] == names[1])
+    """Return True if two collections have the same length and, if both are named tuples, the same fields."""
+    given_names = getattr(given, "_fields", None)
+    valid_names = getattr(valid, "_fields", None)
+    if len(given) != len(valid):
+        return False
+    return given_names is None or valid_names is None or given_names == valid_names
 
 
 def _is_same_scalar(given: Any, valid: Any) -> bool:
     """Return True if `valid` is equal to `given`, or is the value that the text `given` spells."""
     with suppress(ArithmeticError, TypeError, ValueError):  # The comparison of arrays has no truth value.
         if isinstance(given, Number) and isinstance(valid, Number):
+            # The float 0.1 is not equal to Decimal("0.1") or Decimal("0.10"), but it spells the same number.
             return given == valid or str(given) == str(valid) or Decimal(str(given)) == Decimal(str(valid))
+
         if isinstance(given, str) and isinstance(valid, date | time):
+            # Parsing drops the digits after the microseconds.
             return type(valid).fromisoformat(given) == valid and not _NANOSECONDS.search(given)
+
         if isinstance(given, str | bytes) and isinstance(valid, bytes):
-            return (given.encode() if isinstance(given, str) else given) in (valid, b64encode(valid))
+            given_bytes = given.encode() if isinstance(given, str) else given
+            return given_bytes in (valid, b64encode(valid))
+
         if isinstance(given, str) and not isinstance(valid, Enum):
             # Only a validator of the application changes a string. pydantic adds a slash to a bare URL.
             return isinstance(valid, str | UUID | Decimal) or str(valid) in (given, given + "/")
-        return not isinstance(given, Enum) and not hasattr(valid, "_fields") and bool(given == valid)
+
+        if isinstance(given, Enum) or hasattr(valid, "_fields"):
+            # Members of different enums, or named tuples with different fields, can compare equal.
+            return False
+        return bool(given == valid)
     return False
 
 
@@ -235,16 +277,24 @@ def _unwrap(value: Any) -> Any:
     """Return the content of an enum member, a root model or a secret. Other values are their own content."""
     if hasattr(type(value), "get_secret_value"):
         return value.get_secret_value()
-    return value.value if isinstance(value, Enum) else value.root if is_root_model(value) else value
+    if isinstance(value, Enum):
+        return value.value
+    if is_root_model(value):
+        return value.root
+    return value
 
 
 def _identify(value: Any) -> Any:
     """Return what must compare equal for a value that has no parts."""
     if isinstance(value, datetime | time):
         return value.replace(tzinfo=None), value.utcoffset()
+
+    # The text makes NaN equal to itself, and distinguishes 0.0 from -0.0 and Decimal("1.0") from Decimal(1).
     if isinstance(value, float):
         return float, float.__repr__(value)
-    return (Decimal, Decimal.__str__(value)) if isinstance(value, Decimal) else value
+    if isinstance(value, Decimal):
+        return Decimal, Decimal.__str__(value)
+    return value
 
 
 def _list_items(mapping: Mapping[Any, Any], path: Path) -> list[tuple[Any, Any]]:
@@ -262,20 +312,39 @@ def _list_parts(value: Any, path: Path) -> list[tuple[str, Any]] | None:
         return None
     if hasattr(kind, "get_secret_value"):
         return [(".get_secret_value()", value.get_secret_value())]
+
+    # `==` would compare only the identity of an object whose class does not define it.
     if is_record(value) or (kind.__eq__ is object.__eq__ and getattr(value, "__dict__", None)):
-        state = getattr(value, "__dict__", {}) | (getattr(value, "__pydantic_private__", None) or {})
-        parts = [
-            (label_field(value, name), part)
-            for name, part in sorted((state | read_fields(value)).items())
-            if not (name.startswith("__") or isinstance(getattr(kind, name, None), cached_property))
-        ]
-        stored = (name for name, field in get_field_options(kind).items() if not field.exclude)
-        is_set = getattr(value, "__pydantic_fields_set__", ()).__contains__
-        return [*parts, (".model_fields_set", ",".join(filter(is_set, stored)))]
+        return _list_attributes(value)
+
     if isinstance(value, Mapping):
         items = _list_items(value, path)
-        return [*((".keys()", key) for key, _ in items), *((f"[{key!r}]", item) for key, item in items)]
+        keys = [(".keys()", key) for key, _ in items]
+        values = [(f"[{key!r}]", item) for key, item in items]
+        return keys + values
+
     if isinstance(value, _SEQUENCES):
         parts = [(f"[{index}]", item) for index, item in enumerate(value)]
-        return [*parts, (".maxlen", getattr(value, "maxlen", None))]
+        parts.append((".maxlen", getattr(value, "maxlen", None)))  # Only a deque has one.
+        return parts
     return None
+
+
+def _list_attributes(value: Any) -> list[tuple[str, Any]]:
+    """Return the label and value of each attribute of an object, followed by the names of its set fields."""
+    kind: Any = type(value)
+    instance_attributes = getattr(value, "__dict__", {})
+    private_attributes = getattr(value, "__pydantic_private__", None) or {}
+    attributes = instance_attributes | private_attributes | read_fields(value)
+
+    parts: list[tuple[str, Any]] = []
+    for name, part in sorted(attributes.items()):
+        # A cached property is not content, because the receiver computes it again.
+        if name.startswith("__") or isinstance(getattr(kind, name, None), cached_property):
+            continue
+        parts.append((label_field(value, name), part))
+
+    stored_names = [name for name, field in get_field_options(kind).items() if not field.exclude]
+    set_names = getattr(value, "__pydantic_fields_set__", ())
+    parts.append((".model_fields_set", ",".join(name for name in stored_names if name in set_names)))
+    return parts

@@ -46,19 +46,23 @@ class Serializer:
         self._name = getattr(function, "__qualname__", "function")
         self._signature = read_signature(function)
         self._confidential = confidential
+
         try:
             hints = get_type_hints(function, include_extras=True)
         except (NameError, TypeError, AttributeError, SyntaxError) as error:
             raise _explain_unresolved(self._name, error) from error
         self._annotations = _list_annotations(hints, self._signature)
-        self._codecs: dict[str, Codec] = {}
+
         parameters = self._signature.parameters.values()
         self._optional = {
             parameter.name for parameter in parameters if parameter.default is not parameter.empty
         }
-        self._is_simple = all(one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) for one in parameters)
         self._required = self._signature.parameters.keys() - self._optional
+        self._is_simple = all(one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY) for one in parameters)
+        """True if every argument can be passed by name, and no parameter is variadic."""
+
         # An optional parameter may have any type, because a decorator may inject its argument.
+        self._codecs: dict[str, Codec] = {}
         for name in self._annotations.keys() - self._optional:
             self._get_codec(name)
 
@@ -94,18 +98,27 @@ class Serializer:
             ]
             remedy = f". Pass the option as in using({misplaced[0]}=...).enqueue(...)" if misplaced else ""
             raise TypeError(f"cannot call {call}: {error}{remedy}") from None
+
         members = {}
         for name, value in bound.arguments.items():
             if self._is_plain_scalar(name, value):
                 members[name] = value
                 continue
-            is_variadic = self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL
+
+            # `*args` is bound as a tuple, but its codec expects a list.
+            if self._signature.parameters[name].kind is inspect.Parameter.VAR_POSITIONAL:
+                argument = list(value)
+            else:
+                argument = value
             try:
-                members[name] = self._get_codec(name).encode(list(value) if is_variadic else value)
+                encoded = self._get_codec(name).encode(argument)
             except (TypeError, ValueError) as error:
                 raise TypeError(f"invalid argument {name!r}: {error}") from None
-            if name in self._confidential and _is_escape(members[name]):
-                members[name] = {NOTE_SUFFIX: None, "value": members[name]}
+
+            # A value that resembles an escape is itself escaped. `decode_arguments` removes one layer.
+            if name in self._confidential and _is_escape(encoded):
+                encoded = {NOTE_SUFFIX: None, "value": encoded}
+            members[name] = encoded
         return to_json(members)
 
     def decode_arguments(self, payload: bytes, decrypted: Collection[str] = ()) -> inspect.BoundArguments:
@@ -120,6 +133,7 @@ class Serializer:
         members = json.loads(payload or b"{}")
         if not isinstance(members, dict):
             raise TypeError("the payload must be a JSON object of arguments by parameter name")
+
         bound = inspect.BoundArguments(self._signature, OrderedDict())
         for name, value in members.items():
             if name not in self._signature.parameters:
@@ -127,35 +141,50 @@ class Serializer:
             if self._is_plain_scalar(name, value):
                 bound.arguments[name] = value
                 continue
+
+            is_decrypted = name in decrypted
+            content = value["value"] if is_decrypted and _is_escape(value) else value
             try:
-                content = value["value"] if name in decrypted and _is_escape(value) else value
-                bound.arguments[name] = self._get_codec(name).decode(content, payload, name in decrypted)
+                bound.arguments[name] = self._get_codec(name).decode(content, payload, is_decrypted)
             except ValueError as error:
                 raise ValueError(f"invalid argument {name!r}: {error}") from None
+
         if not self._is_simple:
-            bound.apply_defaults()  # A later positional argument needs the earlier ones.
-            # Binding reports an argument that is missing, or that a variadic argument repeats.
-            bound = self._signature.bind(*bound.args, **bound.kwargs)
-            for name in reversed(list(bound.arguments)):
-                if name not in members:
-                    del bound.arguments[name]
-                elif (one := self._signature.parameters[name]).kind in (
-                    one.POSITIONAL_ONLY,
-                    one.VAR_POSITIONAL,
-                ):
-                    break
-            return bound
+            return self._rebind(bound, members)
         if missing := self._required - members.keys():
             raise TypeError(f"missing a required argument: {min(missing)!r}")
+        return bound
+
+    def _rebind(self, bound: inspect.BoundArguments, given_names: Collection[str]) -> inspect.BoundArguments:
+        """Check the arguments of a function with positional-only or variadic parameters.
+
+        Returns:
+            The arguments, with only the defaults that precede a positional argument. If
+            ``f(a=1, b=2, /, c=3)`` is given only `b`, the result has `a` and `b`.
+        """
+        bound.apply_defaults()  # A later positional argument needs the earlier ones.
+        # Binding reports an argument that is missing, or that a variadic argument repeats.
+        bound = self._signature.bind(*bound.args, **bound.kwargs)
+
+        # Remove the defaults again, back to the last given argument that cannot be passed by name.
+        for name in reversed(list(bound.arguments)):
+            parameter = self._signature.parameters[name]
+            if name not in given_names:
+                del bound.arguments[name]
+            elif parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
+                break
         return bound
 
     def check_annotations(self) -> None:
         """Raise an error if the annotations show that no call can be decoded, or no result can be stored."""
         for name in (*self._required, "return"):
             self._codecs[name].check_defined()
+
         # A result may lack the alternative of a union, or the field of a model, that cannot be stored.
-        if not any(len(kinds) > 1 or is_record(kinds[0]) for kinds in walk(self._annotations["return"])):
-            self.check_result_storable()
+        for kinds in walk(self._annotations["return"]):
+            if len(kinds) > 1 or is_record(kinds[0]):
+                return
+        self.check_result_storable()
 
     def check_result_storable(self) -> None:
         """Raise `TypeError` if the return annotation shows that the result cannot be stored."""
@@ -217,42 +246,58 @@ def build_result_serializer(function: Callable[..., object], *, is_confidential:
         NameError: The return annotation names a type that is not defined at run time.
         TypeError: pydantic cannot convert the return type.
     """
-    while isinstance(function := inspect.unwrap(function), partial):
-        function = function.func
+    # Find the function that has the annotations, inside any decorators, partials and callable object.
+    function = inspect.unwrap(function)
+    while isinstance(function, partial):
+        function = inspect.unwrap(function.func)
     if not (inspect.isroutine(function) or inspect.isclass(function)):
         function = inspect.unwrap(type(function).__call__)
+
     name = getattr(function, "__qualname__", repr(function))
     hint: Any = function if inspect.isclass(function) else _resolve_return(function, name)
     if get_origin(hint) in (Awaitable, Coroutine):
-        hint = (Any, *get_args(hint))[-1]
+        # The last argument is the type of the awaited value, as in `Coroutine[Any, Any, int]`.
+        arguments = get_args(hint)
+        hint = arguments[-1] if arguments else Any
+
     try:
         hash(hint)
     except TypeError:
+        # An unhashable annotation cannot be a key of the cache.
         return _build_for_hint.__wrapped__(name, hint, is_confidential)
     return _build_for_hint(name, hint, is_confidential)
 
 
 def _resolve_return(function: Callable[..., object], name: str) -> Any:
+    """Return the return annotation of `function`, even if those of its parameters cannot be resolved."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format, get_annotations
 
         annotations = get_annotations(function, format=Format.FORWARDREF)
     else:
         annotations = getattr(function, "__annotations__", {})
+
     holder = SimpleNamespace(__annotations__={"return": annotations.get("return", Any)})
     try:
         hint = get_type_hints(holder, getattr(function, "__globals__", {}), include_extras=True)["return"]
     except NameError as error:
         raise _explain_unresolved(name, error) from error
+
+    if hint is not Self:
+        return hint
+    # A class method is bound to its class, and any other method to an instance.
     owner = getattr(function, "__self__", None)
-    return (owner if inspect.isclass(owner) else type(owner)) if hint is Self else hint
+    return owner if inspect.isclass(owner) else type(owner)
 
 
 @lru_cache(1024)
 def _build_for_hint(name: str, hint: Any, is_confidential: bool) -> Serializer:
+    """Return the serializer of a function `name` that has no parameters and returns `hint`."""
+
     def stand_in() -> None: ...
 
-    stand_in.__qualname__, stand_in.__annotations__ = name, {"return": hint}
+    stand_in.__qualname__ = name
+    stand_in.__annotations__ = {"return": hint}
     try:
         return Serializer(stand_in, ("return",) if is_confidential else ())
     except TypeError as error:

@@ -32,12 +32,24 @@ def wrap(value: Any, dumped: Any) -> dict[str, Any]:
     """Return the wrapper for an instance of `WRAPPED_TYPES`. A tuple's items are those of `dumped`."""
     kind = next(kind for kind in WRAPPED_TYPES if isinstance(value, kind))
     if isinstance(value, datetime | time):
-        # pydantic would round an offset to minutes.
-        zone, text = identify_zone(value), re.sub(r"\+00:00$", "Z", value.isoformat())
-        dumped = text + (f"[{zone}]" if isinstance(zone, str) else "") + (_FOLD if value.fold else "")
-    elif kind is not tuple:
-        dumped = to_jsonable_python(value)  # The options of an enclosing model do not apply.
-    return {CLASS_TAG: kind.__name__, VALUE_TAG: dumped}
+        content = _format_time(value)
+    elif kind is tuple:
+        content = dumped
+    else:
+        content = to_jsonable_python(value)  # The options of an enclosing model do not apply.
+    return {CLASS_TAG: kind.__name__, VALUE_TAG: content}
+
+
+def _format_time(value: datetime | time) -> str:
+    """Return text such as ``2026-10-25T02:30:00+01:00[Europe/Berlin][fold=1]``. The suffixes are optional."""
+    zone = identify_zone(value)
+    # pydantic would round an offset to minutes.
+    text = re.sub(r"\+00:00$", "Z", value.isoformat())
+    if isinstance(zone, str):
+        text += f"[{zone}]"
+    if value.fold:
+        text += _FOLD
+    return text
 
 
 def find_wrapped_type(stored: Any) -> type | None:
@@ -52,12 +64,20 @@ def unwrap(kind: type, content: Any) -> Any:
     expected: Any = list if kind in (tuple, list) else str
     if not isinstance(content, expected):
         raise ValueError(f"the {VALUE_TAG} of a {kind.__name__} cannot be a {type(content).__name__}")
+
     if kind not in (datetime, time):
-        return _PARSERS.get(kind, kind)(content)
-    zoned = _ZONED.fullmatch(text := content.removesuffix(_FOLD))
-    value = (datetime if kind is datetime else time).fromisoformat(zoned[1] if zoned else text)
+        parse = _PARSERS.get(kind, kind)
+        return parse(content)
+
+    # Remove the suffixes that `_format_time` appends, starting with the last one.
+    text = content.removesuffix(_FOLD)
+    zone_name: str | None = None
+    if zoned := _ZONED.fullmatch(text):
+        text, zone_name = zoned.groups()
+
+    value = datetime.fromisoformat(text) if kind is datetime else time.fromisoformat(text)
     value = value.replace(fold=content.endswith(_FOLD))
-    return move_to_zone(value, zoned[2]) if zoned else value
+    return value if zone_name is None else move_to_zone(value, zone_name)
 
 
 def move_to_zone(value: Any, name: str) -> Any:
@@ -66,18 +86,26 @@ def move_to_zone(value: Any, name: str) -> Any:
         zone = ZoneInfo(name)
     except (KeyError, OSError):
         raise ValueError(f"unknown time zone {name!r}; install or upgrade tzdata") from None
+
     if isinstance(value, time) or value.tzinfo is None:
         return value.replace(tzinfo=zone)
-    readings = (value.replace(tzinfo=zone, fold=fold) for fold in (value.fold, 1 - value.fold))
-    return next((one for one in readings if one.utcoffset() == value.utcoffset()), None) or value.astimezone(
-        zone
-    )
+
+    # Retain the local time if the zone can give it the same offset. A time that clocks skip or repeat has
+    # a different offset for each fold.
+    for fold in (value.fold, 1 - value.fold):
+        local = value.replace(tzinfo=zone, fold=fold)
+        if local.utcoffset() == value.utcoffset():
+            return local
+    return value.astimezone(zone)
 
 
 def _parse_decimal(text: str) -> Decimal:
-    if len(text) > _MAX_DIGITS or abs((value := Decimal(text)).adjusted()) > _MAX_DIGITS:
-        raise ValueError(f"a Decimal with more than {_MAX_DIGITS:,} digits needs an annotation")
-    return value
+    if len(text) <= _MAX_DIGITS:
+        value = Decimal(text)
+        # A short text can have a large exponent, as in "1e999999".
+        if abs(value.adjusted()) <= _MAX_DIGITS:
+            return value
+    raise ValueError(f"a Decimal with more than {_MAX_DIGITS:,} digits needs an annotation")
 
 
 _PARSERS: Final[dict[type, Callable[[Any], Any]]] = {

@@ -6,14 +6,21 @@
 let authorization = null;
 const tabs = new BroadcastChannel("z4-authorization");
 tabs.addEventListener("message", ({ data }) => {
-  if (data === "wanted") authorization && tabs.postMessage({ authorization });
-  else if (data === "signed out") authorization = null;
-  else if (!authorization) authorization = data.authorization;
+  if (data === "wanted") {
+    if (authorization) tabs.postMessage({ authorization });
+  } else if (data === "signed out") {
+    authorization = null;
+  } else if (!authorization) {
+    authorization = data.authorization;
+  }
 });
+
 const toBinaryString = (text) =>
   Array.from(new TextEncoder().encode(text), (byte) => String.fromCharCode(byte)).join("");
+
 export const encodeBase64 = (text) => btoa(toBinaryString(text));
 export const decodeBytes = (encoded) => Uint8Array.from(atob(encoded), (character) => character.charCodeAt(0));
+
 // Decode base64 to a string, or return null if the bytes are not valid UTF-8.
 export const decodeText = (encoded) => {
   try {
@@ -22,6 +29,7 @@ export const decodeText = (encoded) => {
     return null;
   }
 };
+
 // Sign in and resolve to the session. A password is sent only once, in exchange for a session token.
 export const signIn = async ({ token = "", user = "", password = "" }) => {
   authorization = token ? `Bearer ${token}` : `Basic ${encodeBase64(`${user}:${password}`)}`;
@@ -35,10 +43,12 @@ export const signIn = async ({ token = "", user = "", password = "" }) => {
     throw error;
   }
 };
+
 export const signOut = () => {
   authorization = null;
   tabs.postMessage("signed out");
 };
+
 // Request credentials from other tabs, waiting 100 ms. Resolves to true if there are credentials.
 export const requestCredentialsFromTabs = async () => {
   tabs.postMessage("wanted");
@@ -55,18 +65,21 @@ export class ApiError extends Error {
     this.corrected = content.corrected;
   }
 }
+
 // The MySQL error code for a query timeout.
 export const QUERY_TIMEOUT = 3024;
 // The longest timeout that a query can request. The peer shortens it to its statement timeout.
 export const LONG_TIMEOUT_MS = 3_600_000;
 export class UnreachableError extends Error {}
 export class AbortedError extends Error {}
+
 // Return true if a query failed because the peer's SQL process is disabled, starting or not responding.
 export const isSqlDown = (error) =>
   error instanceof UnreachableError || ["SQL_OFF", "SQL_STARTING"].includes(error.reason);
 
 // Aborts the current view's requests. The peer cancels a query when its client disconnects.
 let viewController = new AbortController();
+
 export const abortViewRequests = () => {
   viewController.abort();
   viewController = new AbortController();
@@ -83,21 +96,23 @@ async function sendRequest(
   } = {},
 ) {
   /** @type {Record<string, string>} */
-  const headers = authorization ? { authorization: authorization } : {},
-    signal = AbortSignal.timeout(requestTimeout_ms),
-    viewSignal = cancelWithView ? viewController.signal : null;
+  const headers = authorization ? { authorization } : {};
   if (body !== undefined) headers["content-type"] = "application/json";
   if (reason?.trim()) {
     headers["z4-reason"] = encodeURIComponent(reason.trim().toWellFormed());
     headers["z4-reason-kind"] = "other";
   }
-  let response, text;
+
+  const timeoutSignal = AbortSignal.timeout(requestTimeout_ms);
+  const viewSignal = cancelWithView ? viewController.signal : null;
+  let response;
+  let text;
   try {
     response = await fetch(path, {
       method: body === undefined ? "GET" : "POST",
       headers,
       credentials: "omit",
-      signal: viewSignal ? AbortSignal.any([signal, viewSignal]) : signal,
+      signal: viewSignal ? AbortSignal.any([timeoutSignal, viewSignal]) : timeoutSignal,
       ...(body === undefined ? {} : { body: JSON.stringify(body) }),
     });
     text = await response.text();
@@ -105,39 +120,47 @@ async function sendRequest(
     if (viewSignal?.aborted) throw new AbortedError("Stopped.");
     throw new UnreachableError(unreachableMessage);
   }
+
   let content;
   try {
     content = JSON.parse(text);
   } catch {
     content = { message: text.trim() };
   }
+
   if (!response.ok) throw new ApiError(response.status, content);
   return content;
 }
+
 // How long a finished task stays in the SQL view `recent_failures` of this peer.
 export let recentHours;
+
 export async function fetchSession() {
   const session = await sendRequest("v1/session");
   recentHours = session.recent_hours;
   return session;
 }
+
 export const fetchOverview = () => sendRequest("v1/overview", undefined, { cancelWithView: true });
 export const fetchHistory = (brief = false) => sendRequest(`v1/cluster/history${brief ? "?points=0" : ""}`);
+
 export const fetchExplanation = (namespace, id) =>
   sendRequest(`v1/explain?${new URLSearchParams({ namespace, task_id: id })}`, undefined, { cancelWithView: true });
+
 // Call an RPC. The `reason` of a change is sent as a header, because every method accepts one.
 export async function call(method, message = {}, requestTimeout_ms) {
   const { reason, ...request } = message;
   const response = await sendRequest(`z4.${method}`, request, { reason, requestTimeout_ms });
+
   // A follower may not have applied the change yet. A linearizable read makes it catch up before the view reloads.
-  if (!/\/(Get|List)/.test(method))
-    await sendRequest(
-      "z4.Schedules/ListSchedules",
-      { pageSize: 1, linearizable: true },
-      { requestTimeout_ms: 2000 },
-    ).catch(() => {});
+  const isRead = /\/(Get|List)/.test(method);
+  if (!isRead) {
+    const read = { pageSize: 1, linearizable: true };
+    await sendRequest("z4.Schedules/ListSchedules", read, { requestTimeout_ms: 2000 }).catch(() => {});
+  }
   return response;
 }
+
 // SQL runs in a separate process, which can hang while the peer itself still responds.
 export const runQuery = (query, params = [], settings = {}) => {
   const { cancelWithView = true, timeout_ms = 2000, ...options } = settings;
@@ -151,20 +174,32 @@ export const runQuery = (query, params = [], settings = {}) => {
     },
   );
 };
-const toObjects = ({ columns, rows: results }) =>
-  results.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
+
+const toObjects = ({ columns, rows }) =>
+  rows.map((row) => Object.fromEntries(row.map((cell, index) => [columns[index].name, cell])));
+
+// In `a = 'why?' AND b = ?`, this matches the whole string and then the placeholder.
+const STRING_OR_PLACEHOLDER = /'(?:[^'\\]|\\.)*'|\?/gs;
+
 // Substitute the parameters into a query, so that the user can run it in another client.
 export const inlineParams = (query, params) => {
   let index = 0;
-  return query.replace(/'(?:[^'\\]|\\.)*'|\?/gs, (results) => {
-    if (results !== "?") return results;
-    const value = params[index++];
-    return typeof value === "number" ? String(value) : `'${String(value).replace(/\\/g, "\\\\").replace(/'/g, "''")}'`;
+  return query.replace(STRING_OR_PLACEHOLDER, (token) => {
+    if (token !== "?") return token;
+
+    const value = params[index];
+    index += 1;
+    if (typeof value === "number") return String(value);
+
+    const escaped = String(value).replace(/\\/g, "\\\\").replace(/'/g, "''");
+    return `'${escaped}'`;
   });
 };
+
 const TRUNCATED_WARNING = 1265;
 // The reasons why the rows that `queryRows` returned for the current view are incomplete.
 export const truncationNotes = new Set();
+
 // Resolve to the rows as objects. The array's `sql` property is the statement, with the parameters filled in.
 export const queryRows = async (query, params, options) => {
   const response = await runQuery(query, params, options);
@@ -172,14 +207,17 @@ export const queryRows = async (query, params, options) => {
   if (response.truncated) truncationNotes.add(`This view uses only the first ${response.rows.length} rows of a query.`);
   return Object.assign(toObjects(response), { sql: inlineParams(query, params ?? []) });
 };
+
 // Describe the rows of a query with LIMIT, which must select COUNT(*) OVER () AS row_count.
 export const describeShown = (rows, order) =>
   rows[0]?.row_count > rows.length ? `${order} (${rows.length} of ${rows[0].row_count})` : order;
+
 // Return [rows, truncated]. A response is truncated at the row limit or at 16 MiB.
 export const queryPage = async (query, params, options) => {
   const response = await runQuery(query, params, options);
   return [toObjects(response), response.truncated];
 };
+
 export const placeholders = (values) => values.map(() => "?").join(", ");
 
 // All stored columns of `tasks`, including the invisible ones. A view would also return several copies of the payload.

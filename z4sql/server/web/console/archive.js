@@ -20,8 +20,10 @@ const toFields = (columns) =>
 // Return the latest archived copy of a task in the format of `Collection/GetTask`, or null if there is none.
 export async function fetchArchivedTask(namespace, id) {
   if (!(await hasArchive().catch(() => false))) return null;
+
   const [row] = await queryRows(ARCHIVED_TASK_QUERY, [namespace, id.toUpperCase()], ARCHIVE_QUERY_OPTIONS);
   if (!row) return null;
+
   const { metadata, batch_result, failures, steps, group_name, ...columns } = row;
   const parsed = {
     metadata: JSON.parse(metadata) ?? {},

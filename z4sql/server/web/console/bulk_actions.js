@@ -6,13 +6,13 @@ import { LONG_TIMEOUT_MS, TASK_COLUMNS, call, placeholders, queryRows } from "./
 import { stateFilter, fetchTasks } from "./search.js";
 import { formatCount, plural, parseTimestamp } from "./times.js";
 
-const MAX_IDS = 100_000,
-  CHANGE_BATCH_SIZE = 500,
-  EXPORT_BATCH_SIZE = 200,
-  TYPED_CONFIRMATION_THRESHOLD = 1000,
-  MAX_NAMESPACES = 200;
-const REDRIVABLE_STATES = ["dead", "expired", "canceled"],
-  PENDING_STATES = ["scheduled", "leased"];
+const MAX_IDS = 100_000;
+const CHANGE_BATCH_SIZE = 500;
+const EXPORT_BATCH_SIZE = 200;
+const TYPED_CONFIRMATION_THRESHOLD = 1000;
+const MAX_NAMESPACES = 200;
+const REDRIVABLE_STATES = ["dead", "expired", "canceled"];
+const PENDING_STATES = ["scheduled", "leased"];
 export const BULK_ACTIONS = {
   run_now: {
     button: "Run now",
@@ -49,27 +49,28 @@ export const BULK_ACTIONS = {
 
 async function describeConsumers(names) {
   const batch = names.slice(0, MAX_NAMESPACES);
-  const [{ n }] = await queryRows(
+  const [{ n: count }] = await queryRows(
     `SELECT COUNT(DISTINCT name) AS n FROM consumers WHERE namespace IN (${placeholders(batch)})`,
     batch,
   ).catch(() => [{ n: null }]);
-  return n === null
-    ? ""
-    : Number(n)
-      ? `${plural(n, "consumer")} connected.`
-      : "No consumers are connected. The tasks will wait until one connects.";
+
+  if (count === null) return "";
+  if (Number(count)) return `${plural(count, "consumer")} connected.`;
+  return "No consumers are connected. The tasks will wait until one connects.";
 }
 
 // Return the tasks that match the searches and whose current state allows the action. A redrive includes
 // canceled or expired tasks only if the search selects that state.
 export async function findEligibleTasks(searches, state, change) {
-  const isDeadOnly = change === "redrive" && !REDRIVABLE_STATES.includes(state),
-    states = isDeadOnly ? ["dead"] : BULK_ACTIONS[change].states;
+  const isDeadOnly = change === "redrive" && !REDRIVABLE_STATES.includes(state);
+  const states = isDeadOnly ? ["dead"] : BULK_ACTIONS[change].states;
   const filter = `${stateFilter(state)} AND state IN (${placeholders(states)})`;
   const columns = "namespace, id, state, deliver_at, group_name, batch, after_batch, batch_result, scope";
   const tasks = await fetchTasks(searches, columns, MAX_IDS, filter, states);
-  if (isDeadOnly && !tasks.length)
+
+  if (isDeadOnly && !tasks.length) {
     throw new Error("No matching task is dead. To redrive canceled or expired tasks, filter by that state.");
+  }
   return tasks;
 }
 
@@ -82,11 +83,12 @@ function groupBy(items, keyOf) {
 
 // Split tasks into batches by namespace and state, so that the peer can skip tasks whose state has since changed.
 function splitIntoBatches(tasks, limit) {
-  return [...groupBy(tasks, ({ namespace, state }) => JSON.stringify([namespace, state])).values()].flatMap((batch) =>
-    Array.from({ length: Math.ceil(batch.length / limit) }, (_, index) =>
-      batch.slice(index * limit, (index + 1) * limit),
-    ),
-  );
+  const groups = groupBy(tasks, ({ namespace, state }) => JSON.stringify([namespace, state]));
+  const batches = [];
+  for (const group of groups.values()) {
+    for (let start = 0; start < group.length; start += limit) batches.push(group.slice(start, start + limit));
+  }
+  return batches;
 }
 
 // The columns of `tasks` that do not describe how to create a task. Every other column is exported. Request IDs are
@@ -98,6 +100,7 @@ const UNEXPORTED_COLUMNS = [
   ...["batch_result", "error_fingerprint", "failures", "steps", "schedule", "created_by"],
   ...["producer_host", "producer_process", "producer_release", "worker_name", "worker_release", "error_kind"],
 ];
+
 // A Date would drop the microseconds, and the recreated task could then be delivered early.
 const toIsoTimestamp = (text) => (text.includes("T") ? text : `${text.replace(" ", "T")}Z`);
 
@@ -115,6 +118,8 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
     metadata: JSON.parse(metadata ?? "{}"),
     payload_base64: payload,
   };
+
+  // Empty fields are omitted, including those that are false above.
   return Object.fromEntries(
     Object.entries(fields).filter(([name, value]) => value && !UNEXPORTED_COLUMNS.includes(name)),
   );
@@ -122,20 +127,30 @@ function toProduceInput({ deliver_at, expire_at, metadata, payload, group_name, 
 
 // Put each callback after the members of its batch. A callback that is created first would not wait for them.
 function orderCallbacksLast(tasks) {
-  const qualify = ({ scope, namespace }, batch) => batch && `${scope ?? namespace}\0${batch}`,
-    callbacks = groupBy(tasks, (task) => qualify(task, task.after_batch)),
-    unplaced = groupBy(
-      tasks.filter(({ batch }) => batch),
-      (task) => qualify(task, task.batch),
-    ),
-    ordered = new Set(tasks.filter((task) => !unplaced.has(qualify(task, task.after_batch))));
+  // A batch's name is unique only within its scope or namespace.
+  const qualify = ({ scope, namespace }, batch) => batch && `${scope ?? namespace}\0${batch}`;
+  const ownBatch = (task) => qualify(task, task.batch);
+  const awaitedBatch = (task) => qualify(task, task.after_batch);
+
+  // This is a topological sort (Kahn's algorithm). It starts with the tasks that wait for none of `tasks`.
+  const callbacks = groupBy(tasks, awaitedBatch);
+  const batchedTasks = tasks.filter(({ batch }) => batch);
+  const unplaced = groupBy(batchedTasks, ownBatch);
+  const ordered = new Set(tasks.filter((task) => !unplaced.has(awaitedBatch(task))));
+
   // The loop also visits the callbacks that it adds.
   for (const task of ordered) {
-    const batch = qualify(task, task.batch),
-      members = unplaced.get(batch);
-    members?.pop();
-    if (members?.length === 0) for (const callback of callbacks.get(batch) ?? []) ordered.add(callback);
+    const batch = ownBatch(task);
+    const remaining = unplaced.get(batch);
+    if (!remaining) continue;
+
+    // Only the length of the list matters.
+    remaining.pop();
+    if (remaining.length === 0) {
+      for (const callback of callbacks.get(batch) ?? []) ordered.add(callback);
+    }
   }
+
   // Batches that wait for each other come last.
   return [...new Set([...ordered, ...tasks])];
 }
@@ -144,29 +159,40 @@ function orderCallbacksLast(tasks) {
 // of z4sql/client/bulk_changes.py: callbacks, each group from its end, the other tasks, and finally the leased ones.
 export function planCalls(change, tasks) {
   if (change !== "cancel" && change !== "purge") return splitIntoBatches(tasks, CHANGE_BATCH_SIZE);
+
   const stageOf = ({ state, after_batch, batch_result, group_name }) => {
-    if (state !== "scheduled") return state === "leased" ? "leased" : "other";
-    return after_batch && !batch_result ? "callback" : group_name ? "group" : "other";
+    if (state === "leased") return "leased";
+    if (state !== "scheduled") return "other";
+    if (after_batch && !batch_result) return "callback";
+    if (group_name) return "group";
+    return "other";
   };
-  const stages = groupBy(tasks, stageOf),
-    position = ({ deliver_at, id }) => `${deliver_at} ${id.slice(-12)}`,
-    grouped = (stages.get("group") ?? []).sort((a, b) => (position(a) < position(b) ? 1 : -1));
-  return [
-    ...splitIntoRounds(orderCallbacksLast(stages.get("callback") ?? []).reverse(), () => ""),
-    ...splitIntoRounds(grouped, ({ group_name }) => group_name),
-    stages.get("other") ?? [],
-    stages.get("leased") ?? [],
-  ].flatMap((round) => splitIntoBatches(round, CHANGE_BATCH_SIZE));
+  const stages = groupBy(tasks, stageOf);
+  const tasksIn = (stage) => stages.get(stage) ?? [];
+
+  const callbacks = orderCallbacksLast(tasksIn("callback")).reverse();
+  const position = ({ deliver_at, id }) => `${deliver_at} ${id.slice(-12)}`;
+  const groupedLastFirst = tasksIn("group").sort((a, b) => (position(a) < position(b) ? 1 : -1));
+
+  const rounds = [
+    ...splitIntoRounds(callbacks, () => ""),
+    ...splitIntoRounds(groupedLastFirst, ({ group_name }) => group_name),
+    tasksIn("other"),
+    tasksIn("leased"),
+  ];
+  return rounds.flatMap((round) => splitIntoBatches(round, CHANGE_BATCH_SIZE));
 }
 
 // Split tasks into rounds, in each of which the tasks with the same key have one namespace.
 function splitIntoRounds(tasks, keyOf) {
   const rounds = [];
   for (const sequence of groupBy(tasks, keyOf).values()) {
-    let number = -1;
-    for (const [at, task] of sequence.entries()) {
-      if (task.namespace !== sequence[at - 1]?.namespace) number++;
-      (rounds[number] ??= []).push(task);
+    // A call changes one namespace, so a change of namespace within a sequence starts the next round.
+    let round = -1;
+    for (const [index, task] of sequence.entries()) {
+      if (task.namespace !== sequence[index - 1]?.namespace) round += 1;
+      rounds[round] ??= [];
+      rounds[round].push(task);
     }
   }
   return rounds;
@@ -183,12 +209,16 @@ export async function formatTasks(tasks) {
         [left[0].namespace, ...left.map(({ id }) => id)],
         { timeout_ms: LONG_TIMEOUT_MS },
       );
-      const seen = new Set(page.map(({ id }) => id));
       inputs.push(...page.map(toProduceInput));
+      if (!page.length) break;
+
       // Tasks missing from the response have been deleted. Large payloads can require several requests.
-      left = page.length ? left.filter(({ id }) => !seen.has(id) && id > page.at(-1).id) : [];
+      const seen = new Set(page.map(({ id }) => id));
+      const lastId = page.at(-1).id;
+      left = left.filter(({ id }) => !seen.has(id) && id > lastId);
     }
   }
+
   return orderCallbacksLast(inputs)
     .map((input) => `${JSON.stringify(input)}\n`)
     .join("");
@@ -203,17 +233,19 @@ async function exportTasks(tasks) {
 // Ask for confirmation and apply the action. Resolves to a summary message, or to null if the user dismissed the
 // dialog.
 export async function runBulkAction(change, tasks) {
-  const { submitLabel, done, danger, states, describe } = BULK_ACTIONS[change],
-    eligible = tasks.filter(({ state }) => states.includes(state));
+  const { submitLabel, done, danger, states, describe } = BULK_ACTIONS[change];
+  const eligible = tasks.filter(({ state }) => states.includes(state));
   if (!eligible.length) throw new Error(`The selected tasks cannot be ${done}. Only ${states.join(" or ")} tasks can.`);
-  const names = [...new Set(eligible.map(({ namespace }) => namespace))],
-    taskCount = plural(eligible.length, "task"),
-    needsTypedConfirmation = change === "purge" && eligible.length > TYPED_CONFIRMATION_THRESHOLD;
+
+  const names = [...new Set(eligible.map(({ namespace }) => namespace))];
+  const taskCount = plural(eligible.length, "task");
+  const needsTypedConfirmation = change === "purge" && eligible.length > TYPED_CONFIRMATION_THRESHOLD;
   const progress = h("progress", { max: eligible.length, value: 0, hidden: true, "aria-label": "Progress" });
   const scope = names.length === 1 ? names[0] : plural(names.length, "namespace");
+
   // A submission that fails may have changed some tasks, which only its export contains.
-  let file = "",
-    submissions = 0;
+  let file = "";
+  let submissions = 0;
   return showDialog({
     title: `${submitLabel} ${taskCount} in ${scope}?`,
     submitLabel: `${submitLabel} ${taskCount}`,
@@ -256,32 +288,43 @@ export async function runBulkAction(change, tasks) {
       progress,
     ],
     run: async (form, dialog) => {
-      if (needsTypedConfirmation && form.get("typed").trim() !== scope)
+      if (needsTypedConfirmation && form.get("typed").trim() !== scope) {
         throw new Error(`Type ${scope} to confirm the purge.`);
+      }
       progress.hidden = false;
+
       if (form.has("save")) file ||= await exportTasks(eligible);
-      const skipped = `${submissions++ ? `already ${done} or ` : ""}skipped because their state changed`;
-      let changed = 0,
-        seen = 0;
+
+      const isRepeated = submissions > 0;
+      submissions += 1;
+
+      let changed = 0;
+      let seen = 0;
       for (const batch of planCalls(change, eligible)) {
         if (!dialog.open) break;
-        changed += Number(
-          (
-            await call("Collection/ChangeTasks", {
-              namespace: batch[0].namespace,
-              change,
-              taskIds: batch.map(({ id }) => id),
-              states: [batch[0].state],
-              force: form.has("force"),
-              reason: form.get("reason"),
-            })
-          ).changed,
-        );
-        progress.value = seen += batch.length;
+        const response = await call("Collection/ChangeTasks", {
+          namespace: batch[0].namespace,
+          change,
+          taskIds: batch.map(({ id }) => id),
+          states: [batch[0].state],
+          force: form.has("force"),
+          reason: form.get("reason"),
+        });
+        changed += Number(response.changed);
+        seen += batch.length;
+        progress.value = seen;
       }
-      const left = seen - changed,
-        stopped = eligible.length - seen;
-      return `${formatCount(changed)} ${done}${left ? `, ${formatCount(left)} ${skipped}` : ""}${stopped ? `, stopped with ${formatCount(stopped)} remaining` : ""}${file ? `; exported to ${file}` : ""}`;
+
+      const skipped = seen - changed;
+      const remaining = eligible.length - seen;
+      let summary = `${formatCount(changed)} ${done}`;
+      if (skipped) {
+        const outcome = isRepeated ? `already ${done} or skipped` : "skipped";
+        summary += `, ${formatCount(skipped)} ${outcome} because their state changed`;
+      }
+      if (remaining) summary += `, stopped with ${formatCount(remaining)} remaining`;
+      if (file) summary += `; exported to ${file}`;
+      return summary;
     },
   });
 }

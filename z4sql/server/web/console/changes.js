@@ -6,23 +6,24 @@ import { h, panel, placeholder, sqlLink, table, timeCell, unavailablePanel } fro
 import { toTask } from "./links.js";
 import { localizeTimestamps, plural } from "./times.js";
 
-const MAX_ROWS = 12,
-  MAX_ROWS_PER_KIND = 4;
+const MAX_ROWS = 12;
+const MAX_ROWS_PER_KIND = 4;
 // The keys of `detail` that only SQL shows.
 const HIDDEN_KEYS = ["task_ids", "last_at"];
-const formatValue = (value) =>
-  value === null
-    ? "none"
-    : typeof value !== "object"
-      ? value
-      : "new" in value
-        ? `${formatValue(value.old ?? null)} → ${formatValue(value.new)}`
-        : `(${formatPairs(value)})`;
+
+function formatValue(value) {
+  if (value === null) return "none";
+  if (typeof value !== "object") return value;
+  if ("new" in value) return `${formatValue(value.old ?? null)} → ${formatValue(value.new)}`;
+  return `(${formatPairs(value)})`;
+}
+
 const formatPairs = (pairs) =>
   Object.entries(pairs)
     .filter(([name, value]) => value !== null && !HIDDEN_KEYS.includes(name))
     .map(([name, value]) => `${name}: ${formatValue(value)}`)
     .join(", ");
+
 const describeDetail = (detail) => formatPairs(JSON.parse(detail) ?? {});
 
 const cells = ({ namespace, at, kind, user, address, reason, task_id: id, tasks, detail }) => [

@@ -8,44 +8,51 @@ import { formatTime, formatCount, plural, parseTimestamp, formatDuration, zoneNa
 
 const CONSUMERS_QUERY =
   "SELECT name, namespace, leases, credit, draining, COUNT(*) OVER () AS row_count FROM consumers ORDER BY leases DESC, name LIMIT 50";
-const HIGH_UTILIZATION = 0.8,
-  SLOW_FSYNC_US = 20_000;
+const HIGH_UTILIZATION = 0.8;
+const SLOW_FSYNC_US = 20_000;
 
 // Fetch the status of all peers as this peer sees it. `brief` omits the history.
 export async function fetchClusterStatus(brief = false) {
   const [info, history] = await Promise.all([call("Admin/GetClusterInfo"), fetchHistory(brief)]);
-  const peers = (info.members ?? []).map((member) => ({ ...member, ...history.peers[member.id] })),
-    unreachable = peers.filter(({ unreachable_since }) => unreachable_since);
-  const voters = peers.filter(({ voter }) => voter).length,
-    reachableVoters = voters - unreachable.filter(({ voter }) => voter).length;
-  return { info, peers, unreachable, history, faultTolerance: reachableVoters - (Math.floor(voters / 2) + 1) };
+  const peers = (info.members ?? []).map((member) => ({ ...member, ...history.peers[member.id] }));
+  const unreachable = peers.filter(({ unreachable_since }) => unreachable_since);
+
+  const voters = peers.filter(({ voter }) => voter).length;
+  const reachableVoters = voters - unreachable.filter(({ voter }) => voter).length;
+  const quorum = Math.floor(voters / 2) + 1;
+  return { info, peers, unreachable, history, faultTolerance: reachableVoters - quorum };
 }
 
 const meter = (ratio) => {
+  const percent = Math.round(ratio * 100);
   const filled = h("i", { "data-key": ratio });
-  filled.style.setProperty("--part", `${Math.round(ratio * 100)}%`);
-  return h(
-    "span",
-    { class: `meter${ratio > HIGH_UTILIZATION ? " high" : ""}` },
-    filled,
-    `${Math.round(ratio * 100)} %`,
-  );
+  filled.style.setProperty("--part", `${percent}%`);
+  return h("span", { class: ratio > HIGH_UTILIZATION ? "meter high" : "meter" }, filled, `${percent} %`);
 };
+
 // A consumer can subscribe to a namespace prefix, which ends in `*`.
 const toSubscription = (name) => (name.endsWith("*") ? toNamespaces({ name: name.slice(0, -1) }) : toNamespace(name));
 const unknown = () => h("span", { class: "muted" }, "unknown");
+
 // Render the placeholder that replaces the consumer list if its query failed.
-export const consumersUnavailable = ({ code, reason, message }) =>
-  emptyState(
-    "Unavailable",
-    code === QUERY_TIMEOUT
-      ? "The query timed out. Retrying automatically."
-      : code && !reason?.startsWith("SQL_")
-        ? "Only the leader can list consumers, and it did not respond in time."
-        : message,
-  );
+export function consumersUnavailable({ code, reason, message }) {
+  if (code === QUERY_TIMEOUT) return emptyState("Unavailable", "The query timed out. Retrying automatically.");
+  if (code && !reason?.startsWith("SQL_")) {
+    return emptyState("Unavailable", "Only the leader can list consumers, and it did not respond in time.");
+  }
+  return emptyState("Unavailable", message);
+}
+
+// Render why a consumer receives no further tasks, or nothing if it can receive them.
+export function consumerStatus({ draining, credit }) {
+  if (draining) return h("span", { class: "muted" }, "draining");
+  if (credit < 1) return h("span", { class: "warn" }, "full");
+  return "";
+}
+
 const utilization = (host) => Math.max(host.raftLoopRatio ?? 0, host.applyingRatio ?? 0, host.flushingRatio ?? 0);
 const fsyncLatency = (us) => (us ? h("span", { class: us > SLOW_FSYNC_US && "warn" }, formatDuration(us / 1000)) : "–");
+
 const diskFree = ({ diskFreeBytes: free, diskLow: low }) =>
   h(
     "span",
@@ -76,197 +83,212 @@ const shardsPanel = ({ shards: all = [] }) =>
 
 // Chart each peer's Raft log fsync latency over the last day.
 function fsyncChart({ points, peers }) {
-  const times = points.map(parseTimestamp),
-    lines = Object.entries(peers).map(([name, { fsync_p99_us }]) => ({
-      name,
-      points: fsync_p99_us.map((us, at) => ({ at: times[at], ms: us && us / 1000 })).filter(({ ms }) => ms),
-    }));
+  const times = points.map(parseTimestamp);
+  const lines = Object.entries(peers).map(([name, { fsync_p99_us }]) => ({
+    name,
+    points: fsync_p99_us.map((us, at) => ({ at: times[at], ms: us && us / 1000 })).filter(({ ms }) => ms),
+  }));
   return lines.some((line) => line.points.length > 1)
     ? latencyChart(lines, times[0], times.at(-1))
     : emptyState("No data yet", "This peer records one data point per minute.");
 }
 
-export async function clusterView(_route, { session, hasRole, runAction }) {
-  const [{ info, peers, unreachable, history, faultTolerance }, consumers, plan] = await Promise.all([
-    fetchClusterStatus(),
-    queryRows(CONSUMERS_QUERY).catch((error) => error),
-    call("Admin/GetPlan").catch(() => ({})),
-  ]);
+// Return the headline of the view and the name of its icon.
+function describeHealth({ info, peers, unreachable, faultTolerance }) {
+  if (!info.leaderId) return { icon: "dead", title: "No leader: writes and deliveries are stopped" };
+
+  if (unreachable.length) {
+    const names = unreachable.map(({ id }) => id).join(" and ");
+    const verb = unreachable.length === 1 ? "is" : "are";
+    const margin =
+      faultTolerance > 0 ? `can tolerate ${plural(faultTolerance, "more failure")}` : "cannot tolerate another failure";
+    return { icon: "late", title: `${names} ${verb} unreachable: the cluster ${margin}` };
+  }
+
+  if (peers.length === 1) return { icon: "done", title: "Single peer: no fault tolerance" };
+
+  const failures = faultTolerance === 0 ? "no failures" : plural(faultTolerance, "failure");
+  return { icon: "done", title: `All ${peers.length} peers are reachable: the cluster can tolerate ${failures}` };
+}
+
+function describeLeader({ info, history }) {
+  const text = `${info.leaderId} is the leader in term ${info.term}`;
+  if (history.leader !== info.leaderId || !history.leader_since) return `${text}.`;
+  return `${text}, since at least ${formatTime(parseTimestamp(history.leader_since))}.`;
+}
+
+function summaryPanel(status, plan) {
+  const { icon, title } = describeHealth(status);
   const planLines = [
     ...(plan.steps ?? []).map((step) => `Next: ${step}.`),
     ...(plan.deferredSteps ?? []).map((event) => `Later: ${event}.`),
     ...(plan.obstacles ?? []).map((reason) => `Blocked: ${reason}.`),
   ];
-  const drain = (memberId, undo) => call("Admin/DrainMember", { memberId, undo });
-  const drainButton = ({ id, draining }) =>
-    actionButton(
-      draining ? "Undrain" : "Drain",
-      () =>
-        runAction(
-          () => drain(id, draining),
-          draining
-            ? `${id} is back in service`
-            : `Draining ${id}: its leader and voter roles are moving to other peers`,
-          () => drain(id, !draining),
-        ),
-      "quiet",
+
+  return h(
+    "section",
+    { class: "panel summary" },
+    h(
+      "div",
+      { class: "top" },
+      h("h1", {}, stateIcon(icon), title),
+      h("span", { class: "grow" }),
+      h("span", { class: "live" }),
+    ),
+    status.info.leaderId && h("p", { class: "muted" }, describeLeader(status)),
+    planLines.map((text) => h("p", { class: "muted" }, text)),
+  );
+}
+
+function roleTag(peer, leader) {
+  if (peer.id === leader) return h("span", { class: "tag lead" }, "leader");
+  if (peer.unreachable_since) return h("span", { class: "tag unreachable" }, "unreachable");
+  if (peer.voter) return h("span", { class: "tag" }, "follower");
+  return h("span", { class: "tag" }, peer.tags?.includes("reader") ? "reader" : "learner");
+}
+
+function replicationLag({ id, lag_entries: lag }, leader) {
+  if (id === leader) return "–";
+  if (lag === undefined || lag === null) return unknown();
+  return plural(lag, "entry", "entries");
+}
+
+function drainButton({ id, draining }, runAction) {
+  const drain = (undo) => call("Admin/DrainMember", { memberId: id, undo });
+  const message = draining
+    ? `${id} is back in service`
+    : `Draining ${id}: its leader and voter roles are moving to other peers`;
+  const onClick = () =>
+    runAction(
+      () => drain(draining),
+      message,
+      () => drain(!draining),
     );
+  return actionButton(draining ? "Undrain" : "Drain", onClick, "quiet");
+}
+
+function makeLeaderButton({ id }, leader, runAction) {
+  const onClick = () =>
+    runAction(
+      () => call("Admin/MoveLeader", { memberId: id }),
+      ({ leaderId }) => `${leaderId} is now the leader`,
+      () => call("Admin/MoveLeader", { memberId: leader }),
+    );
+  return actionButton("Make leader", onClick, "quiet");
+}
+
+function removeButton({ id }, runAction) {
+  const remove = async () => {
+    const isConfirmed = await confirmAction(
+      `Remove ${id}?`,
+      "The peer leaves the cluster and its replicas are discarded. To add it again, start it with empty data directories.",
+      `Remove ${id}`,
+    );
+    return isConfirmed ? call("Admin/RemoveClusterMember", { memberId: id }) : null;
+  };
+  return actionButton("Remove", () => runAction(remove, `Removed ${id}`), "quiet danger");
+}
+
+// Removal is offered only for draining or unreachable peers.
+function peerActions(peer, leader, runAction) {
+  const buttons = [drainButton(peer, runAction)];
+  if (peer.draining || peer.unreachable_since) {
+    buttons.push(removeButton(peer, runAction));
+  } else if (leader && peer.id !== leader && peer.voter) {
+    buttons.push(makeLeaderButton(peer, leader, runAction));
+  }
+  return buttons;
+}
+
+function peersPanel({ info, peers }, { session, hasRole, runAction }) {
   const leader = info.leaderId;
-  const makeLeaderButton = ({ id }) =>
-    actionButton(
-      "Make leader",
-      () =>
-        runAction(
-          () => call("Admin/MoveLeader", { memberId: id }),
-          ({ leaderId }) => `${leaderId} is now the leader`,
-          () => call("Admin/MoveLeader", { memberId: leader }),
+  const columns = [
+    "Peer",
+    "Role",
+    ["Replication lag", "num"],
+    ["Utilization", "optional"],
+    ["Fsync latency", "num optional"],
+    ["Disk free", "num optional"],
+    ["SQL", "optional"],
+    ["Version", "optional"],
+  ];
+  if (hasRole("admin")) columns.push("Actions");
+
+  const rows = peers.map((peer) => {
+    const { host, report, version } = peer;
+    const cells = [
+      h(
+        "div",
+        { class: "peer" },
+        h("b", {}, peer.id),
+        h(
+          "span",
+          {},
+          peer.address,
+          peer.id === session.peer && ", serving this page",
+          report?.state && report.state !== "ready" && `, ${report.state}`,
         ),
-      "quiet",
-    );
-  // This button is offered only for draining or unreachable peers.
-  const removeButton = ({ id }) =>
-    actionButton(
-      "Remove",
-      () =>
-        runAction(
-          async () =>
-            (await confirmAction(
-              `Remove ${id}?`,
-              "The peer leaves the cluster and its replicas are discarded. To add it again, start it with empty data directories.",
-              `Remove ${id}`,
-            ))
-              ? call("Admin/RemoveClusterMember", { memberId: id })
-              : null,
-          `Removed ${id}`,
-        ),
-      "quiet danger",
-    );
-  const title = !leader
-    ? "No leader: writes and deliveries are stopped"
-    : unreachable.length
-      ? `${unreachable.map(({ id }) => id).join(" and ")} ${unreachable.length === 1 ? "is" : "are"} unreachable: ${faultTolerance > 0 ? `the cluster can tolerate ${plural(faultTolerance, "more failure")}` : "the cluster cannot tolerate another failure"}`
-      : peers.length === 1
-        ? "Single peer: no fault tolerance"
-        : `All ${peers.length} peers are reachable: the cluster can tolerate ${faultTolerance === 0 ? "no failures" : plural(faultTolerance, "failure")}`;
+      ),
+      roleTag(peer, leader),
+      replicationLag(peer, leader),
+      host ? meter(utilization(host)) : unknown(),
+      host ? fsyncLatency(Number(host.logFsyncP99Us ?? 0)) : unknown(),
+      report?.diskFreeBytes ? diskFree(report) : unknown(),
+      peer.sqlAddress || "–",
+      version || "–",
+    ];
+    return hasRole("admin") ? [...cells, peerActions(peer, leader, runAction)] : cells;
+  });
+
+  const keys = peers.map(({ id }) => id);
+  return panel("Peers", "", table(columns, rows, keys));
+}
+
+function eventList(events) {
+  if (!events.length) return emptyState("No events", "Nothing has changed since this peer started.");
+
+  const item = ({ at, text }) =>
+    h("li", { "data-key": `${at} ${text}` }, h("span", {}, text), h("span", {}, formatTime(parseTimestamp(at))));
+  return h("ol", { class: "errors events" }, events.slice(0, 8).map(item));
+}
+
+// `consumers` is the rows of the query, or its error.
+function consumerTable(consumers) {
+  if (!Array.isArray(consumers)) return consumersUnavailable(consumers);
+  if (!consumers.length) return emptyState("No consumers connected", "Due tasks wait until a consumer connects.");
+
+  return table(
+    ["Consumer", "Namespace", ["Leases", "num"], ["Free slots", "num optional"], "Status"],
+    consumers.map((consumer) => [
+      consumer.name,
+      h("a", { href: toSubscription(consumer.namespace) }, consumer.namespace),
+      formatCount(consumer.leases),
+      formatCount(consumer.credit),
+      consumerStatus(consumer),
+    ]),
+  );
+}
+
+export async function clusterView(_route, context) {
+  const [status, consumers, plan] = await Promise.all([
+    fetchClusterStatus(),
+    queryRows(CONSUMERS_QUERY).catch((error) => error),
+    call("Admin/GetPlan").catch(() => ({})),
+  ]);
+  const { info, history } = status;
+
   return {
     title: "Cluster",
     refreshInterval_s: 5,
     nodes: [
-      h(
-        "section",
-        { class: "panel summary" },
-        h(
-          "div",
-          { class: "top" },
-          h("h1", {}, stateIcon(!leader ? "dead" : unreachable.length ? "late" : "done"), title),
-          h("span", { class: "grow" }),
-          h("span", { class: "live" }),
-        ),
-        leader &&
-          h(
-            "p",
-            { class: "muted" },
-            `${leader} is the leader in term ${info.term}${history.leader === leader && history.leader_since ? `, since at least ${formatTime(parseTimestamp(history.leader_since))}` : ""}.`,
-          ),
-        planLines.map((text) => h("p", { class: "muted" }, text)),
-      ),
-      h(
-        "div",
-        { class: "spaced" },
-        panel(
-          "Peers",
-          "",
-          table(
-            [
-              "Peer",
-              "Role",
-              ["Replication lag", "num"],
-              ["Utilization", "optional"],
-              ["Fsync latency", "num optional"],
-              ["Disk free", "num optional"],
-              ["SQL", "optional"],
-              ["Version", "optional"],
-              ...(hasRole("admin") ? ["Actions"] : []),
-            ],
-            peers.map((peer) => {
-              const { host, report, version, lag_entries: lag } = peer;
-              return [
-                h(
-                  "div",
-                  { class: "peer" },
-                  h("b", {}, peer.id),
-                  h(
-                    "span",
-                    {},
-                    peer.address,
-                    peer.id === session.peer && ", serving this page",
-                    report?.state && report.state !== "ready" && `, ${report.state}`,
-                  ),
-                ),
-                h(
-                  "span",
-                  { class: `tag ${peer.id === leader ? "lead" : unreachable.includes(peer) ? "unreachable" : ""}` },
-                  peer.id === leader
-                    ? "leader"
-                    : unreachable.includes(peer)
-                      ? "unreachable"
-                      : peer.voter
-                        ? "follower"
-                        : (peer.tags ?? []).includes("reader")
-                          ? "reader"
-                          : "learner",
-                ),
-                peer.id === leader
-                  ? "–"
-                  : lag === undefined || lag === null
-                    ? unknown()
-                    : plural(lag, "entry", "entries"),
-                host ? meter(utilization(host)) : unknown(),
-                host ? fsyncLatency(Number(host.logFsyncP99Us ?? 0)) : unknown(),
-                report?.diskFreeBytes ? diskFree(report) : unknown(),
-                peer.sqlAddress || "–",
-                version || "–",
-                ...(hasRole("admin")
-                  ? [
-                      [
-                        drainButton(peer),
-                        peer.draining || unreachable.includes(peer)
-                          ? removeButton(peer)
-                          : leader && peer.id !== leader && peer.voter && makeLeaderButton(peer),
-                      ],
-                    ]
-                  : []),
-              ];
-            }),
-            peers.map(({ id }) => id),
-          ),
-        ),
-      ),
+      summaryPanel(status, plan),
+      h("div", { class: "spaced" }, peersPanel(status, context)),
       shardsPanel(info),
       h(
         "div",
         { class: "columns wide-left" },
         panel("Fsync latency", "p99, Raft log", fsyncChart(history)),
-        panel(
-          `Events observed by ${session.peer}`,
-          zoneName(),
-          history.events.length
-            ? h(
-                "ol",
-                { class: "errors events" },
-                history.events
-                  .slice(0, 8)
-                  .map(({ at, text }) =>
-                    h(
-                      "li",
-                      { "data-key": `${at} ${text}` },
-                      h("span", {}, text),
-                      h("span", {}, formatTime(parseTimestamp(at))),
-                    ),
-                  ),
-              )
-            : emptyState("No events", "Nothing has changed since this peer started."),
-        ),
+        panel(`Events observed by ${context.session.peer}`, zoneName(), eventList(history.events)),
       ),
       h(
         "section",
@@ -280,24 +302,7 @@ export async function clusterView(_route, { session, hasRole, runAction }) {
           h("span", { class: "grow" }),
           h("a", { href: toSql(CONSUMERS_QUERY) }, "Open as SQL"),
         ),
-        !Array.isArray(consumers)
-          ? consumersUnavailable(consumers)
-          : !consumers.length
-            ? emptyState("No consumers connected", "Due tasks wait until a consumer connects.")
-            : table(
-                ["Consumer", "Namespace", ["Leases", "num"], ["Free slots", "num optional"], "Status"],
-                consumers.map((consumer) => [
-                  consumer.name,
-                  h("a", { href: toSubscription(consumer.namespace) }, consumer.namespace),
-                  formatCount(consumer.leases),
-                  formatCount(consumer.credit),
-                  consumer.draining
-                    ? h("span", { class: "muted" }, "draining")
-                    : consumer.credit < 1
-                      ? h("span", { class: "warn" }, "full")
-                      : "",
-                ]),
-              ),
+        consumerTable(consumers),
       ),
     ],
   };

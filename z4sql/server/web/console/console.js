@@ -109,14 +109,14 @@ const VIEWS = {
   },
   sql: { load: sqlView, title: "SQL", href: toSql(), key: "s", iconPath: "M2.5 4l4 4-4 4M8 12.5h5.5" },
 };
-const DEFAULT_REFRESH_S = 5,
-  REFRESH_BACKOFF_FACTOR = 20,
-  MAX_REFRESH_S = 30,
-  MAX_RETRY_S = 10,
-  TOAST_MS = 10_000,
-  HEALTH_POLL_MS = 2000,
-  HEALTH_TIMEOUT_MS = 5000,
-  LOADING_DELAY_MS = 400;
+const DEFAULT_REFRESH_S = 5;
+const REFRESH_BACKOFF_FACTOR = 20;
+const MAX_REFRESH_S = 30;
+const MAX_RETRY_S = 10;
+const TOAST_MS = 10_000;
+const HEALTH_POLL_MS = 2000;
+const HEALTH_TIMEOUT_MS = 5000;
+const LOADING_DELAY_MS = 400;
 
 /**
  * The result of loading a view. A page that `isStatic` is never loaded again, and `isMessage` replaces a view that
@@ -133,26 +133,27 @@ let displayedPage = null;
 let suspended = null;
 /** @type {string | null} The leader's ID, which is empty if there is none, or null before the first poll. */
 let leader = null;
-let dataTimestamp = 0,
-  latestRenderId = 0,
-  timer = 0,
-  failures = 0,
-  alerts = 0,
-  namespacesTotal = 0,
-  isDisconnected = false,
-  // The state that the current view preserves across refreshes.
-  viewState = {},
-  otherPeers = [];
-const main = h("main", { id: "main", tabindex: -1 }),
-  toasts = h("div", { class: "toasts", role: "status" }),
-  outage = h("div", { role: "alert" }),
-  stale = h("div", { role: "alert" });
-const footer = h("div", {}),
-  nav = h("nav", { class: "nav", "aria-label": "Views" }),
-  pins = h("div", {}),
-  clusterName = h("span", {}, location.hostname);
+let dataTimestamp = 0;
+let latestRenderId = 0;
+let timer = 0;
+let failures = 0;
+let alerts = 0;
+let namespacesTotal = 0;
+let isDisconnected = false;
+// The state that the current view preserves across refreshes.
+let viewState = {};
+let otherPeers = [];
+const main = h("main", { id: "main", tabindex: -1 });
+const toasts = h("div", { class: "toasts", role: "status" });
+const outage = h("div", { role: "alert" });
+const stale = h("div", { role: "alert" });
+const footer = h("div", {});
+const nav = h("nav", { class: "nav", "aria-label": "Views" });
+const pins = h("div", {});
+const clusterName = h("span", {}, location.hostname);
 
 const hasRole = (role) => session.roles.includes(role);
+
 const showToast = (text, undo) => {
   const line = h(
     "div",
@@ -172,9 +173,11 @@ const showToast = (text, undo) => {
         "Undo",
       ),
   );
+
   toasts.replaceChildren(line);
   setTimeout(() => line.remove(), TOAST_MS);
 };
+
 const copy = async (text) => {
   try {
     await navigator.clipboard.writeText(text);
@@ -188,6 +191,7 @@ const copy = async (text) => {
     area.remove();
   }
 };
+
 // Run `change`, report the outcome in a toast and refresh the view. `change` resolves to null if the user dismissed its
 // dialog. Its result is passed to `undo`, and to `done` if that is a function.
 async function runAction(change, done, undo) {
@@ -205,11 +209,18 @@ async function runAction(change, done, undo) {
 // Update the "Live" indicator, which shows the timestamp of the displayed data.
 const updateLiveIndicator = () => {
   const selected = findSelectedElement();
-  const [variant, label] = isDisconnected
-    ? ["disconnected", "Disconnected, last updated"]
-    : selected && (main.contains(selected) || selected.contains(main))
-      ? ["paused", "Live except for the selected text,"]
-      : ["", "Live,"];
+  const isSelectionInView = selected && (main.contains(selected) || selected.contains(main));
+
+  let variant = "";
+  let label = "Live,";
+  if (isDisconnected) {
+    variant = "disconnected";
+    label = "Disconnected, last updated";
+  } else if (isSelectionInView) {
+    variant = "paused";
+    label = "Live except for the selected text,";
+  }
+
   for (const live of main.querySelectorAll(".live")) {
     live.className = `live ${variant}`;
     patchChildren(live, `${label} ${formatTime(dataTimestamp)}${isLocal() ? "" : " UTC"}`);
@@ -235,18 +246,20 @@ const renderNav = (view) =>
 // Render the pinned views, and the button that pins the current one.
 function renderPins() {
   patchChildren(pins, pinList(renderPins));
-  const button = main.querySelector(".pin"),
-    isOn = isPinned(location.hash);
+  const button = main.querySelector(".pin");
+  const isOn = isPinned(location.hash);
   button?.setAttribute("aria-pressed", String(isOn));
   button?.replaceChildren(isOn ? "Unpin" : "Pin");
 }
 
 /** @param {Page} page */
 function renderView(page, currentRoute) {
-  const { title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt } = page,
-    content = h("div", {}, nodes.flat().filter(Boolean));
+  const { title, nodes, alerts: alertCount, namespaces: total, share, at: dataAt } = page;
+  const content = h("div", {}, nodes.flat().filter(Boolean));
+
   const togglePin = () => {
-    isPinned(location.hash) ? unpin(location.hash) : pin(location.hash, title);
+    if (isPinned(location.hash)) unpin(location.hash);
+    else pin(location.hash, title);
     renderPins();
   };
   content.querySelector(".top")?.append(
@@ -263,6 +276,7 @@ function renderView(page, currentRoute) {
       "Copy link",
     ),
   );
+
   if (!displayedPage) main.replaceChildren();
   patchChildren(main, [...content.childNodes]);
   main.removeAttribute("aria-busy");
@@ -270,6 +284,7 @@ function renderView(page, currentRoute) {
   dataTimestamp = dataAt ?? Date.now();
   updateLiveIndicator();
   renderPins();
+
   if (alertCount !== undefined) alerts = alertCount;
   if (total !== undefined) namespacesTotal = total;
   document.title = `${alerts ? `(${alerts}) ` : ""}${title} - ${session.cluster || "z4"}`;
@@ -278,7 +293,8 @@ function renderView(page, currentRoute) {
 
 // Forget the displayed view, so that the next one starts without its input and selection.
 function resetView() {
-  displayedPage = suspended = null;
+  displayedPage = null;
+  suspended = null;
   viewState = {};
   resetDeferred();
   stale.replaceChildren();
@@ -291,32 +307,49 @@ function resumeView({ nodes, page }) {
   suspended = null;
 }
 
+// If a new view is slow to load, replace the previous one with a message that contains `progress`.
+function showLoading(currentRoute, progress) {
+  renderNav(currentRoute.view);
+  main.replaceChildren(
+    h(
+      "p",
+      { class: "empty" },
+      progress,
+      " ",
+      h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
+    ),
+  );
+}
+
+// Return the number of seconds until the next refresh. Failures back off exponentially, and a view that was slow to
+// load is refreshed less often.
+function chooseWait_s(refreshInterval_s, elapsed_s, backoffFactor) {
+  if (failures) return Math.min(2 ** (failures - 1), MAX_RETRY_S);
+
+  const backoff_s = Math.min(elapsed_s * backoffFactor, MAX_REFRESH_S);
+  return Math.max(refreshInterval_s, backoff_s);
+}
+
 // Load the current view and update it in place. `force` marks a refresh that the user has caused, which reloads every
 // section and may take longer.
 async function refresh({ force = false } = {}) {
   clearTimeout(timer);
-  const renderId = ++latestRenderId,
-    currentRoute = parseRoute(),
-    startedAt = performance.now();
+  // A later refresh, or signing out, makes the outcome of this one obsolete.
+  latestRenderId += 1;
+  const renderId = latestRenderId;
+  const currentRoute = parseRoute();
+  const startedAt = performance.now();
   if (!VIEWS[currentRoute.view]) return location.replace("#/");
-  let refreshInterval_s = DEFAULT_REFRESH_S,
-    backoffFactor = REFRESH_BACKOFF_FACTOR;
-  if (displayedPage?.isStatic) refreshInterval_s = 0;
-  else if (force || !document.hidden) {
-    // If the new view is slow to load, replace the previous one with a progress message.
+
+  let refreshInterval_s = DEFAULT_REFRESH_S;
+  let backoffFactor = REFRESH_BACKOFF_FACTOR;
+  if (displayedPage?.isStatic) {
+    refreshInterval_s = 0;
+  } else if (force || !document.hidden) {
     const progress = h("span", { role: "status" }, "Loading...");
     const loadingTimer = setTimeout(() => {
       if (renderId !== latestRenderId || displayedPage || isSigningIn()) return;
-      renderNav(currentRoute.view);
-      main.replaceChildren(
-        h(
-          "p",
-          { class: "empty" },
-          progress,
-          " ",
-          h("button", { type: "button", class: "button", onclick: abortViewRequests }, "Stop"),
-        ),
-      );
+      showLoading(currentRoute, progress);
     }, LOADING_DELAY_MS);
     const context = {
       session,
@@ -328,15 +361,18 @@ async function refresh({ force = false } = {}) {
       reload: () => refresh({ force: true }),
       reportProgress: (text) => progress.replaceChildren(text),
     };
+
     try {
       truncationNotes.clear();
       if (force) expireDeferred();
       const page = await VIEWS[currentRoute.view].load(currentRoute, context);
       if (renderId !== latestRenderId) return;
-      page.nodes?.push(...[...truncationNotes].map((note) => h("p", { class: "notice" }, note)));
+
+      for (const note of truncationNotes) page.nodes?.push(h("p", { class: "notice" }, note));
       failures = 0;
       refreshInterval_s = page.refreshInterval_s ?? DEFAULT_REFRESH_S;
       backoffFactor = page.waitedForCharts ? 1 : REFRESH_BACKOFF_FACTOR;
+
       if (suspended) resumeView(suspended);
       renderView(page, currentRoute);
       stale.replaceChildren();
@@ -350,11 +386,10 @@ async function refresh({ force = false } = {}) {
       clearTimeout(loadingTimer);
     }
   }
+
   if (!document.hidden) updateFooter();
   const elapsed_s = (performance.now() - startedAt) / 1000;
-  const wait_s = failures
-    ? Math.min(2 ** (failures - 1), MAX_RETRY_S)
-    : Math.max(refreshInterval_s, Math.min(elapsed_s * backoffFactor, MAX_REFRESH_S));
+  const wait_s = chooseWait_s(refreshInterval_s, elapsed_s, backoffFactor);
   if (refreshInterval_s) timer = setTimeout(refresh, wait_s * 1000);
 }
 
@@ -363,6 +398,7 @@ const messageView = (title, ...content) => ({
   isMessage: true,
   nodes: [h("section", { class: "panel" }, h("div", { class: "empty" }, h("h1", {}, title), content))],
 });
+
 const showStopped = (currentRoute) =>
   renderView(
     messageView(
@@ -372,35 +408,78 @@ const showStopped = (currentRoute) =>
     ),
     currentRoute,
   );
+
+const ERROR_TITLES = { 403: "Permission denied", 404: "Not found" };
+
+// Show an error instead of the view, or above it if there is earlier data or a sign-in form to keep.
 function showError(error, currentRoute) {
   if (!(error instanceof ApiError || error instanceof UnreachableError)) console.error(error);
   const message = /[.!?]$/.test(error.message) ? error.message : `${error.message}.`;
-  if (!isSigningIn() && (!displayedPage || displayedPage.isMessage))
-    renderView(
-      messageView(
-        error.status === 404 ? "Not found" : error.status === 403 ? "Permission denied" : "Cannot load this view",
-        h("p", {}, message),
-        h("p", {}, "Retrying automatically."),
+
+  const hasData = displayedPage && !displayedPage.isMessage;
+  if (!hasData && !isSigningIn()) {
+    const title = ERROR_TITLES[error.status] ?? "Cannot load this view";
+    renderView(messageView(title, h("p", {}, message), h("p", {}, "Retrying automatically.")), currentRoute);
+    return;
+  }
+
+  // While this peer is unreachable, the banner of `pollHealth` already reports that.
+  patchChildren(
+    stale,
+    !isDisconnected &&
+      h(
+        "div",
+        { class: "notice bad-notice" },
+        stateIcon("dead"),
+        `${message} The data shown may be stale. Retrying automatically.`,
       ),
-      currentRoute,
-    );
-  else
-    patchChildren(
-      stale,
-      !isDisconnected &&
-        h(
-          "div",
-          { class: "notice bad-notice" },
-          stateIcon("dead"),
-          `${message} The data shown may be stale. Retrying automatically.`,
-        ),
-    );
+  );
+}
+
+function describeMissingLeader(members) {
+  const voters = members.filter(({ voter }) => voter).length;
+  const quorum = Math.floor(voters / 2) + 1;
+  return `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${quorum} of ${members.length} peers) is reachable.`;
+}
+
+// Report that this peer is unreachable, with links to the current view on the other peers.
+function describeDisconnection() {
+  const urlOnPeer = (address) => `${location.protocol}//${address}/${location.hash}`;
+  const links = otherPeers.map(({ id, serviceAddress }) => [
+    " ",
+    h(
+      "a",
+      {
+        href: urlOnPeer(serviceAddress),
+        onclick: (event) => {
+          // The user may have opened another view since the link was rendered.
+          event.target.href = urlOnPeer(serviceAddress);
+        },
+      },
+      id,
+    ),
+  ]);
+  return ["This peer is not responding. Retrying automatically.", links.length > 0 && [" Open this view on", links]];
+}
+
+// Show `problem` in the banner and disable all actions. If it is null, remove the banner and enable them.
+function showOutage(problem) {
+  if (!problem) {
+    outage.replaceChildren();
+    disableActions("");
+    return;
+  }
+
+  outage.replaceChildren(h("div", { class: "notice bad-notice" }, stateIcon("dead"), h("span", {}, problem)));
+  disableActions(isDisconnected ? "This peer is not responding" : "Changes are disabled while there is no leader");
 }
 
 // Poll the cluster, and show a banner above the view while this peer is unreachable or there is no leader.
 async function pollHealth() {
-  const previous = leader,
-    wasDisconnected = isDisconnected;
+  const previousLeader = leader;
+  const wasDisconnected = isDisconnected;
+
+  // This is null if the cluster is healthy, and stays undefined if the poll shows nothing about its health.
   let problem;
   try {
     const info = document.hidden ? null : await call("Admin/GetClusterInfo", {}, HEALTH_TIMEOUT_MS);
@@ -408,59 +487,32 @@ async function pollHealth() {
       isDisconnected = false;
       leader = info.leaderId;
       otherPeers = info.members.filter(({ id, serviceAddress }) => id !== session.peer && serviceAddress);
-      problem = leader
-        ? null
-        : `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${Math.floor(info.members.filter(({ voter }) => voter).length / 2) + 1} of ${info.members.length} peers) is reachable.`;
+      problem = leader ? null : describeMissingLeader(info.members);
     }
   } catch (error) {
     if (error instanceof UnreachableError) {
       isDisconnected = true;
       leader = "";
-      const urlOnPeer = (address) => `${location.protocol}//${address}/${location.hash}`;
-      const links = otherPeers.map(({ id, serviceAddress }) => [
-        " ",
-        h(
-          "a",
-          {
-            href: urlOnPeer(serviceAddress),
-            onclick: (event) => {
-              event.target.href = urlOnPeer(serviceAddress);
-            },
-          },
-          id,
-        ),
-      ]);
-      problem = [
-        "This peer is not responding. Retrying automatically.",
-        links.length > 0 && [" Open this view on", links],
-      ];
+      problem = describeDisconnection();
     }
   }
-  const changed = previous !== leader || wasDisconnected !== isDisconnected;
-  if (problem !== undefined && (changed || !problem)) {
-    outage.replaceChildren(
-      ...(problem ? [h("div", { class: "notice bad-notice" }, stateIcon("dead"), h("span", {}, problem))] : []),
-    );
-    disableActions(
-      problem && (isDisconnected ? "This peer is not responding" : "Changes are disabled while there is no leader"),
-    );
-  }
+
+  // A problem is rendered only when it starts, because its text contains the time.
+  const hasChanged = previousLeader !== leader || wasDisconnected !== isDisconnected;
+  if (problem === null || (problem !== undefined && hasChanged)) showOutage(problem);
   if (wasDisconnected !== isDisconnected) updateLiveIndicator();
-  if (previous !== null && changed) refresh();
+  if (previousLeader !== null && hasChanged) refresh();
+
   setTimeout(pollHealth, HEALTH_POLL_MS);
 }
 
-const userInfo = () =>
-  h(
-    "div",
-    {},
-    session.user
-      ? [
-          `${session.user} (roles: ${hasRole("admin") ? "admin" : session.roles.join(", ") || "none"}). `,
-          h("button", { type: "button", class: "button quiet", onclick: onSignOut }, "Sign out"),
-        ]
-      : "Authentication is disabled",
-  );
+function userInfo() {
+  if (!session.user) return h("div", {}, "Authentication is disabled");
+
+  const roles = hasRole("admin") ? "admin" : session.roles.join(", ") || "none";
+  const signOutButton = h("button", { type: "button", class: "button quiet", onclick: onSignOut }, "Sign out");
+  return h("div", {}, `${session.user} (roles: ${roles}). `, signOutButton);
+}
 
 // Show the leader, the number of reachable peers and the current user at the bottom of the sidebar.
 async function updateFooter() {
@@ -489,12 +541,15 @@ async function updateFooter() {
 }
 
 const isSigningIn = () => main.querySelector(".sign-in") !== null;
+
 function showSignIn(problem) {
   main.removeAttribute("aria-busy");
   if (isSigningIn()) return;
-  if (displayedPage && !displayedPage.isMessage)
+  if (displayedPage && !displayedPage.isMessage) {
     suspended = { page: displayedPage, nodes: [...main.childNodes], user: session.user };
+  }
   displayedPage = null;
+
   const errorMessage = h("p", { class: "bad", role: "alert" }, problem);
   const field = (title, attributes) => h("label", {}, title, h("input", attributes));
   const methods = {
@@ -504,6 +559,7 @@ function showSignIn(problem) {
       field("Password", { name: "password", type: "password", required: true, autocomplete: "current-password" }),
     ],
   };
+
   const fields = h("div", {});
   const onSelect = (method) => {
     fields.replaceChildren(
@@ -516,6 +572,7 @@ function showSignIn(problem) {
     );
     fields.querySelector("input")?.focus();
   };
+
   const onSubmit = async (event) => {
     event.preventDefault();
     const input = Object.fromEntries(new FormData(event.target));
@@ -527,6 +584,7 @@ function showSignIn(problem) {
       errorMessage.replaceChildren(error.status === 401 ? unknown : error.message);
     }
   };
+
   main.replaceChildren(
     h(
       "section",
@@ -563,41 +621,48 @@ function onSignOut() {
 
 async function onSearch(event) {
   event.preventDefault();
-  const field = event.target.elements.find,
-    text = field.value.trim();
+  const field = event.target.elements.find;
+  const text = field.value.trim();
   if (!text) return;
   field.blur();
-  const match = isId(text) && (await findTaskById(text).catch(() => null)),
-    copied = /#(\/tasks\/\S+)$/.exec(text);
-  location.hash = match ? toTask(match.namespace, match.id) : copied ? copied[1] : toTasks({ q: text });
+
+  const task = isId(text) && (await findTaskById(text).catch(() => null));
+  // A pasted link, such as https://z4.example.com/#/tasks/shop/ID, opens its task or page on this peer.
+  const pastedRoute = /#(\/tasks\/\S+)$/.exec(text)?.[1];
+  if (task) location.hash = toTask(task.namespace, task.id);
+  else if (pastedRoute) location.hash = pastedRoute;
+  else location.hash = toTasks({ q: text });
   field.value = "";
 }
 
-function renderLayout() {
-  const toggleGroup = (name, options, now, onSelect) => {
-    const buttons = options.map(([value, text, title]) =>
-      h(
-        "button",
-        {
-          type: "button",
-          "aria-pressed": String(value === now()),
-          "aria-label": title,
-          onclick: () => {
-            onSelect(value);
-            buttons.forEach((item, currentRoute) =>
-              item.setAttribute("aria-pressed", String(options[currentRoute][0] === now())),
-            );
-          },
+// Render buttons of which one is pressed. Each option is [value, text, optional label for screen readers].
+function toggleGroup(name, options, getValue, onSelect) {
+  const buttons = options.map(([value, text, title]) =>
+    h(
+      "button",
+      {
+        type: "button",
+        "aria-pressed": String(value === getValue()),
+        "aria-label": title,
+        onclick: () => {
+          onSelect(value);
+          for (const [index, [optionValue]] of options.entries()) {
+            buttons[index].setAttribute("aria-pressed", String(optionValue === getValue()));
+          }
         },
-        text,
-      ),
-    );
-    return h("div", { class: "switch", role: "group", "aria-label": name }, buttons);
-  };
-  const root = document.documentElement,
-    dark = matchMedia("(prefers-color-scheme: dark)");
+      },
+      text,
+    ),
+  );
+  return h("div", { class: "switch", role: "group", "aria-label": name }, buttons);
+}
+
+function renderLayout() {
+  const root = document.documentElement;
+  const dark = matchMedia("(prefers-color-scheme: dark)");
   const savedTheme = localStorage.getItem("z4-theme");
   if (savedTheme) root.dataset.theme = savedTheme;
+
   document.body.replaceChildren(
     h(
       "aside",
@@ -680,7 +745,9 @@ addEventListener("hashchange", () => {
   main.setAttribute("aria-busy", "true");
   refresh({ force: true });
 });
-document.addEventListener("visibilitychange", () => !document.hidden && session && refresh());
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden && session) refresh();
+});
 
 async function start() {
   try {
@@ -693,17 +760,24 @@ async function start() {
     if (await requestCredentialsFromTabs()) session = await fetchSession().catch(() => null);
     if (!session) return showSignIn();
   }
+
   onSignedIn();
 }
+
 function onSignedIn() {
   if (session.cluster) clusterName.replaceChildren(session.cluster);
-  if (suspended && suspended.user === session.user) resumeView(suspended);
-  else {
+
+  // Input that one user has left must not be shown to another.
+  if (suspended && suspended.user === session.user) {
+    resumeView(suspended);
+  } else {
     resetView();
     main.replaceChildren();
   }
+
   refresh({ force: true });
-  leader === null && pollHealth();
+  if (leader === null) pollHealth();
 }
+
 renderLayout();
 start();

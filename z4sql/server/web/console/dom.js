@@ -11,11 +11,13 @@ const populate = (element, attributes, children) => {
   element.append(...children.flat(Infinity).filter(isPresent));
   return element;
 };
+
 /**
  * @type {<Tag extends keyof HTMLElementTagNameMap>(tag: Tag, attributes: object, ...children: unknown[]) =>
  *   HTMLElementTagNameMap[Tag]}
  */
 export const h = (tag, attributes, ...children) => populate(document.createElement(tag), attributes, children);
+
 /** @type {(tag: keyof SVGElementTagNameMap, attributes: object, ...children: unknown[]) => SVGElement} */
 export const svgElement = (tag, attributes, ...children) =>
   populate(document.createElementNS(SVG_NAMESPACE, tag), attributes, children);
@@ -33,6 +35,7 @@ const STATE_ICONS = {
   created: "M7 3v8M3 7h8",
   late: "M7 1.6L13 12.2H1zM7 5.4v3.2M7 10.2v.4",
 };
+
 const strokePath = (d, width) =>
   svgElement("path", {
     d,
@@ -42,12 +45,14 @@ const strokePath = (d, width) =>
     "stroke-linecap": "round",
     "stroke-linejoin": "round",
   });
+
 export const stateIcon = (name) =>
   svgElement(
     "svg",
     { width: 14, height: 14, viewBox: "0 0 14 14", "aria-hidden": "true", class: `s-${name}` },
     strokePath(STATE_ICONS[name] ?? STATE_ICONS.scheduled, name === "done" || name === "dead" ? 2 : 1.5),
   );
+
 // The badge labels for a namespace that has an alert.
 const ALERT_LABELS = { expired: "expired", late: "overdue", failing: "failing", dead: "dead" };
 export const alertBadge = (kind) => h("span", { class: `state s-${kind}` }, stateIcon(kind), ALERT_LABELS[kind]);
@@ -55,6 +60,7 @@ export const stateBadge = (name) => h("span", { class: `state s-${name}` }, stat
 
 export const icon = (path) =>
   svgElement("svg", { width: 16, height: 16, viewBox: "0 0 16 16", "aria-hidden": "true" }, strokePath(path, 1.5));
+
 export const logo = () =>
   svgElement(
     "svg",
@@ -71,14 +77,17 @@ export const logo = () =>
 
 // Why action buttons are disabled, shown as their tooltip. Empty if they are enabled.
 let disabledReason = "";
+
 const updateDisabled = (button) => {
   button.disabled = Boolean(disabledReason);
   button.title = disabledReason;
 };
+
 export const disableActions = (reason) => {
   disabledReason = reason || "";
   document.querySelectorAll("[data-action]").forEach(updateDisabled);
 };
+
 export const actionButton = (text, onclick, kind = "") =>
   h(
     "button",
@@ -114,14 +123,21 @@ export const panel = (heading, note, ...children) => {
     children,
   );
 };
+
 export const placeholder = (...text) => h("p", { class: "placeholder muted" }, text);
+
 // Render a panel whose data could not be loaded.
 export const unavailablePanel = (title) => (error) => panel(title, "", placeholder(`Unavailable: ${error.message}`));
 
 // Link to the SQL view with a statement, if there is one. A quiet link belongs into the header of a panel.
-export const sqlLink = (sql, kind) =>
-  sql ? h("a", { class: `optional ${kind ? "" : "button"}`, href: toSql(sql) }, kind ? "SQL" : "Open as SQL") : null;
+export function sqlLink(sql, kind) {
+  if (!sql) return null;
+  if (kind) return h("a", { class: "optional", href: toSql(sql) }, "SQL");
+  return h("a", { class: "optional button", href: toSql(sql) }, "Open as SQL");
+}
+
 export const countCell = (n) => (Number(n) ? formatCount(n) : h("span", { class: "zero" }, "0"));
+
 export const timeCell = (text) => {
   const at = parseTimestamp(text);
   return h("time", { title: formatUtcAndLocal(at) }, formatTime(at), h("div", { class: "muted" }, formatRelative(at)));
@@ -129,41 +145,31 @@ export const timeCell = (text) => {
 
 // Identify a row by the link in its first cell, or else by the text of that cell.
 const identifyRow = (cell) => cell.querySelector("a")?.getAttribute("href") ?? cell.textContent;
+
 // Render a table. Each column is a heading or a [heading, CSS class] pair. Each row is a list of cells or a `tr`.
 // `keys` identifies the rows across refreshes, and is needed if their first cells do not.
 export const table = (columns, rows, keys) => {
   const classes = columns.map((column) => (Array.isArray(column) ? column[1] : undefined));
-  const renderRow = (row, at) => {
-    const cells = row.map((cell, index) =>
-      h("td", { class: classes[index], title: typeof cell === "string" && cell.length > 20 && cell }, cell),
-    );
-    return h("tr", { "data-key": keys?.[at] ?? identifyRow(cells[0]) }, cells);
+  const headings = columns.map((column, index) => {
+    const heading = Array.isArray(column) ? column[0] : column;
+    return h("th", { scope: "col", class: classes[index] }, heading);
+  });
+
+  const renderRow = (row, rowIndex) => {
+    if (row instanceof Element) return row;
+
+    const cells = row.map((cell, index) => {
+      const isLongText = typeof cell === "string" && cell.length > 20;
+      return h("td", { class: classes[index], title: isLongText && cell }, cell);
+    });
+    return h("tr", { "data-key": keys?.[rowIndex] ?? identifyRow(cells[0]) }, cells);
   };
-  return h(
-    "div",
-    { class: "scroll", tabindex: 0 },
-    h(
-      "table",
-      {},
-      h(
-        "thead",
-        {},
-        h(
-          "tr",
-          {},
-          columns.map((column, index) =>
-            h("th", { scope: "col", class: classes[index] }, Array.isArray(column) ? column[0] : column),
-          ),
-        ),
-      ),
-      h(
-        "tbody",
-        {},
-        rows.map((row, at) => (row instanceof Element ? row : renderRow(row, at))),
-      ),
-    ),
-  );
+
+  const head = h("thead", {}, h("tr", {}, headings));
+  const body = h("tbody", {}, rows.map(renderRow));
+  return h("div", { class: "scroll", tabindex: 0 }, h("table", {}, head, body));
 };
+
 export const emptyState = (title, ...text) => h("div", { class: "empty" }, h("h2", {}, title), h("p", {}, text));
 
 const forceField = () =>
@@ -173,6 +179,7 @@ const forceField = () =>
     h("input", { type: "checkbox", name: "force" }),
     "Force the deletion. Callers and chords that wait for a result may wait forever.",
   );
+
 // Show a modal form. On submit, `run` receives the form data and the dialog. If it throws, the error is shown and the
 // input is preserved. Resolves to the result of `run`, or to null if the dialog is dismissed. The dismiss button has
 // the initial focus. If a deletion fails at a held task, the form gets the field `force`.
@@ -180,15 +187,18 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
   new Promise((resolve) => {
     /** @type {Promise<unknown> | null} */
     let running = null;
-    const errorMessage = h("p", { class: "bad", role: "alert" }),
-      submitButton = h("button", { class: `button main ${danger ? "danger" : ""}` }, submitLabel),
-      dismissButton = h("button", { type: "button", class: "button", autofocus: true }, "Close");
+    const errorMessage = h("p", { class: "bad", role: "alert" });
+    const submitButton = h("button", { class: `button main ${danger ? "danger" : ""}` }, submitLabel);
+    const dismissButton = h("button", { type: "button", class: "button", autofocus: true }, "Close");
+
     const onSubmit = async (event) => {
       event.preventDefault();
       if (running) return;
+
       errorMessage.replaceChildren();
       submitButton.disabled = true;
       dismissButton.textContent = "Stop";
+
       running = Promise.resolve(run(new FormData(event.target), dialog));
       try {
         await running;
@@ -201,6 +211,7 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
         dismissButton.textContent = "Close";
       }
     };
+
     const dialog = h(
       "dialog",
       { "aria-label": title },
@@ -213,18 +224,24 @@ export const showDialog = ({ title, body, submitLabel, danger = false, run }) =>
         h("div", { class: "actions" }, dismissButton, submitButton),
       ),
     );
+
     dismissButton.addEventListener("click", () => dialog.close());
     dialog.addEventListener("close", async () => {
       dialog.remove();
+      // If the user has clicked Stop, `run` may still be in progress, and its result is reported.
       resolve(running ? await running.catch(() => null) : null);
     });
+
     document.body.append(dialog);
     dialog.showModal();
   });
+
 // Return the text of a form's field, without the spaces around it.
 export const readField = (form, name) => String(new FormData(form).get(name) ?? "").trim();
+
 // A recorded reason has at most 500 bytes, and UTF-8 needs up to three for each character that a field counts.
 export const MAX_REASON_CHARS = 166;
+
 // Render the field for the optional reason of a change, which is recorded with the change.
 export const reasonField = () =>
   h(
@@ -233,6 +250,7 @@ export const reasonField = () =>
     "Reason (optional)",
     h("input", { name: "reason", maxlength: MAX_REASON_CHARS, autocomplete: "off" }),
   );
+
 // Confirm a change, and pass the reason and the form data to `run`.
 export const confirmChange = (title, text, submitLabel, run) =>
   showDialog({
@@ -242,5 +260,6 @@ export const confirmChange = (title, text, submitLabel, run) =>
     danger: true,
     run: (form) => run(form.get("reason"), form),
   });
+
 export const confirmAction = (title, text, submitLabel) =>
   showDialog({ title, body: h("p", {}, text), submitLabel, danger: true, run: () => true });

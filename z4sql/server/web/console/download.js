@@ -1,12 +1,18 @@
 // CSV export and file downloads.
 
+// Matches the start of "=1+1", " @SUM(A1)", "-2+3" and text that starts with a tab, but not "-5" or "-0.25".
+const FORMULA_START = /^([\t\r\n]|\s*[=+@]|\s*-(?!(?:\d*\.)?\d+$))/;
+
 // Prefix values that a spreadsheet would evaluate as formulas (CSV injection). Negative numbers are left unchanged.
-const escapeFormula = (text) => (/^([\t\r\n]|\s*[=+@]|\s*-(?!(?:\d*\.)?\d+$))/.test(text) ? `'${text}` : text);
+const escapeFormula = (text) => (FORMULA_START.test(text) ? `'${text}` : text);
+
 const quoteCell = (value) => {
-  const text =
-    value === null || value === undefined ? "" : typeof value === "string" ? escapeFormula(value) : String(value);
+  if (value === null || value === undefined) return "";
+
+  const text = typeof value === "string" ? escapeFormula(value) : String(value);
   return /[",\n\r]/.test(text) ? `"${text.replaceAll('"', '""')}"` : text;
 };
+
 export const toCsv = (names, rows) => [names, ...rows].map((row) => row.map(quoteCell).join(",")).join("\r\n");
 
 // Download `text` as a file. CSV files get a byte order mark, which Excel needs to detect UTF-8.

@@ -52,14 +52,11 @@ const THEME = EditorView.theme({
 // Security Policy blocks. Insert the text directly instead.
 const replaceSelectionHandler = EditorView.domEventHandlers({
   beforeinput: (event, view) => {
-    if (
-      event.inputType !== "insertText" ||
-      !event.data ||
-      view.state.selection.main.empty ||
-      view.composing ||
-      /^["'`([{]$/.test(event.data)
-    )
-      return false;
+    if (event.inputType !== "insertText" || !event.data) return false;
+    if (view.state.selection.main.empty || view.composing) return false;
+    // `closeBrackets` wraps the selection in a quote or bracket instead of replacing it.
+    if (/^["'`([{]$/.test(event.data)) return false;
+
     view.dispatch(view.state.replaceSelection(event.data), { userEvent: "input.type", scrollIntoView: true });
     return true;
   },
@@ -67,8 +64,8 @@ const replaceSelectionHandler = EditorView.domEventHandlers({
 
 // Create the editor. `schema` maps tables to columns. `run` is called on Ctrl+Enter, and `onChange` after each edit.
 export function createEditor(text, { schema, run, onChange }) {
-  const node = h("div", { class: "code" }),
-    root = node.attachShadow({ mode: "open", delegatesFocus: true });
+  const node = h("div", { class: "code" });
+  const root = node.attachShadow({ mode: "open", delegatesFocus: true });
   const view = new EditorView({
     doc: text,
     parent: root,

@@ -23,16 +23,18 @@ import { exactTerm } from "./search.js";
 import { TASK_COLUMNS, taskTable } from "./tasks.js";
 import { formatCount, formatPercent, formatRelative, formatTime, parseTimestamp, plural } from "./times.js";
 
-const MAX_GROUPS = 50,
-  MAX_TASKS = 50,
-  MAX_WORKERS = 10,
-  MIN_TREND_MS = 600_000,
-  SPARK_BARS = 24,
-  CHART_BARS = 60;
+const MAX_GROUPS = 50;
+const MAX_TASKS = 50;
+const MAX_WORKERS = 10;
+const MIN_TREND_MS = 600_000;
+const SPARK_BARS = 24;
+const CHART_BARS = 60;
+
 // A worker's name is HOST:PID or HOST:PID/RELEASE.
 const hostOf = (worker) => `SUBSTRING_INDEX(${worker}, ':', 1)`;
 const releaseOf = (worker) => `IF(LOCATE('/', ${worker}), SUBSTRING(${worker}, LOCATE('/', ${worker}) + 1), NULL)`;
 const listDistinct = (expression) => `GROUP_CONCAT(DISTINCT ${expression} SEPARATOR '\\n')`;
+
 // Merge lists that `listDistinct` has produced into one string for display.
 const mergeLists = (...lists) =>
   [...new Set(lists.flatMap((list) => list?.split("\n") ?? []))].filter(Boolean).sort().join(", ");
@@ -46,12 +48,16 @@ class Failures {
 
   // Return the clauses and their parameters. `fingerprints` optionally selects some groups.
   clauses(fingerprints = []) {
-    const { bounds, boundParams, where, params, failuresTable, hasTerms } = this.search,
-      selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
-    return [
-      `FROM ${failuresTable} WHERE ${bounds} AND fingerprint ${selected}${hasTerms ? ` AND task_id IN (SELECT id FROM tasks WHERE ${where})` : ""}`,
-      [...boundParams, ...fingerprints, ...(hasTerms ? params : [])],
-    ];
+    const { bounds, boundParams, where, params, failuresTable, hasTerms } = this.search;
+    const selected = fingerprints.length ? `IN (${placeholders(fingerprints)})` : "IS NOT NULL";
+    let sql = `FROM ${failuresTable} WHERE ${bounds} AND fingerprint ${selected}`;
+    const values = [...boundParams, ...fingerprints];
+
+    if (hasTerms) {
+      sql += ` AND task_id IN (SELECT id FROM tasks WHERE ${where})`;
+      values.push(...params);
+    }
+    return [sql, values];
   }
 
   select(columns, fingerprints, rest) {
@@ -86,16 +92,18 @@ FROM similar GROUP BY fingerprint ORDER BY tasks DESC, fingerprint LIMIT ${MAX_G
 // Count the tasks of each group by the time at which they first had its error. Resolves to a function that returns the
 // bars of a fingerprint. All groups share one time axis, which starts shortly before the first failure.
 async function fetchTrends(failures, groups, maxBars) {
-  const first = Math.min(...groups.map(({ first_at: at }) => parseTimestamp(at))),
-    last = Math.max(...groups.map(({ last_at: at }) => parseTimestamp(at))),
-    to = Math.max(last + 1000, Math.min(Date.now(), failures.search.to)),
-    from = to - Math.max(MIN_TREND_MS, 1.1 * (to - first)),
-    step_s = chooseStep_s(from, to, maxBars);
+  const first = Math.min(...groups.map(({ first_at: at }) => parseTimestamp(at)));
+  const last = Math.max(...groups.map(({ last_at: at }) => parseTimestamp(at)));
+  const to = Math.max(last + 1000, Math.min(Date.now(), failures.search.to));
+  const from = to - Math.max(MIN_TREND_MS, 1.1 * (to - first));
+  const step_s = chooseStep_s(from, to, maxBars);
+
   const rows = await failures.select(
     `fingerprint, UNIX_TIMESTAMP(first_at) DIV ${step_s} AS slot, state, 1 AS tried, COUNT(*) AS n`,
     groups.map(({ fingerprint }) => fingerprint),
     "GROUP BY fingerprint, slot, state",
   );
+
   const byGroup = Map.groupBy(rows, ({ fingerprint }) => fingerprint);
   return (fingerprint) => barsFromRows(byGroup.get(fingerprint) ?? [], from, to, step_s);
 }
@@ -103,11 +111,13 @@ async function fetchTrends(failures, groups, maxBars) {
 // Redrive the dead tasks whose last failure belongs to the group. Tasks that died of another cause are left alone.
 const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, kind) => {
   const redrive = async () => {
-    const where = `${search.where} AND error_fingerprint = ?`,
-      tasks = await findEligibleTasks([{ ...search, where, params: [...search.params, fingerprint] }], "dead", "redrive");
+    const where = `${search.where} AND error_fingerprint = ?`;
+    const params = [...search.params, fingerprint];
+    const tasks = await findEligibleTasks([{ ...search, where, params }], "dead", "redrive");
     if (!tasks.length) throw new Error("No dead task has this error as its last error.");
     return runBulkAction("redrive", tasks);
   };
+
   return (
     hasRole("operate") &&
     Number(dead) > 0 &&
@@ -118,11 +128,13 @@ const redriveButton = (search, { fingerprint, dead }, { hasRole, runAction }, ki
 const twoLines = (first, second) => [h("div", {}, first), h("div", { class: "muted", title: second }, second)];
 
 export async function errorListView({ query }, context) {
-  const { filters, search, note, sharedFilters } = await planSummary(query),
-    canRedrive = context.hasRole("operate");
-  const failures = new Failures(search),
-    groups = search ? await fetchGroups(failures) : [],
-    trendOf = groups.length ? await fetchTrends(failures, groups, SPARK_BARS) : null;
+  const { filters, search, note, sharedFilters } = await planSummary(query);
+  const canRedrive = context.hasRole("operate");
+
+  const failures = new Failures(search);
+  const groups = search ? await fetchGroups(failures) : [];
+  const trendOf = groups.length ? await fetchTrends(failures, groups, SPARK_BARS) : null;
+
   const cells = (group) => [
     twoLines(
       h(
@@ -141,6 +153,7 @@ export async function errorListView({ query }, context) {
     twoLines(mergeLists(group.first_hosts, group.last_hosts), mergeLists(group.first_releases, group.last_releases)),
     ...(canRedrive ? [redriveButton(search, group, context, "quiet")] : []),
   ];
+
   const columns = [
     ["Error", "truncated"],
     ["Trend", "optional"],
@@ -152,6 +165,7 @@ export async function errorListView({ query }, context) {
     ["Hosts and releases", "optional"],
     ...(canRedrive ? [["Actions", "optional"]] : []),
   ];
+
   return {
     title: "Errors",
     refreshInterval_s: SUMMARY_REFRESH_S,
@@ -178,6 +192,7 @@ export async function errorListView({ query }, context) {
 async function fetchLatest(failures, fingerprint) {
   const [found] = await failures.select("namespace, task_id", [fingerprint], "ORDER BY first_at DESC LIMIT 1");
   if (!found) return [];
+
   return queryRows(
     "SELECT namespace, task_id, error, traceback, log, worker FROM task_failures WHERE namespace = ? AND task_id = ? AND fingerprint = ?",
     [found.namespace, found.task_id, fingerprint],
@@ -187,10 +202,11 @@ async function fetchLatest(failures, fingerprint) {
 
 // Find the latest tasks of a group, and then look them up by ID.
 async function fetchAffected(failures, fingerprint) {
-  const order = `ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`,
-    found = await failures.select("namespace, task_id AS id", [fingerprint], order),
-    names = [...new Set(found.map(({ namespace }) => namespace))];
+  const order = `ORDER BY deliver_at DESC, id DESC LIMIT ${MAX_TASKS}`;
+  const found = await failures.select("namespace, task_id AS id", [fingerprint], order);
+  const names = [...new Set(found.map(({ namespace }) => namespace))];
   if (!found.length) return found;
+
   const tasks = await queryRows(
     `SELECT ${TASK_COLUMNS} FROM tasks WHERE namespace IN (${placeholders(names)}) AND id IN (${placeholders(found)}) ${order}`,
     [...names, ...found.map(({ id }) => id)],
@@ -202,12 +218,21 @@ async function fetchAffected(failures, fingerprint) {
 // Count all attempts of the affected namespaces by host and release, and those that failed while their task had
 // this error.
 async function fetchWorkers(failures, fingerprint) {
-  const found = await failures.select("DISTINCT namespace", [fingerprint], ""),
-    names = found.map(({ namespace }) => namespace),
-    [clauses, params] = failures.clauses([fingerprint]),
-    { bounds, boundParams, recentFilter } = failures.search,
-    onlyRecent = recentFilter ? ` AND (namespace, task_id) IN (SELECT namespace, id FROM all_tasks WHERE namespace IN (${placeholders(names)})${recentFilter})` : "";
+  const found = await failures.select("DISTINCT namespace", [fingerprint], "");
   if (!found.length) return found;
+
+  const names = found.map(({ namespace }) => namespace);
+  const [clauses, failureParams] = failures.clauses([fingerprint]);
+  const { bounds, boundParams, recentFilter } = failures.search;
+  const params = [...failureParams, ...boundParams, ...names];
+
+  let onlyRecent = "";
+  if (recentFilter) {
+    const recentTasks = `SELECT namespace, id FROM all_tasks WHERE namespace IN (${placeholders(names)})${recentFilter}`;
+    onlyRecent = ` AND (namespace, task_id) IN (${recentTasks})`;
+    params.push(...names);
+  }
+
   return queryRows(
     `WITH affected AS (SELECT namespace, task_id, first_at, last_at ${clauses})
 SELECT ${hostOf("worker")} AS host, ${releaseOf("worker")} AS app_release, SUM(attempts) AS attempts, SUM(failed) AS failed
@@ -217,7 +242,7 @@ FROM (SELECT worker, COUNT(*) AS attempts, SUM(kind <> 'acked' AND at >= first_a
     AND worker IS NOT NULL AND kind IN ('acked', 'nacked', 'dead', 'lease_expired')
   GROUP BY worker) AS workers
 GROUP BY host, app_release ORDER BY failed DESC`,
-    [...params, ...boundParams, ...names, ...(recentFilter ? names : [])],
+    params,
     SUMMARY_OPTIONS,
   );
 }
@@ -227,6 +252,7 @@ function workersPanel(title, column, rows) {
   const totals = [...Map.groupBy(rows, (row) => row[column])]
     .map(([name, items]) => ({ name, attempts: sum(items, "attempts"), failed: sum(items, "failed") }))
     .sort((a, b) => b.failed - a.failed || b.attempts - a.attempts);
+
   return panel(
     [`${title}s`, sqlLink(rows.sql, "quiet")],
     totals.length > MAX_WORKERS ? `${MAX_WORKERS} of ${totals.length}` : "in the affected namespaces",
@@ -255,26 +281,28 @@ export const failureOutput = ({ traceback, log }, isOpen) =>
   );
 
 export async function errorView({ names: [fingerprint], query }, context) {
-  const { filters, search, note, sharedFilters } = await planSummary(query),
-    toView = (changed) => toError(fingerprint, changed),
-    crumbs = h(
-      "div",
-      { class: "crumbs" },
-      h("a", { href: toErrors(filters) }, "Errors"),
-      " / ",
-      h("span", { class: "mono" }, fingerprint),
-    ),
-    failures = new Failures(search);
+  const { filters, search, note, sharedFilters } = await planSummary(query);
+  const toView = (changed) => toError(fingerprint, changed);
+  const crumbs = h(
+    "div",
+    { class: "crumbs" },
+    h("a", { href: toErrors(filters) }, "Errors"),
+    " / ",
+    h("span", { class: "mono" }, fingerprint),
+  );
+  const failures = new Failures(search);
+
   // This query runs alone, because it fills the cache from which the others read.
-  const groups = search ? await fetchGroups(failures, [fingerprint]) : [],
-    [group] = groups;
+  const groups = search ? await fetchGroups(failures, [fingerprint]) : [];
+  const [group] = groups;
   const page = (title, ...nodes) => ({
     title,
     refreshInterval_s: SUMMARY_REFRESH_S,
     share: toView(sharedFilters),
     nodes: [viewHeader(crumbs, sqlLink(groups.sql)), filterForm(filters, toView), ...nodes, note],
   });
-  if (!group)
+
+  if (!group) {
     return page(
       "Error not found",
       h(
@@ -284,16 +312,20 @@ export async function errorView({ names: [fingerprint], query }, context) {
         h("p", {}, "No matching task has had this error."),
       ),
     );
+  }
+
   const [trendOf, [latest], tasks] = await Promise.all([
     fetchTrends(failures, groups, CHART_BARS),
     fetchLatest(failures, fingerprint),
     fetchAffected(failures, fingerprint),
   ]);
+
   const ofGroup = { ...filters, q: [...filters.q, exactTerm(fingerprint, "fingerprint")] };
   const statistic = (name, value, detail) =>
     h("div", {}, h("dt", {}, name), h("dd", {}, value), h("dd", { class: "note" }, detail));
   const time = (name, text) => statistic(name, formatRelative(parseTimestamp(text)), formatTime(parseTimestamp(text)));
   const error = latest?.error || group.error || "No error message";
+
   return page(
     error,
     h(

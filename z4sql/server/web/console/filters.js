@@ -8,8 +8,8 @@ import { formatCount, formatDateTime, parseTimeInput, plural, toInputBound, toUr
 
 const MAX_SUGGESTIONS = 5000;
 // A summary reads every task in its range, so it gets a long timeout and is refreshed rarely.
-export const SUMMARY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS },
-  SUMMARY_REFRESH_S = 15;
+export const SUMMARY_OPTIONS = { timeout_ms: LONG_TIMEOUT_MS };
+export const SUMMARY_REFRESH_S = 15;
 
 // Return the URL parameters as an object. Invalid time bounds are removed from `query`.
 /** @returns {{q: string[], ns?: string, from?: string, to?: string, state?: string, before?: string, sort?: string, recent?: string, anytime?: string, errors?: string}} */
@@ -30,8 +30,9 @@ export async function planSummary(query) {
   query.set("recent", "1");
   query.set("errors", "1");
   const filters = readFilters(query);
-  const { from, to, names, parts } = await planSearch(query, { all: true }),
-    [search] = parts;
+  const { from, to, names, parts } = await planSearch(query, { all: true });
+  const [search] = parts;
+
   const note =
     parts.length > 1 &&
     h(
@@ -50,30 +51,25 @@ async function loadSuggestions({ target }) {
   );
 }
 
-const timeField = (title, name, value = "") =>
-  h(
-    "label",
-    { class: "field" },
-    title,
-    h("input", {
-      name,
-      value: toInputBound(value),
-      placeholder: "any time",
-      size: Math.max(8, toInputBound(value).length),
-      oninput: ({ target }) =>
-        target.setCustomValidity(
-          target.value.trim() && parseTimeInput(target.value) === null
-            ? `Invalid time (examples: -4h, +1h, ${formatDateTime(Date.now()).slice(0, 16)})`
-            : "",
-        ),
-    }),
-  );
+function validateTime({ target }) {
+  const isInvalid = target.value.trim() && parseTimeInput(target.value) === null;
+  const example = formatDateTime(Date.now()).slice(0, 16);
+  target.setCustomValidity(isInvalid ? `Invalid time (examples: -4h, +1h, ${example})` : "");
+}
+
+function timeField(title, name, bound = "") {
+  const value = toInputBound(bound);
+  const size = Math.max(8, value.length);
+  const input = h("input", { name, value, placeholder: "any time", size, oninput: validateTime });
+  return h("label", { class: "field" }, title, input);
+}
 
 // Render the form. `toView` converts filters to the URL of the view.
 export function filterForm(filters, toView) {
   const navigate = (changes) => {
     location.hash = toView({ ...filters, ...changes });
   };
+
   const onSubmit = (event) => {
     event.preventDefault();
     const read = (name) => readField(event.target, name);
@@ -84,6 +80,7 @@ export function filterForm(filters, toView) {
       q: [...filters.q, read("q")],
     });
   };
+
   const token = (text, at) =>
     h(
       "span",
@@ -95,6 +92,7 @@ export function filterForm(filters, toView) {
         "×",
       ),
     );
+
   return h(
     "form",
     { class: "filter", onsubmit: onSubmit },

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 
 const SEQUENCE_TIMEOUT_MS = 1500;
+
 const listShortcuts = (views) => [
   ["/", "Find a task"],
   ...views.map(({ key, title }) => [`g ${key}`, title]),
@@ -12,6 +13,7 @@ const listShortcuts = (views) => [
   ["Ctrl Enter", "Run the query"],
   ["?", "Show keyboard shortcuts"],
 ];
+
 const areShortcutsEnabled = () => localStorage.getItem("z4-keys") !== "off";
 
 function showHelp(views) {
@@ -43,12 +45,16 @@ function showHelp(views) {
 // Install the shortcuts. `views` are the entries of the sidebar.
 export function installShortcuts(main, views) {
   let sequenceStartedAt = 0;
+
   const rows = () => [...main.querySelectorAll("tbody tr")].filter((row) => row.querySelector("a"));
   const moveFocus = (offset) => {
-    const all = rows(),
-      index = all.findIndex((row) => row.contains(document.activeElement));
-    all[Math.max(0, Math.min(all.length - 1, index < 0 ? 0 : index + offset))]?.querySelector("a").focus();
+    const all = rows();
+    const index = all.findIndex((row) => row.contains(document.activeElement));
+    const target = index < 0 ? 0 : index + offset;
+    const clamped = Math.max(0, Math.min(all.length - 1, target));
+    all[clamped]?.querySelector("a").focus();
   };
+
   const handlers = {
     "/": () => document.querySelector(".find")?.querySelector("input")?.focus(),
     "?": () => showHelp(views),
@@ -59,26 +65,28 @@ export function installShortcuts(main, views) {
     },
     x: () => document.activeElement?.closest("tbody tr")?.querySelector("input")?.click(),
   };
+
   document.addEventListener("keydown", (event) => {
     const focused = document.activeElement ?? document.body;
-    if (
-      event.ctrlKey ||
-      event.metaKey ||
-      event.altKey ||
-      focused.matches("input:not([type=checkbox]), textarea, select, dialog *") ||
-      focused.shadowRoot
-    )
-      return;
-    if (event.key !== "/" && !areShortcutsEnabled() && event.key !== "?") return;
-    const view = Date.now() - sequenceStartedAt < SEQUENCE_TIMEOUT_MS && views.find(({ key }) => key === event.key);
+    const hasModifier = event.ctrlKey || event.metaKey || event.altKey;
+    // The SQL editor is in a shadow root.
+    const isTyping = focused.matches("input:not([type=checkbox]), textarea, select, dialog *") || focused.shadowRoot;
+    if (hasModifier || isTyping) return;
+
+    const isAlwaysEnabled = event.key === "/" || event.key === "?";
+    if (!isAlwaysEnabled && !areShortcutsEnabled()) return;
+
+    // Shortly after `g`, the key of a view takes precedence over its other meaning.
+    const isInSequence = Date.now() - sequenceStartedAt < SEQUENCE_TIMEOUT_MS;
+    const view = isInSequence && views.find(({ key }) => key === event.key);
     sequenceStartedAt = 0;
-    const handler = view
-      ? () => {
-          location.hash = view.href;
-        }
-      : handlers[event.key];
-    if (!handler) return;
-    event.preventDefault();
-    handler();
+
+    if (view) {
+      event.preventDefault();
+      location.hash = view.href;
+    } else if (handlers[event.key]) {
+      event.preventDefault();
+      handlers[event.key]();
+    }
   });
 }

@@ -6,9 +6,9 @@ import { call } from "./api.js";
 import { readText, textField, formatPayload } from "./task.js";
 import { formatCount, plural, formatDuration } from "./times.js";
 
-const PAGE_SIZE = 200,
-  PREVIEW_CHARS = 160,
-  MAX_VALUE_CHARS = 65_536;
+const PAGE_SIZE = 200;
+const PREVIEW_CHARS = 160;
+const MAX_VALUE_CHARS = 65_536;
 
 // Default to the user's first namespace, because a user restricted to some namespaces cannot list all keys.
 const defaultPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (namespaces[0] ?? "").replace(/\*$/, ""));
@@ -16,6 +16,7 @@ const defaultPrefix = ({ namespaces }) => (namespaces.includes("*") ? "" : (name
 const showEditDialog = (entry, run) => {
   const { editable } = entry ? formatPayload({ payload: entry.value }) : { editable: "" };
   const value = textField(editable ?? "", "value", { rows: 8, spellcheck: "false", "aria-label": "Value" });
+
   return showDialog({
     title: entry ? `Edit ${entry.key}` : "New key",
     submitLabel: "Save",
@@ -33,32 +34,33 @@ const showEditDialog = (entry, run) => {
 };
 
 function keyPanel(entry, { hasRole, runAction }) {
-  const { kind, payload } = formatPayload({ payload: entry.value }),
-    expiry = { lease: entry.lease, ttlMs: entry.ttlMs };
+  const { kind, payload } = formatPayload({ payload: entry.value });
+  const expiry = { lease: entry.lease, ttlMs: entry.ttlMs };
   const set = (request) => call("KeyValue/SetKey", { ...expiry, ...request });
   const previous = { key: entry.key, value: entry.value };
+
   const edit = () =>
     runAction(
       () => showEditDialog(entry, (request) => set({ ...request, expectedVersion: entry.version })),
       "Saved",
       ({ version }) => set({ ...previous, expectedVersion: version }),
     );
-  const remove = () =>
-    runAction(
-      async () =>
-        (await confirmAction(
-          `Delete ${entry.key}?`,
-          "Clients that watch this key are notified immediately.",
-          "Delete",
-        )) && call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version }),
-      "Deleted",
-      () => set({ ...previous, expectedVersion: 0 }),
+
+  const confirmAndDelete = async () => {
+    const isConfirmed = await confirmAction(
+      `Delete ${entry.key}?`,
+      "Clients that watch this key are notified immediately.",
+      "Delete",
     );
-  const expiryText = entry.lease
-    ? `when the lease ${entry.lease} expires`
-    : Number(entry.ttlMs)
-      ? `${formatDuration(Number(entry.ttlMs))} after it was set`
-      : "never";
+    if (!isConfirmed) return null;
+    return call("KeyValue/DeleteKey", { key: entry.key, expectedVersion: entry.version });
+  };
+  const remove = () => runAction(confirmAndDelete, "Deleted", () => set({ ...previous, expectedVersion: 0 }));
+
+  let expiryText = "never";
+  if (entry.lease) expiryText = `when the lease ${entry.lease} expires`;
+  else if (Number(entry.ttlMs)) expiryText = `${formatDuration(Number(entry.ttlMs))} after it was set`;
+
   return panel(
     entry.key,
     kind,
@@ -77,18 +79,20 @@ function keyPanel(entry, { hasRole, runAction }) {
 }
 
 export async function keysView({ query }, context) {
-  const prefix = query.get("prefix") ?? defaultPrefix(context.session),
-    selected = query.get("key"),
-    after = query.get("after") ?? "";
+  const prefix = query.get("prefix") ?? defaultPrefix(context.session);
+  const selected = query.get("key");
+  const after = query.get("after") ?? "";
   const page = await call("KeyValue/ListKeys", { prefix, after, limit: PAGE_SIZE });
+
+  // The selected key needs its own request only if it can exist without being on this page.
   const isListComplete = !page.more && !after && selected?.startsWith(prefix);
-  const entry =
-    page.keys.find(({ key }) => key === selected) ??
-    (selected &&
-      !isListComplete &&
-      (await call("KeyValue/GetKey", { key: selected }).catch((error) => {
-        if (error.status !== 404) throw error;
-      })));
+  let entry = page.keys.find(({ key }) => key === selected);
+  if (!entry && selected && !isListComplete) {
+    entry = await call("KeyValue/GetKey", { key: selected }).catch((error) => {
+      if (error.status !== 404) throw error;
+    });
+  }
+
   const add = () =>
     context.runAction(async () => {
       const created = await showEditDialog(null, async (request) => {
@@ -98,6 +102,7 @@ export async function keysView({ query }, context) {
       if (created !== null) location.hash = toKeys({ prefix: created.startsWith(prefix) ? prefix : "", key: created });
       return created;
     }, "Saved");
+
   const row = (item) => {
     const { payload } = formatPayload({ payload: item.value });
     return h(
@@ -109,6 +114,7 @@ export async function keysView({ query }, context) {
       h("td", { class: "optional" }, item.lease || h("span", { class: "muted" }, "–")),
     );
   };
+
   const list = h(
     "section",
     { class: "panel", "aria-label": "Matching keys" },
@@ -128,6 +134,15 @@ export async function keysView({ query }, context) {
         after && h("a", { href: toKeys({ prefix }) }, "First page"),
       ),
   );
+
+  let content = list;
+  if (selected) {
+    const details = entry
+      ? keyPanel(entry, context)
+      : panel(selected, "", emptyState("Key not found", "The key was deleted or has expired."));
+    content = h("div", { class: "columns task" }, list, details);
+  }
+
   return {
     title: prefix ? `Keys ${prefix}` : "Keys",
     refreshInterval_s: 1,
@@ -152,16 +167,7 @@ export async function keysView({ query }, context) {
         h("label", { class: "field grow" }, "Prefix", h("input", { name: "prefix", value: prefix })),
         h("button", { class: "button" }, "Search"),
       ),
-      selected
-        ? h(
-            "div",
-            { class: "columns task" },
-            list,
-            entry
-              ? keyPanel(entry, context)
-              : panel(selected, "", emptyState("Key not found", "The key was deleted or has expired.")),
-          )
-        : list,
+      content,
     ],
   };
 }

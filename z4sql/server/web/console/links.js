@@ -7,24 +7,34 @@ const safeDecode = (text) => {
     return text;
   }
 };
+
 // Build a URL fragment. An array in `query` becomes a repeated parameter.
 const buildHash = (path, query = {}) => {
-  const input = Object.entries(query)
-    .flatMap(([name, value]) => [value].flat().map((item) => [name, item]))
-    .filter(([, value]) => value !== undefined && value !== null && value !== "");
-  const text = new URLSearchParams(input).toString();
-  return `#/${path.map(encodeURIComponent).join("/")}${text && `?${text}`}`;
+  const params = new URLSearchParams();
+  for (const [name, valueOrList] of Object.entries(query)) {
+    for (const value of [valueOrList].flat()) {
+      if (value !== undefined && value !== null && value !== "") params.append(name, value);
+    }
+  }
+
+  const route = `#/${path.map(encodeURIComponent).join("/")}`;
+  const search = params.toString();
+  return search ? `${route}?${search}` : route;
 };
+
 export const toTasks = (query) => buildHash(["tasks"], query);
 export const toTask = (namespace, id) => buildHash(["tasks", namespace, id]);
+
 // Escape commas in a name, because commas separate the names in a list.
 export const encodeListItem = (name) => name.replaceAll("%", "%25").replaceAll(",", "%2C");
 export const decodeList = (text) => text.split(",").map(safeDecode);
+
 // Link to the tasks that are due in a fixed time range.
 export const toTasksBetween = (from, to, query) => {
   const toTimestamp = (ms) => new Date(Math.round(ms / 1000) * 1000).toISOString();
   return toTasks({ ...query, from: toTimestamp(from), to: toTimestamp(to) });
 };
+
 export const toNames = (query) => buildHash(["names"], query);
 export const toErrors = (query) => buildHash(["errors"], query);
 export const toError = (fingerprint, query) => buildHash(["errors", fingerprint], query);

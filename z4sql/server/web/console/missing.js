@@ -6,12 +6,14 @@ import { h, panel, sqlLink, stateIcon, unavailablePanel, viewHeader } from "./do
 import { toTask } from "./links.js";
 import { localizeTimestamps, plural } from "./times.js";
 
-const TITLE = "What happened to this task",
-  // The number of tasks that one query on `task_explanations` can explain.
-  MAX_NAMESPACES = 100,
-  MAX_NAMED = 3;
+const TITLE = "What happened to this task";
+// The number of tasks that one query on `task_explanations` can explain.
+const MAX_NAMESPACES = 100;
+const MAX_NAMED = 3;
+
 const explanationsQuery = (names) =>
   `SELECT namespace, explanation FROM task_explanations WHERE namespace IN (${placeholders(names)}) AND task_id = ? ORDER BY namespace, line`;
+
 const paragraphs = (lines) => lines.map((line) => h("p", {}, localizeTimestamps(line)));
 
 export const missingTaskView = (crumbs, namespace, id, [conclusion, ...details]) => ({
@@ -43,10 +45,12 @@ async function fetchExplanations(id, selected) {
       [id, `%${id}%`],
       options,
     );
-  const names = selected?.slice(0, MAX_NAMESPACES) ?? (await fetchCandidates()).map(({ name }) => name),
-    rows = names.length ? await queryRows(explanationsQuery(names), [...names, id], options) : [];
-  const byNamespace = Map.groupBy(rows, ({ namespace }) => namespace),
-    linesOf = (name) => (byNamespace.get(name) ?? []).map(({ explanation }) => explanation);
+
+  const names = selected?.slice(0, MAX_NAMESPACES) ?? (await fetchCandidates()).map(({ name }) => name);
+  const rows = names.length ? await queryRows(explanationsQuery(names), [...names, id], options) : [];
+
+  const byNamespace = Map.groupBy(rows, ({ namespace }) => namespace);
+  const linesOf = (name) => (byNamespace.get(name) ?? []).map(({ explanation }) => explanation);
   // Most namespaces have the same explanation, which is that they have no record of the task.
   const groups = Map.groupBy(names, (name) => JSON.stringify(linesOf(name)));
   return { sql: rows.sql, groups: [...groups].map(([lines, members]) => ({ lines: JSON.parse(lines), members })) };
@@ -68,6 +72,7 @@ export function missingTaskPanel(text, selected) {
       ),
       paragraphs(lines),
     );
+
   const section = deferred("missing task", {
     load: () => fetchExplanations(id, selected),
     render: ({ sql, groups }) => groups.length > 0 && panel([TITLE, sqlLink(sql, "quiet")], "", groups.map(item)),

@@ -9,8 +9,10 @@ import { formatCount, formatDuration, formatPercent } from "./times.js";
 
 const MAX_ROWS = 200;
 const duration = (ms) => (ms === null ? "–" : formatDuration(Number(ms)));
+
 const countLink = (state, kind) => (n, filters) =>
   Number(n) ? h("a", { href: toTasks({ ...filters, state }), class: kind }, formatCount(n)) : countCell(0);
+
 const failureRate = (rate, filters) =>
   Number(rate)
     ? h("a", { href: toErrors(filters), class: "bad" }, formatPercent(rate))
@@ -31,21 +33,24 @@ const COLUMNS = {
 };
 
 export async function namesView({ query }) {
-  const { filters, search, note, sharedFilters } = await planSummary(query),
-    { sort: requested = "", ...selection } = filters,
-    sort = Object.hasOwn(COLUMNS, requested) ? requested : "failure_rate",
-    columns = Object.entries(COLUMNS);
+  const { filters, search, note, sharedFilters } = await planSummary(query);
+  const { sort: requested = "", ...selection } = filters;
+  const sort = Object.hasOwn(COLUMNS, requested) ? requested : "failure_rate";
+  const columns = Object.entries(COLUMNS);
+
+  const aggregates = columns.map(([alias, [, , expression]]) => `${expression} AS ${alias}`);
   const rows = !search
     ? []
     : await queryRows(
         `SELECT task_name, namespace,
-  ${columns.map(([alias, [, , expression]]) => `${expression} AS ${alias}`).join(",\n  ")},
+  ${aggregates.join(",\n  ")},
   COUNT(*) OVER () AS row_count
 FROM ${search.table} WHERE ${search.where}
 GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT ${MAX_ROWS}`,
         search.params,
         SUMMARY_OPTIONS,
       );
+
   const heading = (alias, title, kind) => [
     h("a", { href: toNames({ ...filters, sort: alias }), "aria-current": alias === sort && "true" }, title),
     `num ${kind}`,
@@ -62,6 +67,7 @@ GROUP BY task_name, namespace ORDER BY ${sort} DESC, tasks DESC, task_name LIMIT
       ...columns.map(([alias, [, , , render]]) => render(row[alias], ofName)),
     ];
   };
+
   return {
     title: "Task names",
     refreshInterval_s: SUMMARY_REFRESH_S,

@@ -2,7 +2,7 @@
 
 import { changesPanel } from "./changes.js";
 import { taskHistogram, legend } from "./charts.js";
-import { consumersUnavailable } from "./cluster.js";
+import { consumerStatus, consumersUnavailable } from "./cluster.js";
 import {
   showDialog,
   actionButton,
@@ -35,6 +35,7 @@ import { schedulesPanel } from "./schedules.js";
 import { escapeLike, exactTerm, selectOldFailedTasks } from "./search.js";
 import { TASK_COLUMNS, fetchCounts, taskTable, unchartedNote } from "./tasks.js";
 import {
+  HOUR_MS,
   formatRelative,
   formatTime,
   formatCount,
@@ -44,17 +45,63 @@ import {
   formatDuration,
 } from "./times.js";
 
-const MAX_ROWS = 200,
-  HOUR_MS = 36e5;
+const MAX_ROWS = 200;
+
+// `alertKinds` and `consumers` are maps by namespace. `consumers` is null if its query failed.
+function namespaceTable(namespaces, alertKinds, consumers) {
+  const columns = [
+    "Name",
+    ["Scheduled", "num"],
+    ["Leased", "num optional"],
+    ["Done", "num optional"],
+    ["Dead", "num"],
+    ["Consumers", "num optional"],
+    ["Retention", "num optional"],
+  ];
+  const cells = (item) => [
+    h(
+      "span",
+      { class: "name-cell" },
+      h("a", { href: toNamespace(item.name) }, item.name),
+      item.is_paused
+        ? h("span", { class: "tag paused" }, "paused")
+        : alertKinds.has(item.name) && alertBadge(alertKinds.get(item.name)),
+    ),
+    countCell(item.tasks_scheduled),
+    countCell(item.tasks_leased),
+    countCell(item.tasks_done),
+    Number(item.tasks_dead)
+      ? h(
+          "a",
+          { href: toTasks({ ns: encodeListItem(item.name), from: "-7d", state: "dead" }), class: "bad" },
+          formatCount(item.tasks_dead),
+        )
+      : countCell(0),
+    consumers ? countCell(consumers.get(item.name) ?? 0) : h("span", { class: "muted" }, "unknown"),
+    item.retention_seconds ? formatDuration(item.retention_seconds * 1000) : "none",
+  ];
+  return table(columns, namespaces.map(cells));
+}
+
+function explainEmptyList(name, onlyWithAlerts, total) {
+  if (onlyWithAlerts) return "No namespace has alerts.";
+  if (name) return `None of the ${formatCount(total)} namespaces contains ${name} in its name.`;
+  return "A namespace is created with its first task.";
+}
 
 export async function namespaceListView({ query }) {
-  const name = query.get("name") ?? "",
-    onlyWithAlerts = query.get("only") === "trouble";
+  const name = query.get("name") ?? "";
+  const onlyWithAlerts = query.get("only") === "trouble";
   const { alerts, namespaces_total: all } = await fetchOverview();
-  const kinds = new Map(alerts.flatMap(({ kind, namespaces: names }) => names.map((item) => [item, kind])).reverse());
-  const nameParams = [`%${escapeLike(name)}%`],
-    withAlerts = [...kinds.keys()],
-    hasAlertSql = withAlerts.length ? `name IN (${placeholders(withAlerts)})` : "paused AND NOT paused";
+
+  // A map keeps the last entry of a key, so the reversal gives each namespace the kind of its first alert.
+  const alertEntries = alerts.flatMap(({ kind, namespaces }) => namespaces.map((namespace) => [namespace, kind]));
+  const kinds = new Map(alertEntries.reverse());
+
+  const nameParams = [`%${escapeLike(name)}%`];
+  const withAlerts = [...kinds.keys()];
+  // SQL has no empty list, so a condition that is never true replaces it.
+  const hasAlertSql = withAlerts.length ? `name IN (${placeholders(withAlerts)})` : "paused AND NOT paused";
   const [results, connected] = await Promise.all([
     queryRows(
       `SELECT name, paused AS is_paused, retention_seconds, tasks_scheduled, tasks_leased, tasks_done, tasks_dead, COUNT(*) OVER () AS fitting FROM namespaces
@@ -66,8 +113,14 @@ export async function namespaceListView({ query }) {
       () => null,
     ),
   ]);
+
   const matchCount = results[0]?.fitting ?? 0;
   const consumers = connected && new Map(connected.map(({ namespace, n }) => [namespace, n]));
+
+  // The count of the tab "All" is unknown while both filters apply.
+  let countOfAll = matchCount;
+  if (onlyWithAlerts) countOfAll = name ? null : all;
+
   const choice = (text, requested, n) =>
     h(
       "button",
@@ -81,6 +134,7 @@ export async function namespaceListView({ query }) {
       text,
       n !== null && h("b", {}, formatCount(n)),
     );
+
   return {
     title: "Namespaces",
     refreshInterval_s: 5,
@@ -109,54 +163,10 @@ export async function namespaceListView({ query }) {
       h(
         "section",
         { class: "panel" },
-        h(
-          "div",
-          { class: "tabs" },
-          choice("All", "", !onlyWithAlerts ? matchCount : name ? null : all),
-          choice("With alerts", "trouble", withAlerts.length),
-        ),
+        h("div", { class: "tabs" }, choice("All", "", countOfAll), choice("With alerts", "trouble", withAlerts.length)),
         results.length
-          ? table(
-              [
-                "Name",
-                ["Scheduled", "num"],
-                ["Leased", "num optional"],
-                ["Done", "num optional"],
-                ["Dead", "num"],
-                ["Consumers", "num optional"],
-                ["Retention", "num optional"],
-              ],
-              results.map((item) => [
-                h(
-                  "span",
-                  { class: "name-cell" },
-                  h("a", { href: toNamespace(item.name) }, item.name),
-                  item.is_paused
-                    ? h("span", { class: "tag paused" }, "paused")
-                    : kinds.has(item.name) && alertBadge(kinds.get(item.name)),
-                ),
-                countCell(item.tasks_scheduled),
-                countCell(item.tasks_leased),
-                countCell(item.tasks_done),
-                Number(item.tasks_dead)
-                  ? h(
-                      "a",
-                      { href: toTasks({ ns: encodeListItem(item.name), from: "-7d", state: "dead" }), class: "bad" },
-                      formatCount(item.tasks_dead),
-                    )
-                  : countCell(0),
-                consumers ? countCell(consumers.get(item.name) ?? 0) : h("span", { class: "muted" }, "unknown"),
-                item.retention_seconds ? formatDuration(item.retention_seconds * 1000) : "none",
-              ]),
-            )
-          : emptyState(
-              "No namespaces found",
-              onlyWithAlerts
-                ? "No namespace has alerts."
-                : name
-                  ? `None of the ${formatCount(all)} namespaces contains ${name} in its name.`
-                  : "A namespace is created with its first task.",
-            ),
+          ? namespaceTable(results, kinds, consumers)
+          : emptyState("No namespaces found", explainEmptyList(name, onlyWithAlerts, all)),
         !onlyWithAlerts &&
           matchCount > MAX_ROWS &&
           h(
@@ -189,52 +199,85 @@ const SETTINGS = [
   ["burstPerKey", "Burst per key", "tasks of a limit key that may start together", 0],
   ["onDead", "On dead", "each dead task creates a task in NAME.on_dead", false],
 ];
+
 const settingValues = (fields, settings) =>
   Object.fromEntries(fields.map(([name, , , unsetValue]) => [name, settings[name] ?? unsetValue]));
+
 // Only changed fields are sent. That preserves concurrent changes to the others, and also works during an upgrade.
 const findChanges = (settings, values) => {
   const before = settingValues(SETTINGS, settings);
   return Object.fromEntries(Object.entries(values).filter(([field, value]) => value !== before[field]));
 };
-const formatLimits = (running, rate, burst) =>
-  [
-    running !== undefined && (running ? `${formatCount(running)} concurrent` : "paused (concurrency 0)"),
-    rate,
-    burst && `burst ${formatCount(burst)}`,
-  ]
-    .filter(Boolean)
-    .join(", ") || "none";
+
+function formatLimits(maxConcurrency, rate, burst) {
+  const limits = [];
+  if (maxConcurrency) limits.push(`${formatCount(maxConcurrency)} concurrent`);
+  else if (maxConcurrency !== undefined) limits.push("paused (concurrency 0)");
+  if (rate) limits.push(rate);
+  if (burst) limits.push(`burst ${formatCount(burst)}`);
+  return limits.join(", ") || "none";
+}
+
 const readSettings = (form, fields) =>
   Object.fromEntries(
     fields.map(([field, , , unsetValue]) => {
       if (unsetValue === false) return [field, form.has(field)];
+
       const text = form.get(field).trim();
-      return [field, text === "" ? unsetValue : unsetValue === "" ? text : Number(text)];
+      if (text === "") return [field, unsetValue];
+
+      const isParsedByServer = unsetValue === "";
+      return [field, isParsedByServer ? text : Number(text)];
     }),
   );
+
 // Resolve to the options of `@app.task` that starting workers apply to a namespace, or to any that matches a pattern.
 // This is `read_declared` of z4sql/app/policies.py.
 async function fetchDeclared(pattern) {
-  const prefix = pattern.replace(/\*$/, ""),
-    matches = (name) => name === pattern || (prefix !== pattern && name.startsWith(prefix)),
-    sql = "SELECT DISTINCT SUBSTRING_INDEX(name, '.', 1) AS app FROM namespaces WHERE name LIKE ?",
-    declared = new Set();
+  const prefix = pattern.replace(/\*$/, "");
+  const matches = (name) => name === pattern || (prefix !== pattern && name.startsWith(prefix));
+  const sql = "SELECT DISTINCT SUBSTRING_INDEX(name, '.', 1) AS app FROM namespaces WHERE name LIKE ?";
+  const declared = new Set();
   if (!/[.*]/.test(pattern)) return declared;
+
   const apps = prefix.includes(".")
     ? [{ app: prefix.split(".")[0] }]
     : await queryRows(sql, [`${escapeLike(prefix)}%.%`], { timeout_ms: LONG_TIMEOUT_MS });
+
   for (const { app } of apps) {
-    const { keys } = await call("KeyValue/ListKeys", { prefix: `${app}.declarations/applied`, stale: true }),
-      { options = {}, functions } = JSON.parse(decodeText(keys[0]?.value ?? "") || "{}");
-    for (const name of Object.keys(options).filter(matches))
-      for (const [option, [generation]] of Object.entries(options[name]))
+    const { keys } = await call("KeyValue/ListKeys", { prefix: `${app}.declarations/applied`, stale: true });
+    const { options = {}, functions } = JSON.parse(decodeText(keys[0]?.value ?? "") || "{}");
+    for (const name of Object.keys(options).filter(matches)) {
+      for (const [option, [generation]] of Object.entries(options[name])) {
         if (functions[generation].includes(name)) declared.add(option);
+      }
+    }
   }
   return declared;
 }
-const toOption = (field) =>
-  field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`).replace(/^attempt_|_(ms|seconds|text)$/g, "");
-const settingFields = (fields, now, declared = new Set()) =>
+
+// Convert a field to its option of `@app.task`: "minBackoffMs" is "min_backoff", and "attemptTimeoutMs" is "timeout".
+function toOption(field) {
+  const snakeCase = field.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+  return snakeCase.replace(/^attempt_|_(ms|seconds|text)$/g, "");
+}
+
+function settingInput(field, value, unsetValue) {
+  if (unsetValue === false) return h("input", { name: field, type: "checkbox", checked: value });
+
+  const isRequired = unsetValue === undefined;
+  const emptyMeaning = field.startsWith("burst") ? "none" : "no limit";
+  return h("input", {
+    name: field,
+    type: unsetValue === "" ? "text" : "number",
+    step: "any",
+    required: isRequired,
+    placeholder: !isRequired && emptyMeaning,
+    value: value ?? (isRequired ? 0 : ""),
+  });
+}
+
+const settingFields = (fields, values, declared = new Set()) =>
   h(
     "div",
     { class: "box settings" },
@@ -243,22 +286,14 @@ const settingFields = (fields, now, declared = new Set()) =>
         "label",
         {},
         h("span", {}, title),
-        unsetValue === false
-          ? h("input", { name: field, type: "checkbox", checked: now[field] })
-          : h("input", {
-              name: field,
-              type: unsetValue === "" ? "text" : "number",
-              step: "any",
-              required: unsetValue === undefined,
-              placeholder: unsetValue !== undefined && (field.startsWith("burst") ? "none" : "no limit"),
-              value: now[field] ?? (unsetValue === undefined ? 0 : ""),
-            }),
+        settingInput(field, values[field], unsetValue),
         h("span", { class: "muted" }, unit),
         declared.has(toOption(field)) &&
           h("span", { class: "warn" }, `The code declares ${toOption(field)}, so the next deploy will undo a change.`),
       ),
     ),
   );
+
 async function showSettingsDialog(name, settings) {
   const address = location.hash;
   const fields = await fetchDeclared(name).then(
@@ -268,7 +303,10 @@ async function showSettingsDialog(name, settings) {
       settingFields(SETTINGS, settings),
     ],
   );
+
+  // During the request, the user may have opened another view or dialog.
   if (location.hash !== address || document.querySelector("dialog[open]")) return null;
+
   return showDialog({
     title: `Settings for ${name}`,
     submitLabel: "Save",
@@ -294,8 +332,10 @@ const KEY_LIMITS = [
 function lanesPanel(namespace, lanes, { hasRole, runAction }) {
   const set = (limitKey, requested) => call("Admin/SetLimit", { namespace, limitKey, ...requested });
   const change = async (limitKey) => {
-    const [now] = (await call("Admin/ListLimits", { namespace, limitKey })).limits,
-      own = now.overridesDefaults ? now : {};
+    const { limits } = await call("Admin/ListLimits", { namespace, limitKey });
+    const [current] = limits;
+    const own = current.overridesDefaults ? current : {};
+
     return runAction(
       () =>
         showDialog({
@@ -312,6 +352,7 @@ function lanesPanel(namespace, lanes, { hasRole, runAction }) {
       () => set(limitKey, settingValues(KEY_LIMITS, own)),
     );
   };
+
   return panel(
     ["Groups and limit keys", sqlLink(lanes.sql, "quiet")],
     describeShown(lanes, "sorted by scheduled tasks"),
@@ -385,7 +426,8 @@ function quotasPanel(quotas) {
     Object.entries(QUOTA_UNITS)
       .filter(([unit]) => quota[`max${unit}`] !== undefined)
       .map(([unit, label]) => {
-        const [used, limit] = [Number(quota[`used${unit}`]), Number(quota[`max${unit}`])];
+        const used = Number(quota[`used${unit}`]);
+        const limit = Number(quota[`max${unit}`]);
         const usage = `${formatCount(used)}${quota.measuring ? "+" : ""}`;
         return [quota.namespace, label, h("span", { class: used >= limit && "bad" }, usage), formatCount(limit)];
       }),
@@ -399,12 +441,14 @@ const orUnavailable = (request) =>
     if (error.code !== QUERY_TIMEOUT && !isSqlDown(error)) throw error;
     return error;
   });
+
 const unavailable = ({ code, message }) =>
   emptyState("Unavailable", code === QUERY_TIMEOUT ? "The query timed out. Retrying automatically." : message);
 
 // The epoch means "indefinitely". It must be sent to clear the end time of a previous pause.
 const setPaused = (namespace, paused, { pausedUntil = new Date(0).toISOString(), reason = "" }) =>
   call("Admin/UpdateNamespace", { namespace, paused, reason, ...(paused && { pausedUntil }) });
+
 export const pauseNamespace = (name, runAction) =>
   runAction(
     () =>
@@ -418,14 +462,157 @@ export const pauseNamespace = (name, runAction) =>
     () => setPaused(name, false, {}),
   );
 
+// Render the number of tasks in each state. `counts` is undefined if SQL is unavailable.
+function countsPanel(name, counts) {
+  const statistic = (title, n, state) =>
+    h(
+      "div",
+      { "data-key": title, class: state === "dead" && Number(n) > 0 && "alarm" },
+      h("dt", {}, title),
+      h(
+        "dd",
+        {},
+        h(
+          "a",
+          { href: toTasks({ ns: encodeListItem(name), from: "-7d", to: "+7d", state }) },
+          n === undefined ? "–" : formatCount(n),
+        ),
+      ),
+    );
+
+  return h(
+    "dl",
+    { class: "panel stats" },
+    statistic("Waiting (scheduled)", counts?.tasks_scheduled, "scheduled"),
+    statistic("Running (leased)", counts?.tasks_leased, "leased"),
+    statistic("Done", counts?.tasks_done, "done"),
+    statistic("Dead", counts?.tasks_dead, "dead"),
+    statistic("Canceled", counts?.tasks_canceled, "canceled"),
+  );
+}
+
+// `charted` is the result of `fetchCounts`, or its error.
+function chartPanel(name, charted) {
+  return h(
+    "section",
+    { class: "panel spaced" },
+    h(
+      "header",
+      {},
+      h("h2", {}, "Delivered and due"),
+      charted.chart && h("span", { class: "muted" }, `tasks per ${formatDuration(charted.step_s * 1000)}`),
+      h("span", { class: "grow" }),
+      legend(),
+    ),
+    charted.chart
+      ? taskHistogram(charted.chart, {
+          onSelect: (a, b) => {
+            location.hash = toTasksBetween(a, b, { ns: encodeListItem(name) });
+          },
+        })
+      : unavailable(charted),
+    unchartedNote(charted.uncharted),
+  );
+}
+
+// `consumers` is the rows of the query, or its error.
+function consumersPanel(consumers) {
+  const heading = ["Consumers", sqlLink(consumers.sql, "quiet")];
+  if (!Array.isArray(consumers)) return panel(heading, "", consumersUnavailable(consumers));
+
+  const isTruncated = consumers[0]?.row_count > consumers.length;
+  const note = isTruncated
+    ? describeShown(consumers, "sorted by number of leases")
+    : plural(consumers.length, "consumer");
+  if (!consumers.length) {
+    const text = "Tasks in this namespace wait until a consumer connects.";
+    return panel(heading, note, emptyState("No consumers connected", text));
+  }
+
+  const rows = consumers.map((item) => [
+    item.name,
+    countCell(item.leases),
+    countCell(item.credit),
+    consumerStatus(item),
+  ]);
+  return panel(heading, note, table(["Name", ["Leases", "num"], ["Free slots", "num"], "Status"], rows));
+}
+
+function describeArchiveProgress({ archivedUntil }) {
+  if (!archivedUntil) return "nothing archived yet";
+
+  const until = parseTimestamp(archivedUntil);
+  return `complete up to ${formatTime(until)} (${formatRelative(until)})`;
+}
+
+function settingsPanel(name, settings, { hasRole, runAction }) {
+  const change = () =>
+    runAction(
+      () => showSettingsDialog(name, settings),
+      "Saved",
+      (saved) =>
+        call("Admin/UpdateNamespace", { namespace: name, ...findChanges(saved, settingValues(SETTINGS, settings)) }),
+    );
+  const fact = (title, value) => [h("dt", {}, title), h("dd", {}, value)];
+
+  return h(
+    "section",
+    { class: "panel" },
+    h(
+      "header",
+      {},
+      h("h2", {}, "Settings"),
+      h("span", { class: "grow" }),
+      hasRole("operate") && actionButton("Edit", change, "quiet"),
+    ),
+    h(
+      "dl",
+      { class: "facts" },
+      fact("Lease", formatDuration(settings.ackDeadlineSeconds * 1000)),
+      fact("Max attempts", settings.maxAttempts),
+      fact("Attempt timeout", settings.attemptTimeoutMs ? formatDuration(settings.attemptTimeoutMs) : "none"),
+      fact(
+        "Backoff",
+        `${formatDuration(settings.minBackoffMs)} to ${formatDuration(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,
+      ),
+      fact(
+        "Retention",
+        settings.retentionSeconds
+          ? `${formatDuration(settings.retentionSeconds * 1000)} after a task finishes`
+          : "none (finished tasks are deleted)",
+      ),
+      settings.archive && fact("Archive", [describeArchiveProgress(settings), `, in ${settings.archive}`]),
+      fact("Limits", formatLimits(settings.maxConcurrency, settings.rateLimitText, settings.burst)),
+      fact(
+        "Per-key limits",
+        formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKeyText, settings.burstPerKey),
+      ),
+    ),
+  );
+}
+
+// `tasks` is the rows of the query, or its error.
+function recentErrorsPanel(name, tasks) {
+  let content;
+  if (!Array.isArray(tasks)) content = unavailable(tasks);
+  else if (tasks.length) content = taskTable(tasks);
+  else content = h("div", { class: "empty" }, h("p", {}, stateIcon("done"), "No errors"));
+
+  const groupLink = h("a", { href: toErrors({ ns: encodeListItem(name) }) }, "Group by cause");
+  const heading = ["Recent errors", groupLink, sqlLink(tasks.sql, "quiet")];
+  return panel(heading, "tasks due or attempted within 6 hours of now", content);
+}
+
 export async function namespaceView({ names: [name] }, context) {
   const { hasRole, runAction } = context;
-  const now = Date.now(),
-    from = now - 6 * HOUR_MS,
-    to = now + 6 * HOUR_MS,
-    rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
-  const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?",
-    [oldTasks, oldParams] = selectOldFailedTasks(TASK_COLUMNS, [name], from);
+  const now = Date.now();
+  const from = now - 6 * HOUR_MS;
+  const to = now + 6 * HOUR_MS;
+  const rangeParams = [name, toSqlTimestamp(from), toSqlTimestamp(to)];
+  const where = "namespace = ? AND deliver_at >= ? AND deliver_at < ?";
+  const [oldTasks, oldParams] = selectOldFailedTasks(TASK_COLUMNS, [name], from);
+
+  // The counts are read with `{ 0: ... }`, because an error cannot be unpacked like an array.
   const [settings, { 0: counts }, charted, consumers, latest, schedulePage, lanes, batches, quotaPage] =
     await Promise.all([
       call("Admin/GetNamespace", { namespace: name }),
@@ -446,36 +633,15 @@ export async function namespaceView({ names: [name] }, context) {
       orUnavailable(fetchBatches(name)),
       call("Admin/ListQuotas", { namespace: name }),
     ]);
+
   const isPaused = settings.paused && !(settings.pausedUntil && parseTimestamp(settings.pausedUntil) <= now);
-  const change = () =>
-    runAction(
-      () => showSettingsDialog(name, settings),
-      "Saved",
-      (saved) =>
-        call("Admin/UpdateNamespace", { namespace: name, ...findChanges(saved, settingValues(SETTINGS, settings)) }),
-    );
   const resume = () =>
     runAction(
       () => setPaused(name, false, {}),
       "Resumed",
       () => setPaused(name, true, { pausedUntil: settings.pausedUntil }),
     );
-  const statistic = (title, n, state) =>
-    h(
-      "div",
-      { "data-key": title, class: state === "dead" && Number(n) > 0 && "alarm" },
-      h("dt", {}, title),
-      h(
-        "dd",
-        {},
-        h(
-          "a",
-          { href: toTasks({ ns: encodeListItem(name), from: "-7d", to: "+7d", state }) },
-          n === undefined ? "–" : formatCount(n),
-        ),
-      ),
-    );
-  const fact = (title, value) => [h("dt", {}, title), h("dd", {}, value)];
+
   return {
     title: name,
     refreshInterval_s: 5,
@@ -499,130 +665,24 @@ export async function namespaceView({ names: [name] }, context) {
         h("a", { class: "button optional", href: toNames({ ns: encodeListItem(name) }) }, "Run times"),
         h("a", { class: "button", href: toTasks({ ns: encodeListItem(name) }) }, "View tasks"),
       ),
-      h(
-        "dl",
-        { class: "panel stats" },
-        statistic("Waiting (scheduled)", counts?.tasks_scheduled, "scheduled"),
-        statistic("Running (leased)", counts?.tasks_leased, "leased"),
-        statistic("Done", counts?.tasks_done, "done"),
-        statistic("Dead", counts?.tasks_dead, "dead"),
-        statistic("Canceled", counts?.tasks_canceled, "canceled"),
-      ),
-      h(
-        "section",
-        { class: "panel spaced" },
-        h(
-          "header",
-          {},
-          h("h2", {}, "Delivered and due"),
-          charted.chart && h("span", { class: "muted" }, `tasks per ${formatDuration(charted.step_s * 1000)}`),
-          h("span", { class: "grow" }),
-          legend(),
-        ),
-        charted.chart
-          ? taskHistogram(charted.chart, {
-              onSelect: (a, b) => {
-                location.hash = toTasksBetween(a, b, { ns: encodeListItem(name) });
-              },
-            })
-          : unavailable(charted),
-        unchartedNote(charted.uncharted),
-      ),
+      countsPanel(name, counts),
+      chartPanel(name, charted),
       h(
         "div",
         { class: "columns wide-left" },
         h(
           "div",
           { class: "stack" },
-          panel(
-            ["Consumers", sqlLink(consumers.sql, "quiet")],
-            !Array.isArray(consumers)
-              ? ""
-              : consumers[0]?.row_count > consumers.length
-                ? describeShown(consumers, "sorted by number of leases")
-                : plural(consumers.length, "consumer"),
-            !Array.isArray(consumers)
-              ? consumersUnavailable(consumers)
-              : consumers.length
-                ? table(
-                    ["Name", ["Leases", "num"], ["Free slots", "num"], "Status"],
-                    consumers.map((item) => [
-                      item.name,
-                      countCell(item.leases),
-                      countCell(item.credit),
-                      item.draining
-                        ? h("span", { class: "muted" }, "draining")
-                        : item.credit < 1
-                          ? h("span", { class: "warn" }, "full")
-                          : "",
-                    ]),
-                  )
-                : emptyState("No consumers connected", "Tasks in this namespace wait until a consumer connects."),
-          ),
+          consumersPanel(consumers),
           schedulePage.schedules.length > 0 && schedulesPanel(schedulePage, context),
           lanes.length > 0 && lanesPanel(name, lanes, context),
           batches.length > 0 && batchesPanel(batches),
           quotaPage.quotas.length > 0 && quotasPanel(quotaPage.quotas),
           changesPanel("Recent changes", ["namespace = ?"], [name], "No changes have been recorded."),
         ),
-        h(
-          "section",
-          { class: "panel" },
-          h(
-            "header",
-            {},
-            h("h2", {}, "Settings"),
-            h("span", { class: "grow" }),
-            hasRole("operate") && actionButton("Edit", change, "quiet"),
-          ),
-          h(
-            "dl",
-            { class: "facts" },
-            fact("Lease", formatDuration(settings.ackDeadlineSeconds * 1000)),
-            fact("Max attempts", settings.maxAttempts),
-            fact("Attempt timeout", settings.attemptTimeoutMs ? formatDuration(settings.attemptTimeoutMs) : "none"),
-            fact(
-              "Backoff",
-              `${formatDuration(settings.minBackoffMs)} to ${formatDuration(settings.maxBackoffMs)}, multiplier ${settings.backoffMultiplier}`,
-            ),
-            fact(
-              "Retention",
-              settings.retentionSeconds
-                ? `${formatDuration(settings.retentionSeconds * 1000)} after a task finishes`
-                : "none (finished tasks are deleted)",
-            ),
-            settings.archive &&
-              fact("Archive", [
-                settings.archivedUntil
-                  ? `complete up to ${formatTime(parseTimestamp(settings.archivedUntil))} (${formatRelative(parseTimestamp(settings.archivedUntil))})`
-                  : "nothing archived yet",
-                `, in ${settings.archive}`,
-              ]),
-            fact("Limits", formatLimits(settings.maxConcurrency, settings.rateLimitText, settings.burst)),
-            fact(
-              "Per-key limits",
-              formatLimits(settings.maxConcurrencyPerKey, settings.rateLimitPerKeyText, settings.burstPerKey),
-            ),
-          ),
-        ),
+        settingsPanel(name, settings, context),
       ),
-      h(
-        "div",
-        { class: "spaced" },
-        panel(
-          [
-            "Recent errors",
-            h("a", { href: toErrors({ ns: encodeListItem(name) }) }, "Group by cause"),
-            sqlLink(latest.sql, "quiet"),
-          ],
-          "tasks due or attempted within 6 hours of now",
-          !Array.isArray(latest)
-            ? unavailable(latest)
-            : latest.length
-              ? taskTable(latest)
-              : h("div", { class: "empty" }, h("p", {}, stateIcon("done"), "No errors")),
-        ),
-      ),
+      h("div", { class: "spaced" }, recentErrorsPanel(name, latest)),
     ],
   };
 }

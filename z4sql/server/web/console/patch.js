@@ -17,13 +17,15 @@ const dispatch = (event) => rendered.get(event.currentTarget)[`on${event.type}`]
 
 // Apply the attributes that differ from the previous rendering. The user may have changed the others, such as `open`.
 export function renderAttributes(element, attributes) {
-  const previous = rendered.get(element) ?? {},
-    current = { ...attributes };
+  const previous = rendered.get(element) ?? {};
+  const current = { ...attributes };
   // A new default value would move the caret.
   if (element === document.activeElement) current.value = previous.value;
+
   for (const name of Object.keys({ ...previous, ...current })) {
     const value = current[name];
     if (value === previous[name]) continue;
+
     if (name.startsWith("on")) element.addEventListener(name.slice(2), dispatch);
     else if (isPresent(value)) element.setAttribute(name, value === true ? "" : value);
     else element.removeAttribute(name);
@@ -36,72 +38,94 @@ export function renderAttributes(element, attributes) {
 export function findSelectedElement() {
   const selection = getSelection();
   if (!selection || selection.isCollapsed) return null;
-  const ancestor = selection.getRangeAt(0).commonAncestorContainer,
-    element = ancestor instanceof Element ? ancestor : ancestor.parentElement;
+  const ancestor = selection.getRangeAt(0).commonAncestorContainer;
+  const element = ancestor instanceof Element ? ancestor : ancestor.parentElement;
   return element?.closest(RECORDS) ?? element;
 }
 
 // Return true if a node is or contains an edited field, or a form that the user has opened.
-const hasInput = (node) =>
-  node instanceof Element &&
-  [node, ...node.querySelectorAll("form, input, textarea")].some((item) =>
-    item instanceof HTMLInputElement || item instanceof HTMLTextAreaElement
-      ? item.type !== "checkbox" && item.value !== item.defaultValue
-      : item instanceof HTMLFormElement && !item.hidden && rendered.get(item).hidden,
-  );
+function hasInput(node) {
+  if (!(node instanceof Element)) return false;
+
+  const candidates = [node, ...node.querySelectorAll("form, input, textarea")];
+  return candidates.some((item) => {
+    if (item instanceof HTMLInputElement || item instanceof HTMLTextAreaElement) {
+      return item.type !== "checkbox" && item.value !== item.defaultValue;
+    }
+    // An opened form is visible although it was rendered as hidden.
+    return item instanceof HTMLFormElement && !item.hidden && rendered.get(item).hidden;
+  });
+}
 
 // Return the key by which a node is matched among its siblings. Links and buttons are matched by their label without
 // its counts, so that the focused button never turns into another action.
 function identify(node) {
   if (!(node instanceof Element)) return node.nodeName;
-  const { "data-key": key, name, class: kind } = rendered.get(node),
-    label = node.matches("a, button") ? node.textContent.replace(/[\d,]/g, "") : null;
+  const { "data-key": key, name, class: kind } = rendered.get(node);
+  const label = node.matches("a, button") ? node.textContent.replace(/[\d,]/g, "") : null;
   return `${node.nodeName} ${key ?? name ?? label ?? (kind || "")}`;
 }
 
 function patchNode(node, fresh, selected) {
   counterparts.set(fresh, node);
   if (node === selected) return;
+
   if (node instanceof Element) {
     node.removeAttribute("data-outdated");
     renderAttributes(node, rendered.get(fresh));
     // Suggestions are loaded when their field receives the focus.
     if (!node.matches("datalist")) patchNodes(node, [...fresh.childNodes], selected);
-  } else if (node.data !== fresh.data) node.data = fresh.data;
+  } else if (node.data !== fresh.data) {
+    node.data = fresh.data;
+  }
 }
 
 function patchNodes(parent, freshNodes, selected) {
+  // Index the displayed nodes by key. Each list is reversed, so that `pop` returns them in document order.
   const candidates = new Map();
   for (const node of [...parent.childNodes].reverse()) {
     const key = identify(node);
     if (!candidates.has(key)) candidates.set(key, []);
     candidates.get(key).push(node);
   }
+
+  // Merge each fresh node into the first unused node with its key. A node without a match is displayed itself.
   const wanted = new Set();
   for (const fresh of freshNodes) {
     const node = candidates.get(identify(fresh))?.pop();
     if (node) patchNode(node, fresh, selected);
     wanted.add(node ?? fresh);
   }
-  for (const node of [...candidates.values()].flat())
+
+  // The remaining candidates are no longer rendered.
+  for (const node of [...candidates.values()].flat()) {
     if (node.contains(selected) || hasInput(node)) node.setAttribute("data-outdated", "");
     else node.remove();
+  }
+
+  // Put the wanted nodes in order. `next` is the node before which the current one belongs.
   let next = parent.firstChild;
   for (const node of wanted) {
     while (next && !wanted.has(next)) next = next.nextSibling;
-    if (node === next) next = node.nextSibling;
-    // A node that is moved loses the focus and the selection, so its siblings move around it instead.
-    else if (!node.contains(selected) && !node.contains(document.activeElement)) parent.insertBefore(node, next);
-    else if (next && next.compareDocumentPosition(node) & Node.DOCUMENT_POSITION_FOLLOWING) next = node.nextSibling;
+
+    if (node === next) {
+      next = node.nextSibling;
+    } else if (!node.contains(selected) && !node.contains(document.activeElement)) {
+      parent.insertBefore(node, next);
+    } else if (next && next.compareDocumentPosition(node) & Node.DOCUMENT_POSITION_FOLLOWING) {
+      // A node that is moved loses the focus and the selection, so its siblings move around it instead.
+      next = node.nextSibling;
+    }
   }
 }
 
 // Update the children of `parent` to match `children`. An element that is no longer rendered stays, marked as outdated,
 // for as long as it contains input or selected text.
 export function patchChildren(parent, ...children) {
-  const target = displayed(parent),
-    selected = findSelectedElement(),
-    fragment = new DocumentFragment();
+  const target = displayed(parent);
+  const selected = findSelectedElement();
+  const fragment = new DocumentFragment();
+
   fragment.append(...children.flat(Infinity).filter((child) => isPresent(child) && child !== ""));
   if (!selected?.contains(target)) patchNodes(target, [...fragment.childNodes], selected);
 }

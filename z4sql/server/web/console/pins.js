@@ -6,20 +6,21 @@ import { queryRows } from "./api.js";
 import { stateFilter, planSearch } from "./search.js";
 import { formatCount } from "./times.js";
 
-const STORAGE_KEY = "z4-pins",
-  MAX_PINS = 12,
-  COUNT_TTL_MS = 60_000;
+const STORAGE_KEY = "z4-pins";
+const MAX_PINS = 12;
+const COUNT_TTL_MS = 60_000;
 const counts = new Map();
+
 const loadPins = () => {
   try {
     const pins = JSON.parse(localStorage.getItem(STORAGE_KEY) ?? "[]");
-    return Array.isArray(pins)
-      ? pins.filter(({ href, name }) => typeof name === "string" && String(href).startsWith("#/"))
-      : [];
+    if (!Array.isArray(pins)) return [];
+    return pins.filter(({ href, name }) => typeof name === "string" && String(href).startsWith("#/"));
   } catch {
     return [];
   }
 };
+
 const savePins = (pins) => localStorage.setItem(STORAGE_KEY, JSON.stringify(pins.slice(-MAX_PINS)));
 
 export const isPinned = (href) => loadPins().some((pin) => pin.href === href);
@@ -28,14 +29,16 @@ export const unpin = (href) => savePins(loadPins().filter((item) => item.href !=
 
 // Update a pin's task count at most once a minute, and only if a single query suffices.
 async function updateCount(href, onChange) {
-  const { view, names, query } = parseRoute(href),
-    last = counts.get(href);
+  const { view, names, query } = parseRoute(href);
+  const last = counts.get(href);
   if (view !== "tasks" || names.length) return;
   if (last && Date.now() - last.at < COUNT_TTL_MS) return;
+
   counts.set(href, { ...last, at: Date.now() });
   try {
     const { parts } = await planSearch(query);
     if (parts.length !== 1) return;
+
     const [{ n }] = await queryRows(
       `SELECT COUNT(*) AS n FROM tasks WHERE ${parts[0].where}${stateFilter(query.get("state"))}`,
       parts[0].params,
@@ -50,32 +53,22 @@ async function updateCount(href, onChange) {
 
 export const pinList = (onChange) => {
   const pins = loadPins();
-  return pins.length
-    ? h(
-        "nav",
-        { class: "pins", "aria-label": "Pinned" },
-        h("h2", {}, "Pinned"),
-        pins.map(({ href, name }) => {
-          updateCount(href, onChange);
-          return h(
-            "div",
-            { "data-key": href },
-            h("a", { href, "aria-current": location.hash === href && "page", title: name }, name),
-            h("span", { class: "muted" }, counts.get(href)?.text),
-            h(
-              "button",
-              {
-                type: "button",
-                "aria-label": `Unpin ${name}`,
-                onclick: () => {
-                  unpin(href);
-                  onChange();
-                },
-              },
-              "×",
-            ),
-          );
-        }),
-      )
-    : "";
+  if (!pins.length) return "";
+
+  const items = pins.map(({ href, name }) => {
+    updateCount(href, onChange);
+
+    const remove = () => {
+      unpin(href);
+      onChange();
+    };
+    return h(
+      "div",
+      { "data-key": href },
+      h("a", { href, "aria-current": location.hash === href && "page", title: name }, name),
+      h("span", { class: "muted" }, counts.get(href)?.text),
+      h("button", { type: "button", "aria-label": `Unpin ${name}`, onclick: remove }, "×"),
+    );
+  });
+  return h("nav", { class: "pins", "aria-label": "Pinned" }, h("h2", {}, "Pinned"), items);
 };

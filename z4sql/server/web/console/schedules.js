@@ -14,21 +14,22 @@ const SKIP_CAUSES = {
 };
 const lines = (items) => items.map((item) => h("div", {}, item));
 
-const nextRuns = ({ paused, error, nextTimes }) =>
-  paused
-    ? h("span", { class: "tag paused" }, "paused")
-    : [
-        error && h("div", { class: "state s-failing", title: error }, stateIcon("failing"), "failing"),
-        nextTimes.length
-          ? lines(nextTimes.slice(0, SHOWN_TIMES).map((at) => formatDateTime(parseTimestamp(at))))
-          : "finished",
-      ];
+function nextRuns({ paused, error, nextTimes }) {
+  if (paused) return h("span", { class: "tag paused" }, "paused");
+
+  const times = nextTimes.slice(0, SHOWN_TIMES).map((at) => formatDateTime(parseTimestamp(at)));
+  return [
+    error && h("div", { class: "state s-failing", title: error }, stateIcon("failing"), "failing"),
+    times.length ? lines(times) : "finished",
+  ];
+}
 
 const outcomeLine = (namespace, { at, kind, count, taskId, taskState }) => {
-  const isCreated = kind === "created",
-    state = isCreated ? taskState : "late",
-    text = isCreated ? taskState || "deleted" : `${formatCount(count)} skipped (${kind})`,
-    label = taskState ? h("a", { href: toTask(namespace, taskId) }, text) : text;
+  const isCreated = kind === "created";
+  const state = isCreated ? taskState : "late";
+  const text = isCreated ? taskState || "deleted" : `${formatCount(count)} skipped (${kind})`;
+  const label = taskState ? h("a", { href: toTask(namespace, taskId) }, text) : text;
+
   return [
     h("span", { class: "state", title: SKIP_CAUSES[kind] }, stateIcon(state), label),
     h("span", { class: "muted" }, ` ${formatRelative(parseTimestamp(at))}`),
@@ -89,6 +90,7 @@ export async function schedulesView({ query }, context) {
     page.nextPageToken && h("a", { href: toSchedules({ page: page.nextPageToken }) }, "Next"),
     query.get("page") && h("a", { href: toSchedules() }, "First page"),
   ].filter(Boolean);
+
   return {
     title: "Schedules",
     nodes: [

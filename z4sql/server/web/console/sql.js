@@ -8,6 +8,7 @@ import { formatCount, plural } from "./times.js";
 
 const TIME_RANGE = "deliver_at BETWEEN NOW() - INTERVAL 1 DAY AND NOW() + INTERVAL 1 DAY";
 const FIND_TASKS = "SELECT * FROM search WHERE value = 'ada@example.com'";
+
 const exampleQueries = (name) => [
   ["Find a user's tasks", FIND_TASKS],
   [
@@ -24,8 +25,10 @@ const exampleQueries = (name) => [
   ],
   ["List connected consumers", "SELECT * FROM consumers ORDER BY namespace, name"],
 ];
+
 // Display binary values as text if they are valid UTF-8, and as base64 otherwise.
 const displayValue = (value, type) => (type === "binary" && value !== null ? (decodeText(value) ?? value) : value);
+
 const cell = (value, type) =>
   value === null ? h("span", { class: "muted" }, "NULL") : String(displayValue(value, type));
 
@@ -33,15 +36,98 @@ const cell = (value, type) =>
 let draft = null;
 const EXPLAIN_NOTE_CODE = 1003;
 // The maximum numbers of rows to display and to fetch. Copy and export include all fetched rows.
-const MAX_DISPLAYED_ROWS = 1000,
-  MAX_FETCHED_ROWS = 10_000;
+const MAX_DISPLAYED_ROWS = 1000;
+const MAX_FETCHED_ROWS = 10_000;
 
 // List views first, because they can be queried without a namespace or time range.
 const TABLE_ORDER = { VIEW: 0, "BASE TABLE": 1 };
 
+// Render the error of a query. If the peer suggests a correction, a button passes it to `runCorrected`.
+function errorNotice(error, runCorrected) {
+  const message = error.corrected ? error.message.split(". Suggested query: ")[0] : error.message;
+  const correction = error.corrected && [
+    ". ",
+    h(
+      "button",
+      { type: "button", class: "button quiet", onclick: () => runCorrected(error.corrected) },
+      "Run the corrected query",
+    ),
+    h("pre", {}, error.corrected),
+  ];
+  return h(
+    "div",
+    { class: "notice spaced" },
+    stateIcon("late"),
+    h("div", {}, h("b", {}, error.code ? `Error ${error.code}: ` : ""), message, correction),
+  );
+}
+
+function describeResult({ rows, truncated, elapsed_ms, lag_ms }) {
+  let count = plural(rows.length, "row");
+  if (truncated) count = `First ${count}`;
+  if (rows.length > MAX_DISPLAYED_ROWS) count += ` (${formatCount(MAX_DISPLAYED_ROWS)} shown)`;
+  return `${count} in ${elapsed_ms} ms, replication lag up to ${lag_ms} ms`;
+}
+
+const NUMERIC_TYPES = ["bool", "int", "uint", "decimal", "double"];
+
+function resultPanel(response, copy) {
+  const { columns, rows, warnings } = response;
+  const headings = columns.map(({ name, type }) => [name, NUMERIC_TYPES.includes(type) ? "num" : ""]);
+  const cells = (row) => row.map((value, index) => h("div", { class: "value" }, cell(value, columns[index].type)));
+  const formatCsv = () => {
+    const names = columns.map(({ name }) => name);
+    const values = rows.map((row) => row.map((value, index) => displayValue(value, columns[index].type)));
+    return toCsv(names, values);
+  };
+
+  return h(
+    "section",
+    { class: "panel spaced" },
+    columns.length > 0 && table(headings, rows.slice(0, MAX_DISPLAYED_ROWS).map(cells)),
+    // Hide the note in which EXPLAIN repeats the statement.
+    warnings
+      .filter(({ code }) => code !== EXPLAIN_NOTE_CODE)
+      .map(({ code, message }) => h("p", { class: "notice" }, `Warning ${code}: ${message}`)),
+    h(
+      "div",
+      { class: "pager" },
+      describeResult(response),
+      h("span", { class: "grow" }),
+      rows.length > 0 && [
+        h("button", { type: "button", class: "button", onclick: () => copy(formatCsv()) }, "Copy"),
+        h("button", { type: "button", class: "button", onclick: () => download("z4.csv", formatCsv()) }, "Save as CSV"),
+      ],
+    ),
+  );
+}
+
+function examplesPanel(examples, setQuery) {
+  const items = examples.map(([title, query]) =>
+    h("li", {}, h("button", { type: "button", onclick: () => setQuery(query) }, title)),
+  );
+  return panel("Example queries", "", h("ul", { class: "tree" }, items));
+}
+
+// Render the schema. Each of `tables` is [name, columns], both of which are passed to `preview`.
+function tablesPanel(tables, preview) {
+  const item = ([name, columns]) => {
+    const previewButton = h(
+      "button",
+      { type: "button", class: "button quiet", onclick: () => preview(name, columns) },
+      "Preview rows",
+    );
+    const columnItems = columns.map(({ c: column, d: type }) =>
+      h("li", {}, h("span", { class: "mono" }, column), h("span", { class: "muted" }, type)),
+    );
+    return h("details", {}, h("summary", {}, name), h("ul", {}, h("li", {}, previewButton), columnItems));
+  };
+  return panel("Tables", "", h("div", { class: "tree" }, tables.map(item)));
+}
+
 export async function sqlView({ query: params }, { session, copy }) {
   // Load the editor modules lazily, because they are large and only this view uses them.
-  const [{ createEditor }, , { members }, columns, kinds, [first]] = await Promise.all([
+  const [{ createEditor }, , { members }, columns, kinds, [busiest]] = await Promise.all([
     import("./editor.js"),
     import("./codemirror.js"),
     call("Admin/GetClusterInfo"),
@@ -51,16 +137,23 @@ export async function sqlView({ query: params }, { session, copy }) {
     queryRows("SELECT table_name AS t, table_type AS kind FROM information_schema.tables WHERE table_schema = 'z4'"),
     queryRows("SELECT name FROM namespaces WHERE NOT paused ORDER BY tasks_done DESC LIMIT 1"),
   ]);
-  const address = members.find(({ id }) => id === session.peer)?.sqlAddress,
-    tables = Map.groupBy(columns, ({ t }) => t);
-  const kindOf = new Map(kinds.map(({ t, kind }) => [t, TABLE_ORDER[kind]])),
-    ordered = [...tables].sort(([a], [b]) => kindOf.get(a) - kindOf.get(b));
-  const name = (first?.name ?? "welcome_emails").replaceAll("'", "''"),
-    examples = exampleQueries(name);
-  const previewQuery = (table_, tableColumns) =>
-    table_ === "search"
-      ? FIND_TASKS
-      : `SELECT * FROM ${table_}${kindOf.get(table_) && tableColumns.some(({ c }) => c === "deliver_at") ? `\nWHERE namespace = '${name}' AND ${TIME_RANGE}` : ""} LIMIT 100`;
+
+  const address = members.find(({ id }) => id === session.peer)?.sqlAddress;
+  const tables = Map.groupBy(columns, ({ t }) => t);
+  const kindOf = new Map(kinds.map(({ t, kind }) => [t, TABLE_ORDER[kind]]));
+  const ordered = [...tables].sort(([a], [b]) => kindOf.get(a) - kindOf.get(b));
+
+  const namespace = (busiest?.name ?? "welcome_emails").replaceAll("'", "''");
+  const examples = exampleQueries(namespace);
+  const previewQuery = (tableName, tableColumns) => {
+    if (tableName === "search") return FIND_TASKS;
+
+    const isBaseTable = kindOf.get(tableName) === TABLE_ORDER["BASE TABLE"];
+    const needsBounds = isBaseTable && tableColumns.some(({ c }) => c === "deliver_at");
+    const where = needsBounds ? `\nWHERE namespace = '${namespace}' AND ${TIME_RANGE}` : "";
+    return `SELECT * FROM ${tableName}${where} LIMIT 100`;
+  };
+
   const field = createEditor(params.get("q") ?? draft ?? examples[3][1], {
     onChange: (text) => {
       draft = text;
@@ -68,9 +161,9 @@ export async function sqlView({ query: params }, { session, copy }) {
     schema: Object.fromEntries([...tables].map(([name, item]) => [name, item.map(({ c }) => c)])),
     run: () => run(field.text),
   });
-  const result = h("div", { "aria-live": "polite" }),
-    button = h("button", { type: "submit", class: "button main" }, "Run"),
-    stop = h("button", { type: "button", class: "button", hidden: true, onclick: abortViewRequests }, "Stop");
+  const result = h("div", { "aria-live": "polite" });
+  const button = h("button", { type: "submit", class: "button main" }, "Run");
+  const stop = h("button", { type: "button", class: "button", hidden: true, onclick: abortViewRequests }, "Stop");
   const setQuery = (value) => {
     field.text = value;
     field.focus();
@@ -80,87 +173,26 @@ export async function sqlView({ query: params }, { session, copy }) {
     history.replaceState(null, "", toSql(field.text));
     button.disabled = true;
     stop.hidden = false;
+
     try {
-      result.replaceChildren(
-        resultPanel(await runQuery(statement, [], { timeout_ms: LONG_TIMEOUT_MS, max_rows: MAX_FETCHED_ROWS })),
-      );
+      const response = await runQuery(statement, [], { timeout_ms: LONG_TIMEOUT_MS, max_rows: MAX_FETCHED_ROWS });
+      result.replaceChildren(resultPanel(response, copy));
     } catch (error) {
-      result.replaceChildren(
-        h(
-          "div",
-          { class: "notice spaced" },
-          stateIcon("late"),
-          h(
-            "div",
-            {},
-            h("b", {}, error.code ? `Error ${error.code}: ` : ""),
-            error.corrected ? error.message.split(". Suggested query: ")[0] : error.message,
-            error.corrected && [
-              ". ",
-              h(
-                "button",
-                {
-                  type: "button",
-                  class: "button quiet",
-                  onclick: () => {
-                    field.text = error.corrected;
-                    run(error.corrected);
-                  },
-                },
-                "Run the corrected query",
-              ),
-              h("pre", {}, error.corrected),
-            ],
-          ),
-        ),
-      );
+      result.replaceChildren(errorNotice(error, runCorrected));
     } finally {
       button.disabled = false;
       stop.hidden = true;
     }
   };
-  const resultPanel = ({
-    columns: resultColumns,
-    rows: results,
-    truncated,
-    elapsed_ms: elapsed_ms,
-    lag_ms: lag,
-    warnings,
-  }) => {
-    const numbers = resultColumns.map(({ type }) => (["bool", "int", "uint", "decimal", "double"].includes(type) ? "num" : ""));
-    const text = () =>
-      toCsv(
-        resultColumns.map(({ name }) => name),
-        results.map((row) => row.map((value, index) => displayValue(value, resultColumns[index].type))),
-      );
-    return h(
-      "section",
-      { class: "panel spaced" },
-      resultColumns.length > 0 &&
-        table(
-          resultColumns.map(({ name }, index) => [name, numbers[index]]),
-          results
-            .slice(0, MAX_DISPLAYED_ROWS)
-            .map((row) =>
-              row.map((value, index) => h("div", { class: "value" }, cell(value, resultColumns[index].type))),
-            ),
-        ),
-      // Hide the note in which EXPLAIN repeats the statement.
-      warnings
-        .filter(({ code }) => code !== EXPLAIN_NOTE_CODE)
-        .map(({ code, message }) => h("p", { class: "notice" }, `Warning ${code}: ${message}`)),
-      h(
-        "div",
-        { class: "pager" },
-        `${truncated ? "First " : ""}${plural(results.length, "row")}${results.length > MAX_DISPLAYED_ROWS ? ` (${formatCount(MAX_DISPLAYED_ROWS)} shown)` : ""} in ${elapsed_ms} ms, replication lag up to ${lag} ms`,
-        h("span", { class: "grow" }),
-        results.length > 0 && [
-          h("button", { type: "button", class: "button", onclick: () => copy(text()) }, "Copy"),
-          h("button", { type: "button", class: "button", onclick: () => download("z4.csv", text()) }, "Save as CSV"),
-        ],
-      ),
-    );
+  const runCorrected = (statement) => {
+    field.text = statement;
+    run(statement);
   };
+  const preview = (tableName, tableColumns) => {
+    setQuery(previewQuery(tableName, tableColumns));
+    run(field.text);
+  };
+
   return {
     title: "SQL",
     refreshInterval_s: 0,
@@ -204,63 +236,7 @@ export async function sqlView({ query: params }, { session, copy }) {
           ),
           result,
         ),
-        h(
-          "div",
-          {},
-          panel(
-            "Example queries",
-            "",
-            h(
-              "ul",
-              { class: "tree" },
-              examples.map(([title, value]) =>
-                h("li", {}, h("button", { type: "button", onclick: () => setQuery(value) }, title)),
-              ),
-            ),
-          ),
-          h(
-            "div",
-            { class: "spaced" },
-            panel(
-              "Tables",
-              "",
-              h(
-                "div",
-                { class: "tree" },
-                ordered.map(([table_, item]) =>
-                  h(
-                    "details",
-                    {},
-                    h("summary", {}, table_),
-                    h(
-                      "ul",
-                      {},
-                      h(
-                        "li",
-                        {},
-                        h(
-                          "button",
-                          {
-                            type: "button",
-                            class: "button quiet",
-                            onclick: () => {
-                              setQuery(previewQuery(table_, item));
-                              run(field.text);
-                            },
-                          },
-                          "Preview rows",
-                        ),
-                      ),
-                      item.map(({ c: column, d: type }) =>
-                        h("li", {}, h("span", { class: "mono" }, column), h("span", { class: "muted" }, type)),
-                      ),
-                    ),
-                  ),
-                ),
-              ),
-            ),
-          ),
-        ),
+        h("div", {}, examplesPanel(examples, setQuery), h("div", { class: "spaced" }, tablesPanel(ordered, preview))),
       ),
     ],
   };

@@ -33,6 +33,7 @@ import { displayed } from "./patch.js";
 import { relatedPanel } from "./related.js";
 import { LATEST, exactTerm, isId } from "./search.js";
 import {
+  DAY_MS,
   formatRelative,
   formatUtcAndLocal,
   parseTimeInput,
@@ -56,18 +57,23 @@ const OTHER_CHANGES = [
   "namespace = ? AND kind IN ('paused', 'resumed', 'limit_changed', 'settings_changed', 'overdue', 'caught_up') AND at BETWEEN ? AND ?",
   "kind = 'outage' AND at BETWEEN ? AND ?",
 ];
+
 function otherChangesPanel(namespace, { id, createdAt, finishedAt }) {
-  const life = [parseTimestamp(createdAt), parseTimestamp(finishedAt) || LATEST].map(toSqlTimestamp),
-    params = [namespace, id, namespace, ...life, ...life];
+  const life = [parseTimestamp(createdAt), parseTimestamp(finishedAt) || LATEST].map(toSqlTimestamp);
+  const params = [namespace, id, namespace, ...life, ...life];
   return changesPanel("Other changes during this task's life", OTHER_CHANGES, params);
 }
-const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
-const MAX_PAYLOAD_CHARS = 65_536,
-  MAX_HEX_BYTES = 1024,
-  LINE_BYTES = 16,
-  LATE_MS = 1000,
-  DAY_MS = 864e5;
 
+// A task ID within a text. The group makes `split` keep it: "after ID of" becomes ["after ", ID, " of"].
+const ID_PATTERN = /\b([0-9A-HJKMNP-TV-Z]{26})\b/;
+// The namespace that follows a task ID in an explanation: " of 'shop.mail'" or " of shop.mail, which".
+const NAMESPACE_AFTER_ID = /^ of (?:'([^']+)'|(.+?), which)/;
+const MAX_PAYLOAD_CHARS = 65_536;
+const MAX_HEX_BYTES = 1024;
+const LINE_BYTES = 16;
+const LATE_MS = 1000;
+
+// The icon of each kind of event, and a function that describes the event.
 const EVENTS = {
   created: ["created", () => "Created"],
   leased: ["leased", (e) => `Attempt ${e.attempt} started by ${e.detail}`],
@@ -86,6 +92,7 @@ const EVENTS = {
   redriven: ["failing", () => "Redriven: scheduled again, attempt count reset"],
 };
 const ERROR_EVENTS = ["nacked", "dead", "snoozed"];
+// The icon and the description of each kind of event that ends an attempt.
 const ATTEMPT_OUTCOMES = {
   acked: ["done", "succeeded"],
   nacked: ["dead", "failed"],
@@ -104,6 +111,7 @@ const ORIGIN_LABELS = {
   workerName: "Worker",
   workerRelease: "Worker release",
 };
+
 // The fields of a task that have their own place on the page. Every other field is listed as an option.
 const PLACED_FIELDS = [
   ...["id", "namespace", "state", "metadata", "payload", "payloadText", "attempts", "events", "etag", "requestId"],
@@ -131,9 +139,11 @@ const isRetryStep = ({ kind, cause }) => kind !== "canceled" && cause === "celer
 function historyEntries(events) {
   const entries = [];
   for (const event of events) {
-    const at = parseTimestamp(event.at),
-      previous = entries.at(-1),
-      reason = ERROR_EVENTS.includes(event.kind) ? event.detail : "";
+    const at = parseTimestamp(event.at);
+    const previous = entries.at(-1);
+    const reason = ERROR_EVENTS.includes(event.kind) ? event.detail : "";
+
+    // An entry has an `owner` for as long as its attempt has no outcome.
     if (previous?.owner && event.kind in ATTEMPT_OUTCOMES) {
       const [variant, label] = ATTEMPT_OUTCOMES[event.kind];
       Object.assign(previous, {
@@ -144,11 +154,14 @@ function historyEntries(events) {
         owner: null,
       });
     } else {
-      const [variant, label] = EVENTS[event.kind] ?? ["created", () => event.kind];
+      const [variant, describe] = EVENTS[event.kind] ?? ["created", () => event.kind];
+      let text = describe(event);
+      if (event.user) text += ` by ${event.user}`;
+      if (event.reason) text += `: ${event.reason}`;
       entries.push({
         at,
         variant,
-        text: `${label(event)}${event.user ? ` by ${event.user}` : ""}${event.reason ? `: ${event.reason}` : ""}`,
+        text,
         errorText: reason,
         owner: event.kind === "leased" ? event.detail : null,
       });
@@ -158,12 +171,16 @@ function historyEntries(events) {
 }
 
 function renderHistory(task) {
-  const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
-    entries = historyEntries(task.events.filter((event) => !isRetryStep(event)));
+  const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt);
+  const entries = historyEntries(task.events.filter((event) => !isRetryStep(event)));
+
   // The server retains only the first event and the most recent ones.
-  const gap = task.events[0]?.kind !== "created" ? 0 : task.events[1]?.attempt > 1 ? 1 : -1;
-  if (gap >= 0) entries.splice(gap, 0, { variant: "created", text: "Older events were discarded" });
-  if (task.state === "scheduled" && due > Date.now())
+  const [firstEvent, secondEvent] = task.events;
+  const gap = { variant: "created", text: "Older events were discarded" };
+  if (firstEvent?.kind !== "created") entries.unshift(gap);
+  else if (secondEvent?.attempt > 1) entries.splice(1, 0, gap);
+
+  if (task.state === "scheduled" && due > Date.now()) {
     entries.push({
       at: due,
       variant: "scheduled",
@@ -171,54 +188,51 @@ function renderHistory(task) {
       isUpcoming: true,
       duration: formatRelative(due),
     });
-  let newer = "";
-  const marks = entries.filter(({ at, variant }) => at && variant !== "created"),
-    times = marks.map(({ at }) => at);
+  }
+
+  const marks = entries.filter(({ at, variant }) => at && variant !== "created");
+  const times = marks.map(({ at }) => at);
   const chart =
     marks.length > 1 &&
     timeline(marks, Math.min(...times), Math.max(...times, task.state === "scheduled" ? Date.now() : 0));
-  return [
-    chart,
-    h(
-      "ol",
-      { class: "history" },
-      entries.reverse().map(({ at, variant, text, errorText: reason, duration, isUpcoming }) => {
-        const same = reason && reason === newer;
-        newer = reason || newer;
-        return h(
-          "li",
-          { "data-key": isUpcoming ? "upcoming" : at, class: isUpcoming && "upcoming" },
-          h(
-            "time",
-            { title: at && formatUtcAndLocal(at) },
-            at
-              ? formatTime(at)
-                  .split(" ")
-                  .map((part) => h("span", {}, part))
-              : "",
-          ),
-          h("span", { class: "at" }, stateIcon(variant)),
-          h(
-            "span",
-            {},
-            text,
-            same && h("span", { class: "muted" }, ", same error"),
-            reason && !same && h("span", { class: "error-text" }, reason),
-          ),
-          h("span", { class: "duration" }, duration ?? ""),
-        );
-      }),
-    ),
-  ];
+
+  // The list starts with the newest entry, and does not repeat the error of the entry above.
+  let newerError = "";
+  const items = entries.reverse().map(({ at, variant, text, errorText, duration, isUpcoming }) => {
+    const isSameError = errorText && errorText === newerError;
+    newerError = errorText || newerError;
+
+    const dateAndTime = at ? formatTime(at).split(" ") : [];
+    return h(
+      "li",
+      { "data-key": isUpcoming ? "upcoming" : at, class: isUpcoming && "upcoming" },
+      h(
+        "time",
+        { title: at && formatUtcAndLocal(at) },
+        dateAndTime.map((part) => h("span", {}, part)),
+      ),
+      h("span", { class: "at" }, stateIcon(variant)),
+      h(
+        "span",
+        {},
+        text,
+        isSameError && h("span", { class: "muted" }, ", same error"),
+        errorText && !isSameError && h("span", { class: "error-text" }, errorText),
+      ),
+      h("span", { class: "duration" }, duration ?? ""),
+    );
+  });
+  return [chart, h("ol", { class: "history" }, items)];
 }
 
 // Render the distinct failures of a task, starting with the first. Each links to the other tasks with the same cause.
 function failuresPanel({ namespace, deliverAt, failures }) {
-  const due = parseTimestamp(deliverAt),
-    [from, to] = [due - DAY_MS, due + DAY_MS].map((ms) => new Date(ms).toISOString());
+  const due = parseTimestamp(deliverAt);
+  const [from, to] = [due - DAY_MS, due + DAY_MS].map((ms) => new Date(ms).toISOString());
+
   const item = (failure) => {
-    const { fingerprint, error, worker, lastWorker, occurrences, firstAttempt, firstAt, lastAt } = failure,
-      where = (at, name) => `at ${formatTime(parseTimestamp(at))}${name ? ` on ${name}` : ""}`;
+    const { fingerprint, error, worker, lastWorker, occurrences, firstAttempt, firstAt, lastAt } = failure;
+    const where = (at, name) => `at ${formatTime(parseTimestamp(at))}${name ? ` on ${name}` : ""}`;
     return h(
       "div",
       { class: "failure", "data-key": fingerprint },
@@ -234,14 +248,16 @@ function failuresPanel({ namespace, deliverAt, failures }) {
       failureOutput(failure, false),
     );
   };
+
   return panel("Failures", "one entry for each cause, oldest first", failures.map(item));
 }
 
 // Render the stored steps of a task, and where an unfinished or dead task has stopped.
 function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
-  const time = (at) => formatTime(parseTimestamp(at)),
-    last = steps.at(-1),
-    isAsleep = last.wakeAt && parseTimestamp(lastAttemptAt ?? lastRetry) <= parseTimestamp(last.finishedAt);
+  const time = (at) => formatTime(parseTimestamp(at));
+  const last = steps.at(-1);
+  const isAsleep = last.wakeAt && parseTimestamp(lastAttemptAt ?? lastRetry) <= parseTimestamp(last.finishedAt);
+
   const item = ({ name, value, attempt, finishedAt, wakeAt }) =>
     h(
       "div",
@@ -254,6 +270,7 @@ function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
         wakeAt ? `Sleep from ${time(finishedAt)} until ${time(wakeAt)}` : `Attempt ${attempt} at ${time(finishedAt)}`,
       ),
     );
+
   let summary = "oldest first";
   if (state === "scheduled" && isAsleep) summary = `sleeping in ${last.name}`;
   else if (state === "leased") summary = `running after ${last.name}`;
@@ -261,25 +278,31 @@ function stepsPanel({ steps, state, lastError, lastAttemptAt, lastRetry }) {
   return panel("Steps", summary, steps.map(item));
 }
 
-const hexDump = (bytes) =>
-  Array.from({ length: Math.ceil(bytes.length / LINE_BYTES) }, (_, line) =>
-    Array.from(bytes.slice(line * LINE_BYTES, (line + 1) * LINE_BYTES), (byte) =>
-      byte.toString(16).padStart(2, "0"),
-    ).join(" "),
-  ).join("\n");
+function hexDump(bytes) {
+  const lines = [];
+  for (let start = 0; start < bytes.length; start += LINE_BYTES) {
+    const lineBytes = bytes.slice(start, start + LINE_BYTES);
+    const pairs = Array.from(lineBytes, (byte) => byte.toString(16).padStart(2, "0"));
+    lines.push(pairs.join(" "));
+  }
+  return lines.join("\n");
+}
 
 // Format a payload for display. `editable` is the original text, or null if the payload is binary.
 export function formatPayload({ payload: encoded = "" }) {
-  const bytes = decodeBytes(encoded),
-    text = decodeText(encoded),
-    size = plural(bytes.length, "byte");
+  const bytes = decodeBytes(encoded);
+  const text = decodeText(encoded);
+  const size = plural(bytes.length, "byte");
   if (!bytes.length) return { kind: "empty", payload: "", editable: "" };
-  if (text === null)
+
+  if (text === null) {
     return {
       kind: bytes.length > MAX_HEX_BYTES ? `first ${formatCount(MAX_HEX_BYTES)} of ${size}` : `${size}, in hexadecimal`,
       payload: hexDump(bytes.slice(0, MAX_HEX_BYTES)),
       editable: null,
     };
+  }
+
   try {
     // JSON.parse would round numbers this long.
     if (/\d{16}/.test(text)) throw new SyntaxError();
@@ -291,16 +314,24 @@ export function formatPayload({ payload: encoded = "" }) {
 
 const ICON_BY_STATE = { leased: "leased", done: "done", dead: "dead", expired: "expired", canceled: "canceled" };
 
+function chooseIcon(task, due, now) {
+  if (ICON_BY_STATE[task.state]) return ICON_BY_STATE[task.state];
+  if (due < now - LATE_MS) return "late";
+  return task.attempts ? "failing" : "scheduled";
+}
+
 // The string with which each text field was created.
 const originalTexts = new WeakMap();
+
 // Return a text field's value. Browsers normalize line breaks, so an unedited field returns its original string.
 export const readText = (field) => {
   const text = originalTexts.get(field);
   return field.value === text.replace(/\r\n?/g, "\n") ? text : field.value;
 };
+
 export const textField = (text, name, attributes) => {
-  const lines = attributes.rows || /[\r\n]/.test(text),
-    element = h(lines ? "textarea" : "input", { name, ...attributes });
+  const lines = attributes.rows || /[\r\n]/.test(text);
+  const element = h(lines ? "textarea" : "input", { name, ...attributes });
   element.value = text;
   originalTexts.set(element, text);
   return element;
@@ -327,56 +358,72 @@ function showEditDialog(task, save, reload) {
         "×",
       ),
     );
-  const pairs = h("div", { class: "box" }),
-    content = h("div", {});
-  let before = task,
-    text;
+
+  const pairs = h("div", { class: "box" });
+  const content = h("div", {});
+  // The version of the task on which the edit is based.
+  let base = task;
+  // This is false if the payload is binary.
+  let payloadField;
+
   const show = (metadata, payload) => {
     pairs.replaceChildren(...Object.entries(metadata).sort().map(pair));
-    text = payload !== null && textField(payload, "payload", { rows: 8, spellcheck: "false", "aria-label": "Payload" });
-    content.replaceChildren(text || h("p", {}, "The payload is binary and cannot be edited here."));
+    payloadField =
+      payload !== null && textField(payload, "payload", { rows: 8, spellcheck: "false", "aria-label": "Payload" });
+    content.replaceChildren(payloadField || h("p", {}, "The payload is binary and cannot be edited here."));
   };
+
   const readMetadata = () => {
-    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map(readText),
-      values = texts("value"),
-      names = texts("name"),
-      duplicate = names.toSorted().find((name, at, sorted) => name === sorted[at + 1]);
+    const texts = (name) => [...pairs.querySelectorAll(`[name=${name}]`)].map(readText);
+    const values = texts("value");
+    const names = texts("name");
+    const duplicate = names.toSorted().find((name, at, sorted) => name === sorted[at + 1]);
     if (duplicate !== undefined) throw new Error(`Duplicate metadata key: ${duplicate || "(empty)"}.`);
     return Object.fromEntries(names.map((name, at) => [name, values[at]]));
   };
-  const merge = (now) => {
-    const [old, local, remote] = [before.metadata ?? {}, readMetadata(), now.metadata ?? {}],
-      others = [...new Set([...Object.keys(old), ...Object.keys(remote)])].filter((name) => old[name] !== remote[name]);
-    for (const name of others)
-      if (local[name] === old[name]) {
-        if (name in remote) local[name] = remote[name];
-        else delete local[name];
-      }
-    const [oldPayload, newPayload] = [formatPayload(before).editable, formatPayload(now).editable],
-      touched = text && readText(text) !== oldPayload;
-    if ((before.payload ?? "") !== (now.payload ?? "")) others.push("the payload");
-    const payload = touched ? readText(text) : newPayload;
-    before = now;
-    if (others.length) show(local, payload);
-    return others;
+
+  // Do a three-way merge with the `latest` version, and return the names of the fields that another user changed.
+  const merge = (latest) => {
+    const old = base.metadata ?? {};
+    const local = readMetadata();
+    const remote = latest.metadata ?? {};
+    const allNames = new Set([...Object.keys(old), ...Object.keys(remote)]);
+    const changed = [...allNames].filter((name) => old[name] !== remote[name]);
+    for (const name of changed) {
+      const isEdited = local[name] !== old[name];
+      if (isEdited) continue;
+      if (name in remote) local[name] = remote[name];
+      else delete local[name];
+    }
+
+    const isPayloadEdited = payloadField && readText(payloadField) !== formatPayload(base).editable;
+    const payload = isPayloadEdited ? readText(payloadField) : formatPayload(latest).editable;
+    if ((base.payload ?? "") !== (latest.payload ?? "")) changed.push("the payload");
+
+    base = latest;
+    if (changed.length) show(local, payload);
+    return changed;
   };
+
   const run = async (form) => {
-    const payload = formatPayload(before).editable,
-      update = {
-        metadata: { pairs: readMetadata() },
-        ...(text && readText(text) !== payload && { payload: encodeBase64(readText(text)) }),
-      };
+    const basePayload = formatPayload(base).editable;
+    /** @type {{metadata: object, payload?: string}} */
+    const update = { metadata: { pairs: readMetadata() } };
+    if (payloadField && readText(payloadField) !== basePayload) update.payload = encodeBase64(readText(payloadField));
+
     try {
-      return await save(update, before, form.get("reason"));
+      return await save(update, base, form.get("reason"));
     } catch (error) {
       if (error.reason !== "WRONG_ETAG") throw error;
     }
-    const others = merge(await reload());
-    if (!others.length) return run(form);
+
+    const changed = merge(await reload());
+    if (!changed.length) return run(form);
     throw new Error(
-      `Another user changed ${others.join(", ")} while you were editing. The fields that you did not edit have been updated. Review them and save again.`,
+      `Another user changed ${changed.join(", ")} while you were editing. The fields that you did not edit have been updated. Review them and save again.`,
     );
   };
+
   show(task.metadata ?? {}, formatPayload(task).editable);
   return showDialog({
     title: "Edit this task",
@@ -410,129 +457,50 @@ function showEditDialog(task, save, reload) {
 async function fallBackToArchive(namespace, id, explanation) {
   const task = await fetchArchivedTask(namespace, id);
   if (!task) return [null, explanation];
+
   const lines = [
     `Archived: ${task.state} after ${plural(task.attempts, "attempt")}`,
     "The task is no longer in the cluster. This is its read-only copy from the archive.",
-    ...(task.lastError ? [`Last error: ${task.lastError}`] : []),
   ];
+  if (task.lastError) lines.push(`Last error: ${task.lastError}`);
   return [task, { lines, error: task.lastError }];
 }
 
-export async function taskView({ names: [namespaceName, id] }, { hasRole, runAction, copy }) {
-  const get = () => call("Collection/GetTask", { namespace: namespaceName, taskId: id });
-  // SQL computes the name and the arguments. The rest of the view does not depend on them.
-  const computed = queryRows("SELECT task_name, arguments FROM tasks WHERE namespace = ? AND id = ?", [
-    namespaceName,
-    id.toUpperCase(),
-  ]).catch(({ message }) => [{ problem: `The arguments are not available: ${message}` }]);
-  const orNull = (error) => (error.status === 404 ? null : Promise.reject(error)),
-    [live, explanation] = await Promise.all([get().catch(orNull), fetchExplanation(namespaceName, id)]),
-    [task, shown] = live ? [live, explanation] : await fallBackToArchive(namespaceName, id, explanation),
-    { error } = shown,
-    lines = shown.remedy ? [...shown.lines, shown.remedy] : shown.lines;
-  const crumbs = h(
-    "div",
-    { class: "crumbs" },
-    h("a", { href: toTasks() }, "Tasks"),
-    " / ",
-    h("a", { href: toNamespace(namespaceName) }, namespaceName),
-    " / ",
-    h("span", { class: "mono" }, id),
-  );
-  if (!task) return missingTaskView(crumbs, namespaceName, id, lines);
-  const [row = {}] = await computed,
-    taskName = task.taskName ?? row.task_name ?? task.metadata?.task ?? namespaceName,
-    taskArguments = task.arguments ?? row.arguments;
-  const now = Date.now(),
-    due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt),
-    open = ["scheduled", "leased"].includes(task.state);
-  const variant = ICON_BY_STATE[task.state] ?? (due < now - LATE_MS ? "late" : task.attempts ? "failing" : "scheduled");
-  const { kind, payload, editable } = formatPayload(task),
-    pairs = Object.entries(task.metadata ?? {}).sort();
-  // Use one request ID per render, so that a double click applies the change only once.
-  const requestId = crypto.randomUUID?.() ?? `${now}-${Math.random()}`;
-  const sendChange = (change, etag) =>
-    call("Collection/ChangeTask", {
-      namespace: namespaceName,
-      taskId: id,
-      requestId: etag ? "" : `${requestId}-${Object.keys(change)[0]}`,
-      etag: etag ?? "",
-      ...change,
-    });
-  const applyChange = (change, done) => runAction(() => sendChange(change), done);
-  const confirmAndApply = (title, text, submitLabel, change, done) =>
-    runAction(() => confirmChange(title, text, submitLabel, (reason) => sendChange({ ...change, reason })), done);
-  const runNow = () =>
-    due > now && !task.attempts
-      ? confirmAndApply(
-          "Deliver now?",
-          `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
-          "Deliver now",
-          { runNow: {} },
-          "Due now",
-        )
-      : applyChange({ runNow: {} }, "Due now");
-  const cancel = () =>
-    confirmAndApply(
-      "Cancel this task?",
-      "The task will not be delivered. You can redrive it later to undo this.",
-      "Cancel the task",
-      { cancel: {} },
-      "Canceled",
-    );
-  const redrive = () =>
-    confirmAndApply(
-      "Redrive this task?",
-      `The task ${task.state === "dead" ? "becomes due immediately" : "is delivered when it is due"}, and its attempt count is reset.`,
-      "Redrive the task",
-      { redrive: {} },
-      "Scheduled again, attempt count reset",
-    );
-  const remove = () =>
-    runAction(
-      () =>
-        confirmChange(
-          "Delete this task?",
-          "The task and its history are deleted permanently.",
-          "Delete the task",
-          async (reason, form) => {
-            await sendChange({ remove: {}, reason, force: form.has("force") });
-            location.hash = toTasks({ ns: encodeListItem(namespaceName) });
-          },
-        ),
-      "Deleted",
-    );
-  const edit = () =>
-    runAction(
-      async () => {
-        // The displayed task can be stale, because the refresh after a change may still be in flight.
-        const address = location.hash,
-          current = await get();
-        if (location.hash !== address || document.querySelector("dialog[open]")) return null;
-        const save = async (update, previous, reason) => ({
-          ...(await sendChange({ update, reason }, previous.etag)),
-          former: previous,
-        });
-        return showEditDialog(current, save, get);
-      },
-      "Saved",
-      ({ task: after, former: { metadata = {}, payload: content = "" } }) =>
-        sendChange({ update: { metadata: { pairs: metadata }, payload: content } }, after.etag),
-    );
-  const sendAgain = () =>
-    runAction(async () => {
-      const element = await call("Collection/CreateTask", {
-        namespace: namespaceName,
-        metadata: task.metadata ?? {},
-        payload: task.payload ?? "",
-        priority: task.priority,
-        group: task.group,
-        limitKey: task.limitKey,
-        requestId,
-      });
-      location.hash = toTask(namespaceName, element.task.id);
-    }, "Created a copy of the task");
-  const rescheduleForm = h(
+const fetchTask = (namespace, id) => call("Collection/GetTask", { namespace, taskId: id });
+const isUnfinished = ({ state }) => state === "scheduled" || state === "leased";
+
+// Render the form for a new due time, which is hidden until the user clicks Reschedule.
+function createRescheduleForm(task, due, now, sendChange, runAction) {
+  const onSubmit = (event) => {
+    event.preventDefault();
+    const form = event.target;
+    const { at: input, reason } = Object.fromEntries(new FormData(form));
+    const at = parseTimeInput(input);
+
+    const reschedule = async () => {
+      if (at === null) throw new Error(`Invalid time ${input} (examples: +2h, ${formatDateTime(now).slice(0, 16)})`);
+      if (at < Date.now()) {
+        throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
+      }
+
+      form.hidden = true;
+      try {
+        // The form can be submitted again before the next refresh, which would repeat the request ID.
+        const response = await sendChange({ reschedule: new Date(at).toISOString(), reason, requestId: "" });
+        if (form.hidden) form.reset();
+        return response;
+      } catch (error) {
+        form.hidden = false;
+        throw error;
+      }
+    };
+    // For a task that has failed, undo must restore its next attempt time, not its original due time.
+    const undo = ({ task: after }) =>
+      sendChange({ reschedule: task.attempts ? task.nextAttemptAt : task.deliverAt }, after.etag);
+    runAction(reschedule, `Due at ${formatDateTime(at ?? now)}`, undo);
+  };
+
+  return h(
     "form",
     {
       class: "reschedule",
@@ -540,34 +508,7 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       onreset: ({ target }) => {
         target.hidden = true;
       },
-      onsubmit: (event) => {
-        event.preventDefault();
-        const form = event.target,
-          { at: input, reason } = Object.fromEntries(new FormData(form)),
-          at = parseTimeInput(input);
-        runAction(
-          async () => {
-            if (at === null)
-              throw new Error(`Invalid time ${input} (examples: +2h, ${formatDateTime(now).slice(0, 16)})`);
-            if (at < Date.now())
-              throw new Error(`${formatDateTime(at)} is in the past. Use Run now to deliver the task immediately.`);
-            form.hidden = true;
-            try {
-              // The form can be submitted again before the next refresh, which would repeat the request ID.
-              const response = await sendChange({ reschedule: new Date(at).toISOString(), reason, requestId: "" });
-              if (form.hidden) form.reset();
-              return response;
-            } catch (error) {
-              form.hidden = false;
-              throw error;
-            }
-          },
-          `Due at ${formatDateTime(at ?? now)}`,
-          // For a task that has failed, undo must restore its next attempt time, not its original due time.
-          ({ task: after }) =>
-            sendChange({ reschedule: task.attempts ? task.nextAttemptAt : task.deliverAt }, after.etag),
-        );
-      },
+      onsubmit: onSubmit,
     },
     h(
       "label",
@@ -584,54 +525,266 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
     h("button", { class: "button" }, "Set"),
     h("button", { type: "reset", class: "button quiet" }, "Discard"),
   );
-  const fact = (name, at) =>
-    at !== 0 && [
+}
+
+// Return the buttons for the changes that the task's state allows, and the form that one of them may open.
+function createActions(namespace, id, task, due, now, runAction) {
+  // Use one request ID per render, so that a double click applies the change only once.
+  const requestId = crypto.randomUUID?.() ?? `${now}-${Math.random()}`;
+  const sendChange = (change, etag) =>
+    call("Collection/ChangeTask", {
+      namespace,
+      taskId: id,
+      requestId: etag ? "" : `${requestId}-${Object.keys(change)[0]}`,
+      etag: etag ?? "",
+      ...change,
+    });
+  const applyChange = (change, done) => runAction(() => sendChange(change), done);
+  const confirmAndApply = (title, text, submitLabel, change, done) =>
+    runAction(() => confirmChange(title, text, submitLabel, (reason) => sendChange({ ...change, reason })), done);
+
+  const runNow = () => {
+    // Only a first attempt that is not yet due needs a confirmation.
+    if (due <= now || task.attempts) return applyChange({ runNow: {} }, "Due now");
+    return confirmAndApply(
+      "Deliver now?",
+      `This task is due ${formatRelative(due)}, at ${formatDateTime(due)}.`,
+      "Deliver now",
+      { runNow: {} },
+      "Due now",
+    );
+  };
+
+  const cancel = () =>
+    confirmAndApply(
+      "Cancel this task?",
+      "The task will not be delivered. You can redrive it later to undo this.",
+      "Cancel the task",
+      { cancel: {} },
+      "Canceled",
+    );
+
+  const redrive = () =>
+    confirmAndApply(
+      "Redrive this task?",
+      `The task ${task.state === "dead" ? "becomes due immediately" : "is delivered when it is due"}, and its attempt count is reset.`,
+      "Redrive the task",
+      { redrive: {} },
+      "Scheduled again, attempt count reset",
+    );
+
+  const remove = () =>
+    runAction(
+      () =>
+        confirmChange(
+          "Delete this task?",
+          "The task and its history are deleted permanently.",
+          "Delete the task",
+          async (reason, form) => {
+            await sendChange({ remove: {}, reason, force: form.has("force") });
+            location.hash = toTasks({ ns: encodeListItem(namespace) });
+          },
+        ),
+      "Deleted",
+    );
+
+  const showEditor = async () => {
+    // The displayed task can be stale, because the refresh after a change may still be in flight.
+    const address = location.hash;
+    const current = await fetchTask(namespace, id);
+    if (location.hash !== address || document.querySelector("dialog[open]")) return null;
+
+    const save = async (update, previous, reason) => {
+      const response = await sendChange({ update, reason }, previous.etag);
+      return { ...response, former: previous };
+    };
+    return showEditDialog(current, save, () => fetchTask(namespace, id));
+  };
+  const undoEdit = ({ task: after, former }) => {
+    const { metadata = {}, payload = "" } = former;
+    return sendChange({ update: { metadata: { pairs: metadata }, payload } }, after.etag);
+  };
+  const edit = () => runAction(showEditor, "Saved", undoEdit);
+
+  const sendAgain = () =>
+    runAction(async () => {
+      const response = await call("Collection/CreateTask", {
+        namespace,
+        metadata: task.metadata ?? {},
+        payload: task.payload ?? "",
+        priority: task.priority,
+        group: task.group,
+        limitKey: task.limitKey,
+        requestId,
+      });
+      location.hash = toTask(namespace, response.task.id);
+    }, "Created a copy of the task");
+
+  const rescheduleForm = task.state === "scheduled" && createRescheduleForm(task, due, now, sendChange, runAction);
+  const toggleRescheduleForm = () => {
+    const form = displayed(rescheduleForm);
+    form.hidden = !form.hidden;
+    if (!form.hidden) form.elements.at.focus();
+  };
+
+  const buttons = [];
+  if (task.state === "scheduled") {
+    buttons.push(actionButton("Run now", runNow, "main"));
+    buttons.push(actionButton("Reschedule", toggleRescheduleForm));
+    buttons.push(actionButton("Edit", edit));
+  }
+  if (["dead", "expired", "canceled"].includes(task.state)) buttons.push(actionButton("Redrive", redrive, "main"));
+  if (task.state === "done") buttons.push(actionButton("Send again", sendAgain));
+  if (isUnfinished(task)) buttons.push(actionButton("Cancel", cancel, "danger"));
+  else buttons.push(actionButton("Delete", remove, "danger"));
+  return { buttons, rescheduleForm };
+}
+
+// Render each line of an explanation as a list of strings and elements. The IDs of other tasks become links, and the
+// task's last `error` is displayed verbatim.
+function renderExplanation(namespace, id, lines, error) {
+  const linkIds = (text) =>
+    text.split(ID_PATTERN).map((part, index, parts) => {
+      if (!isId(part) || part === id) return part;
+      const [, quoted, plain] = NAMESPACE_AFTER_ID.exec(parts[index + 1]) ?? [];
+      return h("a", { href: toTask(quoted ?? plain ?? namespace, part) }, part);
+    });
+
+  const errorLine = error ? lines.find((line) => line.endsWith(error)) : undefined;
+  return lines.map((line) => {
+    if (line !== errorLine) return linkIds(localizeTimestamps(line));
+
+    const beforeError = line.slice(0, -error.length);
+    return [...linkIds(localizeTimestamps(beforeError)), h("code", {}, error)];
+  });
+}
+
+function findMatchingLink(namespace, q) {
+  const href = toTasks({ ns: encodeListItem(namespace), from: "-7d", to: "+7d", q });
+  return h("a", { class: "more", href }, "find matching");
+}
+
+function metadataPanel(namespace, task) {
+  const pairs = Object.entries(task.metadata ?? {}).sort();
+  if (!pairs.length) return panel("Metadata", "", h("p", { class: "facts muted" }, "none"));
+
+  const facts = pairs.map(([name, value]) => [
+    h("dt", {}, name),
+    h("dd", {}, value, findMatchingLink(namespace, exactTerm(value, name))),
+  ]);
+  return panel("Metadata", "", h("dl", { class: "facts wide" }, facts));
+}
+
+function payloadPanel(task, copy) {
+  const { kind, payload, editable } = formatPayload(task);
+  if (!payload) return panel("Payload", "", placeholder("Empty"));
+
+  const copyPayload = () => copy(editable ?? hexDump(decodeBytes(task.payload)));
+  const copyButton = h("button", { type: "button", class: "button quiet", onclick: copyPayload }, "Copy");
+  const content = h(
+    "pre",
+    { class: "payload", tabindex: 0 },
+    payload.slice(0, MAX_PAYLOAD_CHARS),
+    payload.length > MAX_PAYLOAD_CHARS &&
+      `\n... ${formatCount(payload.length - MAX_PAYLOAD_CHARS)} more characters. Use Copy to get the full payload.`,
+  );
+  return panel(["Payload", copyButton], kind, content);
+}
+
+// Render the times, the origin, the options and the outcome of a task. A fact that the task lacks is omitted.
+function factsPanel(namespace, id, task) {
+  const fact = (name, ...value) => [h("dt", {}, name), h("dd", {}, value)];
+  const monoFact = (name, value) => [h("dt", {}, name), h("dd", { class: "mono" }, value)];
+  const timeFact = (name, text) => {
+    const at = parseTimestamp(text);
+    if (at === 0) return null;
+    return [
       h("dt", {}, name),
       h("dd", { title: formatUtcAndLocal(at) }, formatDateTime(at), h("span", { class: "muted" }, formatRelative(at))),
     ];
-  const others = (q) => {
-    const href = toTasks({ ns: encodeListItem(namespaceName), from: "-7d", to: "+7d", q });
-    return h("a", { class: "more", href }, "find matching");
   };
-  const searchableFact = (name, value) => value && [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value)))];
-  // Turn the IDs of other tasks into links. The task's last error is displayed verbatim.
-  const linkIds = (text) =>
-    text.split(ID_PATTERN).map((part, at, parts) => {
-      if (!isId(part) || part === id) return part;
-      const [, quoted, plain] = /^ of (?:'([^']+)'|(.+?), which)/.exec(parts[at + 1]) ?? [];
-      return h("a", { href: toTask(quoted ?? plain ?? namespaceName, part) }, part);
-    });
-  const renderLine = (line) =>
-    error && line === lines.find((one) => one.endsWith(error))
-      ? [linkIds(localizeTimestamps(line.slice(0, -error.length))), h("code", {}, error)]
-      : linkIds(localizeTimestamps(line));
-  const [title, ...details] = lines.map(renderLine),
-    text = lines
-      .map((line) =>
-        renderLine(line)
-          .flat()
-          .map((part) => part.textContent ?? part)
-          .join(""),
-      )
-      .join("\n");
-  const sql = inlineParams(task.isArchived ? ARCHIVED_TASK_QUERY : TASK_QUERY, [namespaceName, id]),
-    canChange = hasRole("produce") && !task.isArchived;
+
+  const facts = [
+    timeFact("Due", task.deliverAt),
+    timeFact("Created", task.createdAt),
+    timeFact("Expires", task.expireAt),
+    timeFact("Finished", task.finishedAt),
+  ];
+  for (const [name, label] of Object.entries(ORIGIN_LABELS)) {
+    if (task[name]) facts.push(fact(label, task[name]));
+  }
+  for (const [label, value, isSearchable] of listOptions(task)) {
+    facts.push(fact(label, value, isSearchable && findMatchingLink(namespace, exactTerm(value))));
+  }
+
+  if (task.batchResult) {
+    const counts = ["done", "dead", "canceled", "expired"].map((state) => `${task.batchResult[state] ?? 0} ${state}`);
+    facts.push(fact("Batch result", counts.join(", ")));
+  }
+  if (task.progress) facts.push(monoFact("Progress", task.progress));
+  if (task.result) facts.push(monoFact("Result", formatPayload({ payload: task.result }).payload));
+  if (task.requestId) facts.push(monoFact("Request ID", task.requestId));
+  facts.push(monoFact("ID", id));
+
+  return panel("Task", "", h("dl", { class: "facts" }, facts));
+}
+
+// An archived task never changes, so its view is not refreshed.
+function chooseRefreshInterval_s(task) {
+  if (task.isArchived) return 0;
+  return isUnfinished(task) ? 2 : 10;
+}
+
+export async function taskView({ names: [namespace, id] }, { hasRole, runAction, copy }) {
+  // SQL computes the name and the arguments. The rest of the view does not depend on them.
+  const computed = queryRows("SELECT task_name, arguments FROM tasks WHERE namespace = ? AND id = ?", [
+    namespace,
+    id.toUpperCase(),
+  ]).catch(({ message }) => [{ problem: `The arguments are not available: ${message}` }]);
+
+  const orNull = (error) => (error.status === 404 ? null : Promise.reject(error));
+  const [live, liveExplanation] = await Promise.all([
+    fetchTask(namespace, id).catch(orNull),
+    fetchExplanation(namespace, id),
+  ]);
+  const [task, explanation] = live ? [live, liveExplanation] : await fallBackToArchive(namespace, id, liveExplanation);
+  const lines = explanation.remedy ? [...explanation.lines, explanation.remedy] : explanation.lines;
+
+  const crumbs = h(
+    "div",
+    { class: "crumbs" },
+    h("a", { href: toTasks() }, "Tasks"),
+    " / ",
+    h("a", { href: toNamespace(namespace) }, namespace),
+    " / ",
+    h("span", { class: "mono" }, id),
+  );
+  if (!task) return missingTaskView(crumbs, namespace, id, lines);
+
+  const [row = {}] = await computed;
+  const taskName = task.taskName ?? row.task_name ?? task.metadata?.task ?? namespace;
+  const taskArguments = task.arguments ?? row.arguments;
+  const sql = inlineParams(task.isArchived ? ARCHIVED_TASK_QUERY : TASK_QUERY, [namespace, id]);
+
+  const now = Date.now();
+  const due = parseTimestamp(task.nextAttemptAt ?? task.deliverAt);
+  const canChange = hasRole("produce") && !task.isArchived;
+  const actions = canChange ? createActions(namespace, id, task, due, now, runAction) : null;
+
+  const renderedLines = renderExplanation(namespace, id, lines, explanation.error);
+  const [title, ...details] = renderedLines;
+  const toPlainText = (parts) => parts.map((part) => part.textContent ?? part).join("");
+  const text = renderedLines.map(toPlainText).join("\n");
+  const copyExplanation = () => copy(`${text}\n${new URL(toTask(namespace, id), location.href)}`);
+
   return {
     title: `${taskName} …${id.slice(-7)}`,
-    refreshInterval_s: task.isArchived ? 0 : open ? 2 : 10,
+    refreshInterval_s: chooseRefreshInterval_s(task),
     nodes: [
       viewHeader(
         crumbs,
         sqlLink(sql),
-        h(
-          "button",
-          {
-            type: "button",
-            class: "button",
-            onclick: () => copy(`${text}\n${new URL(toTask(namespaceName, id), location.href)}`),
-          },
-          "Copy explanation",
-        ),
+        h("button", { type: "button", class: "button", onclick: copyExplanation }, "Copy explanation"),
       ),
       h(
         "div",
@@ -643,31 +796,14 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
       h(
         "section",
         { class: "panel explanation" },
-        stateIcon(variant),
+        stateIcon(chooseIcon(task, due, now)),
         h(
           "div",
           {},
           h("h2", {}, title),
           details.map((line) => h("p", {}, line)),
-          h(
-            "div",
-            { class: "actions" },
-            canChange && [
-              task.state === "scheduled" && [
-                actionButton("Run now", runNow, "main"),
-                actionButton("Reschedule", () => {
-                  const form = displayed(rescheduleForm);
-                  form.hidden = !form.hidden;
-                  form.hidden || form.elements.at.focus();
-                }),
-                actionButton("Edit", edit),
-              ],
-              ["dead", "expired", "canceled"].includes(task.state) && actionButton("Redrive", redrive, "main"),
-              task.state === "done" && actionButton("Send again", sendAgain),
-              open ? actionButton("Cancel", cancel, "danger") : actionButton("Delete", remove, "danger"),
-            ],
-          ),
-          canChange && task.state === "scheduled" && rescheduleForm,
+          h("div", { class: "actions" }, actions?.buttons),
+          actions?.rescheduleForm,
         ),
       ),
       h("div", { class: "stack spaced" }, relatedPanel(task)),
@@ -682,83 +818,14 @@ export async function taskView({ names: [namespaceName, id] }, { hasRole, runAct
           task.isArchived
             ? panel("History", "", placeholder("The archive does not store a task's events."))
             : panel("History", `${zoneName()}, newest first`, renderHistory(task)),
-          otherChangesPanel(namespaceName, task),
+          otherChangesPanel(namespace, task),
         ),
         h(
           "div",
           { class: "stack" },
-          panel(
-            "Metadata",
-            "",
-            pairs.length
-              ? h(
-                  "dl",
-                  { class: "facts wide" },
-                  pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value, others(exactTerm(value, name)))]),
-                )
-              : h("p", { class: "facts muted" }, "none"),
-          ),
-          panel(
-            [
-              "Payload",
-              payload &&
-                h(
-                  "button",
-                  {
-                    type: "button",
-                    class: "button quiet",
-                    onclick: () => copy(editable ?? hexDump(decodeBytes(task.payload))),
-                  },
-                  "Copy",
-                ),
-            ],
-            payload && kind,
-            payload
-              ? h(
-                  "pre",
-                  { class: "payload", tabindex: 0 },
-                  payload.slice(0, MAX_PAYLOAD_CHARS),
-                  payload.length > MAX_PAYLOAD_CHARS &&
-                    `\n... ${formatCount(payload.length - MAX_PAYLOAD_CHARS)} more characters. Use Copy to get the full payload.`,
-                )
-              : placeholder("Empty"),
-          ),
-          panel(
-            "Task",
-            "",
-            h(
-              "dl",
-              { class: "facts" },
-              fact("Due", parseTimestamp(task.deliverAt)),
-              fact("Created", parseTimestamp(task.createdAt)),
-              fact("Expires", parseTimestamp(task.expireAt)),
-              fact("Finished", parseTimestamp(task.finishedAt)),
-              ...Object.entries(ORIGIN_LABELS).map(
-                ([name, label]) => task[name] && [h("dt", {}, label), h("dd", {}, task[name])],
-              ),
-              ...listOptions(task).map(([label, value, isSearchable]) =>
-                isSearchable ? searchableFact(label, value) : [h("dt", {}, label), h("dd", {}, value)],
-              ),
-              task.batchResult && [
-                h("dt", {}, "Batch result"),
-                h(
-                  "dd",
-                  {},
-                  ["done", "dead", "canceled", "expired"]
-                    .map((state) => `${task.batchResult[state] ?? 0} ${state}`)
-                    .join(", "),
-                ),
-              ],
-              task.progress && [h("dt", {}, "Progress"), h("dd", { class: "mono" }, task.progress)],
-              task.result && [
-                h("dt", {}, "Result"),
-                h("dd", { class: "mono" }, formatPayload({ payload: task.result }).payload),
-              ],
-              task.requestId && [h("dt", {}, "Request ID"), h("dd", { class: "mono" }, task.requestId)],
-              h("dt", {}, "ID"),
-              h("dd", { class: "mono" }, id),
-            ),
-          ),
+          metadataPanel(namespace, task),
+          payloadPanel(task, copy),
+          factsPanel(namespace, id, task),
         ),
       ),
     ],

@@ -93,9 +93,9 @@ class Codec:
             return False
 
         if kind is str:
-            return value.isascii()  # type: ignore[no-any-return]
+            return str.isascii(value)
         if kind in (int, bool):
-            return value.bit_length() < 64  # type: ignore[no-any-return]
+            return int.bit_length(value) < 64
         if kind is float:
             return math.isfinite(value)
         return value is None

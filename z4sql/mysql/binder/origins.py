@@ -103,21 +103,21 @@ def build_standalone_query(node: exp.Expression) -> exp.Expression | None:
 
     The query includes the definitions of the CTEs that it references.
     """
-    query: exp.Expression
     column = get_column(node)
-    if column is not None:
+    if column is None and not isinstance(node, exp.Query):
+        return None
+
+    query: exp.Expression = node.copy()
+    if column is None:
+        block = get_block(selects(node)[0])
+    else:
         block = column.table.block
         if column.table not in block.tables:
             return None
 
         # SELECT DISTINCT column FROM table
-        query = exp.Select(expressions=[node.copy()], distinct=exp.Distinct())
+        query = exp.Select(expressions=[query], distinct=exp.Distinct())
         query.set("from_", exp.From(this=column.table.node.copy()))
-    elif isinstance(node, exp.Query):
-        block = get_block(selects(node)[0])
-        query = node.copy()
-    else:
-        return None
 
     while isinstance(query, exp.Subquery):
         query = query.this

@@ -95,7 +95,9 @@ def run(options: argparse.Namespace) -> int:
 
     try:
         with change_reason(options.reason):
-            return asyncio.run(_run(options)) if options.erase is None else _erase(options)
+            if options.erase is not None:
+                return _erase(options)
+            return asyncio.run(_run(options))
     except (ArchiveError, OSError) as problem:
         raise CommandError(str(problem)) from None
 
@@ -116,6 +118,7 @@ def _open_destination(location: str, format_name: str | None) -> Destination:
         return plain
     if format_name == "parquet":
         raise CommandError(f"--format: {plain.location} is a Delta Lake table; use --format delta", USAGE)
+
     try:
         from z4sql.archive.delta import DeltaDestination
     except ModuleNotFoundError:
@@ -146,19 +149,25 @@ def _erase(options: argparse.Namespace) -> int:
             "archive that was written with --format delta",
             USAGE,
         )
-    unknown = set(options.names)
-    if unknown:
-        unknown.difference_update(*ArchiveReader(options.to).list_namespaces())
+
+    unknown_names = set(options.names)
+    if unknown_names:
+        for archived_names in ArchiveReader(options.to).list_namespaces():
+            unknown_names -= archived_names
+
     # Erase even if a namespace is unknown, because an interrupted erasure may have removed its last rows from
     # the table without deleting their files.
-    rows = cast("DeltaDestination", destination).erase(options.erase, options.names, dry_run=options.dry_run)
-    print(f"{'would erase' if options.dry_run else 'erased'} {format_count(rows, 'row')}")
+    table = cast("DeltaDestination", destination)
+    rows = table.erase(options.erase, options.names, dry_run=options.dry_run)
+
+    verb = "would erase" if options.dry_run else "erased"
+    print(f"{verb} {format_count(rows, 'row')}")
     if not rows:
         print(_NO_MATCH_WARNING, file=sys.stderr)
-    if unknown:
+    if unknown_names:
         raise CommandError(
-            f"namespace {min(unknown)!r} not found in the archive. Use exact names, not patterns, or omit "
-            "the names to search all namespaces"
+            f"namespace {min(unknown_names)!r} not found in the archive. Use exact names, not patterns, or "
+            "omit the names to search all namespaces"
         )
     return OK
 
@@ -179,8 +188,10 @@ async def _run(options: argparse.Namespace) -> int:
         raise CommandError("--every: must be greater than 0, such as 10m", USAGE)
     if options.dry_run:
         raise CommandError("--dry-run: requires --erase", USAGE)
+
     destination = _open_destination(options.to, options.format)
-    connection = GrpcConnection(await asyncio.to_thread(order_endpoints, options), read_access(options))
+    endpoints = await asyncio.to_thread(order_endpoints, options)
+    connection = GrpcConnection(endpoints, read_access(options))
     try:
         archiver = Archiver(connection, destination)
         if options.disable:
@@ -201,7 +212,8 @@ async def _disable(names: list[str], archiver: Archiver) -> int:
     """
     from z4sql.archive.destination import ArchiveError
 
-    has_stopped = has_skipped = False
+    has_stopped = False
+    has_skipped = False
     for namespace in names or await archiver.namespaces():
         try:
             if await archiver.end(namespace):
@@ -210,7 +222,10 @@ async def _disable(names: list[str], archiver: Archiver) -> int:
         except ArchiveError as problem:
             has_skipped = True
             print(f"z4 archive: {problem}", file=sys.stderr, flush=True)
-    return FAILED if has_skipped and (names or not has_stopped) else OK
+
+    if has_skipped and (names or not has_stopped):
+        return FAILED
+    return OK
 
 
 async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: asyncio.Event) -> int:
@@ -227,24 +242,29 @@ async def _archive(options: argparse.Namespace, archiver: Archiver, stopping: as
         Z4Error: If the namespaces cannot be listed.
         ArchiveError: If compaction fails.
     """
-    code = OK
-    next_round_s = math.inf if options.once else time.monotonic() + options.every.total_seconds()
+    exit_code = OK
+    next_run_s = math.inf if options.once else time.monotonic() + options.every.total_seconds()
     waiting = deque(options.names or await archiver.namespaces())
     while waiting and not stopping.is_set():
         namespace = waiting.popleft()
         try:
-            if not await archiver.archive(namespace, _on_file_written) and time.monotonic() < next_round_s:
+            # Each call works for one time slice, so that a large namespace cannot starve the others.
+            is_complete = await archiver.archive(namespace, _on_file_written)
+            if not is_complete and time.monotonic() < next_run_s:
                 waiting.append(namespace)
         except Exception as problem:
-            # A tenant controls its tasks and its archive record, so no error may end the round.
+            # A tenant controls its tasks and its archive record, so no error may end the run.
             if isinstance(problem, NotFound) and not options.names:
                 continue  # The namespace was deleted after it was listed.
             print(f"z4 archive: namespace {namespace!r}: {problem}", file=sys.stderr, flush=True)
-            code = code or choose_exit_code(problem)
+            if exit_code == OK:
+                exit_code = choose_exit_code(problem)
+
     if not stopping.is_set():
-        for day in await asyncio.to_thread(archiver.destination.compact):
+        compacted_days = await asyncio.to_thread(archiver.destination.compact)
+        for day in compacted_days:
             _report(f"compacted the archive files for {day}")
-    return code
+    return exit_code
 
 
 async def _archive_periodically(options: argparse.Namespace, connection: GrpcConnection) -> None:
@@ -255,24 +275,29 @@ async def _archive_periodically(options: argparse.Namespace, connection: GrpcCon
     from z4sql.archive.archiver import Archiver
     from z4sql.archive.destination import ArchiveError
 
+    loop = asyncio.get_running_loop()
     stopping = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopping.set)
+        loop.add_signal_handler(number, stopping.set)
+
     location = strip_credentials(options.to)
     print(
         f"z4 archive: archiving to {location} every {format_duration(options.every)}",
         file=sys.stderr,
         flush=True,
     )
+
     while not stopping.is_set():
-        next_round_s = asyncio.get_running_loop().time() + options.every.total_seconds()
+        next_run_s = loop.time() + options.every.total_seconds()
         try:
             destination = _open_destination(options.to, options.format)
             await _archive(options, Archiver(connection, destination), stopping)
         except (ArchiveError, OSError, Z4Error) as problem:
             print(f"z4 archive: {problem}; retrying in the next run", file=sys.stderr, flush=True)
+
+        # Sleep until the next run is due or a signal arrives.
         try:
-            async with asyncio.timeout_at(next_round_s):
+            async with asyncio.timeout_at(next_run_s):
                 await stopping.wait()
         except TimeoutError:
             pass

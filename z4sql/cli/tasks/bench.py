@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 _NAMESPACE: Final = "z4t-bench"
 _BATCH_SIZE: Final = 200
+_MAX_IN_FLIGHT: Final = 2
+_MAX_IN_FLIGHT_WITH_RATE: Final = 50
 _TICK_S: Final = 0.02
 _PREFETCH: Final = 2_000
 _TIMEOUT_S: Final = 30.0
@@ -72,13 +74,15 @@ def add(commands: Commands) -> None:
 
 def quantile(values: Sequence[float], fraction: float) -> float:
     """Return the nearest-rank quantile `fraction` (0 to 1) of `values`, a non-empty sorted list."""
-    return values[max(0, math.ceil(fraction * len(values)) - 1)]
+    rank = math.ceil(fraction * len(values))
+    return values[max(0, rank - 1)]
 
 
 def _bench(options: argparse.Namespace) -> int:
     import asyncio
 
-    return asyncio.run(_run(options, order_endpoints(options, needs_leader=True)))
+    endpoints = order_endpoints(options, needs_leader=True)
+    return asyncio.run(_run(options, endpoints))
 
 
 async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
@@ -89,6 +93,8 @@ async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
                 f"namespace {namespace!r} is not empty, and the benchmark would consume and purge its tasks. "
                 f"Choose another with -ns, or run `z4t namespace purge {namespace}`"
             )
+
+        # Only a purge after a complete measurement gets the long timeout.
         purge_timeout_s = options.timeout_s or _TIMEOUT_S
         try:
             result = await _measure(options, client, namespace)
@@ -96,6 +102,7 @@ async def _run(options: argparse.Namespace, endpoints: list[str]) -> int:
         finally:
             if not options.keep:
                 await client.change_tasks(namespace, "purge", timeout=purge_timeout_s)
+
     if options.output == "json":
         print_json(result)
     else:
@@ -108,39 +115,41 @@ async def _measure(options: argparse.Namespace, client: AsyncClient, namespace: 
 
     consumer = _BenchConsumer(client, namespace, options.count)
     consuming = asyncio.create_task(consumer.run())
-    started = time.perf_counter()
+
+    started_s = time.perf_counter()
     try:
-        call_ms = await _create(client, namespace, options)
+        create_latencies_ms = await _create(client, namespace, options)
     except BaseException:
         consuming.cancel()
         await asyncio.gather(consuming, return_exceptions=True)
         raise
-    created_s = time.perf_counter() - started
+    creation_s = time.perf_counter() - started_s
+
     try:
         async with asyncio.timeout(options.delay.total_seconds() + _MISSING_TIMEOUT_S):
             await consuming
     except TimeoutError:
-        pass
-    total_s = time.perf_counter() - started
+        pass  # The tasks that have not arrived are reported as missing.
+    total_s = time.perf_counter() - started_s
+
     lateness_ms = sorted(consumer.lateness_ms)
     return {
         "namespace": namespace,
         "created": options.count,
-        "created_per_second": round(options.count / created_s),
-        "create_latency_ms": {
-            _format_quantile(fraction): round(quantile(call_ms, fraction), 3) for fraction in QUANTILES
-        },
+        "created_per_second": round(options.count / creation_s),
+        "create_latency_ms": _summarize(create_latencies_ms),
         "delivered": len(consumer.seen),
         "delivered_per_second": round(len(consumer.seen) / total_s),
-        "delivery_latency_ms": {
-            _format_quantile(fraction): round(quantile(lateness_ms, fraction), 3) for fraction in QUANTILES
-        }
-        if lateness_ms
-        else {},
-        "early": sum(late < 0 for late in lateness_ms),
+        "delivery_latency_ms": _summarize(lateness_ms) if lateness_ms else {},
+        "early": sum(late_ms < 0 for late_ms in lateness_ms),
         "redelivered": consumer.redelivered,
         "missing": options.count - len(lateness_ms),
     }
+
+
+def _summarize(latencies_ms: Sequence[float]) -> dict[str, float]:
+    """Return the `QUANTILES` of a non-empty sorted list, with labels such as ``p99``."""
+    return {_format_quantile(fraction): round(quantile(latencies_ms, fraction), 3) for fraction in QUANTILES}
 
 
 class _BenchConsumer:
@@ -160,17 +169,20 @@ class _BenchConsumer:
         acks: set[asyncio.Task[object]] = set()
         async with self._client.consume(self._namespace, prefetch=_PREFETCH) as deliveries:
             async for delivery in deliveries:
-                late = (datetime.now(UTC) - delivery.task.deliver_at) / timedelta(milliseconds=1)
+                late_ms = (datetime.now(UTC) - delivery.task.deliver_at) / timedelta(milliseconds=1)
                 if delivery.task.id in self.seen:
                     self.redelivered += 1
                 else:
                     self.seen.add(delivery.task.id)
-                    self.lateness_ms.append(late)
+                    self.lateness_ms.append(late_ms)
+
+                # Acknowledge in the background, so that the next delivery is not measured late.
                 ack = asyncio.create_task(delivery.ack())
                 acks.add(ack)
                 ack.add_done_callback(acks.discard)
                 if len(self.seen) == self._count:
                     break
+
             if acks:
                 await asyncio.wait(acks)
 
@@ -182,39 +194,42 @@ async def _create(client: AsyncClient, namespace: str, options: argparse.Namespa
     from z4sql.client import NewTask, Z4Error
 
     payload = b"x" * options.payload_bytes
-    call_ms: list[float] = []
-    in_flight: set[asyncio.Task[None]] = set()
+    latencies_ms: list[float] = []
 
     async def send(count: int) -> None:
-        started = time.perf_counter()
-        results = await client.create_many(
-            [NewTask(namespace, delay=options.delay, payload=payload) for _ in range(count)]
-        )
-        call_ms.append((time.perf_counter() - started) * 1000)
+        sent_s = time.perf_counter()
+        tasks = [NewTask(namespace, delay=options.delay, payload=payload) for _ in range(count)]
+        results = await client.create_many(tasks)
+        latencies_ms.append((time.perf_counter() - sent_s) * 1000)
+
         for result in results:
             if isinstance(result, Z4Error):
                 raise result
 
-    started = time.perf_counter()
+    in_flight: set[asyncio.Task[None]] = set()
+    max_in_flight = _MAX_IN_FLIGHT if options.rate is None else _MAX_IN_FLIGHT_WITH_RATE
+    started_s = time.perf_counter()
     remaining = options.count
     while remaining:
-        if options.rate is None:
-            count = min(remaining, _BATCH_SIZE)
-        else:
-            owed = int((time.perf_counter() - started) * options.rate) - (options.count - remaining)
-            count = min(remaining, _BATCH_SIZE, max(0, owed))
+        count = min(remaining, _BATCH_SIZE)
+        if options.rate is not None:
+            # Send only as many tasks as the rate has allowed since the start.
+            allowed = int((time.perf_counter() - started_s) * options.rate)
+            sent = options.count - remaining
+            count = min(count, max(0, allowed - sent))
         if not count:
             await asyncio.sleep(_TICK_S)
             continue
+
         remaining -= count
         in_flight.add(asyncio.create_task(send(count)))
-        if len(in_flight) >= (2 if options.rate is None else 50):
+        if len(in_flight) >= max_in_flight:
             done, in_flight = await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
-            for one in done:
-                one.result()
-    for result in await asyncio.gather(*in_flight):
-        assert result is None
-    return sorted(call_ms)
+            for request in done:
+                request.result()  # This raises the error of a failed request.
+
+    await asyncio.gather(*in_flight)
+    return sorted(latencies_ms)
 
 
 def _format_quantile(fraction: float) -> str:

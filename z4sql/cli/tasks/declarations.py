@@ -26,15 +26,19 @@ def warn_if_declared(client: Client, pattern: str, changes: Mapping[str, object]
     except Exception as error:  # The change has succeeded, and any producer can overwrite the record.
         report(f"changed, but cannot check whether the application's code declares these options: {error}")
         return
+
     for namespace, options in sorted(declared.items()):
-        if undone := [
-            f"{name}={value}" if value else name
-            for name, value in sorted(options.items())
-            if changes is None or (name in changes and str(changes[name]) != value)
-        ]:
-            report(
-                f"the next deploy will undo this change, as will any restart of a worker, because "
-                f"@app.task declares {', '.join(undone)} for {namespace}. To keep it, change the code"
-            )
-            if changes is None:
-                report(f"if {namespace} is still in use, restart a worker now to restore these options")
+        undone: list[str] = []
+        for name, value in sorted(options.items()):
+            is_changed = changes is None or (name in changes and str(changes[name]) != value)
+            if is_changed:
+                undone.append(f"{name}={value}" if value else name)
+        if not undone:
+            continue
+
+        report(
+            f"the next deploy will undo this change, as will any restart of a worker, because "
+            f"@app.task declares {', '.join(undone)} for {namespace}. To keep it, change the code"
+        )
+        if changes is None:
+            report(f"if {namespace} is still in use, restart a worker now to restore these options")

@@ -21,6 +21,8 @@ from z4sql.urls import Redactor
 from z4sql.versions import RELEASE
 
 _MAX_REDIRECTS: Final = 5
+_MIN_TIMEOUT_S: Final = 0.001
+"""The timeout of a request whose deadline has passed. urllib3 rejects a timeout that is not positive."""
 
 
 class Response(NamedTuple):
@@ -45,6 +47,7 @@ class HttpClient:
     def __init__(self, options: argparse.Namespace) -> None:
         # Its warnings quote the URL with the query string.
         logging.getLogger("urllib3").setLevel(logging.ERROR)
+
         self._url, self._headers = _split_credentials(options.to, "authorization")
         self.credentials = list(self._headers.values())
         """The ``Authorization`` header value built from the URL's user name and password, or an empty
@@ -52,17 +55,19 @@ class HttpClient:
         """
         self._headers |= {"user-agent": f"z4-push/{RELEASE}", "accept-encoding": "gzip, deflate"}
         self._timeout_s = options.request_timeout.total_seconds()
+
         proxy = _find_proxy(self._url)
         self.redactor = Redactor([options.to, proxy], hide_paths=True)
         """The redactor that removes the credentials of the URL and of the proxy from error messages."""
+
         settings = {"maxsize": options.concurrency, "retries": False, "ssl_context": _load_tls(options)}
         try:
             proxy, proxy_headers = _split_credentials(proxy, "proxy-authorization")
-            self._pool = (
-                urllib3.ProxyManager(proxy, proxy_headers=proxy_headers, **settings)
-                if proxy
-                else urllib3.PoolManager(**settings)
-            )
+            self._pool: urllib3.PoolManager
+            if proxy:
+                self._pool = urllib3.ProxyManager(proxy, proxy_headers=proxy_headers, **settings)
+            else:
+                self._pool = urllib3.PoolManager(**settings)
         except ValueError:
             raise CommandError(
                 "invalid proxy in the environment (example: HTTPS_PROXY=http://proxy:3128)", USAGE
@@ -76,27 +81,37 @@ class HttpClient:
         Raises:
             HTTPError: If there is no response.
         """
-        url, deadline_s = self._url, time.monotonic() + self._timeout_s
+        url = self._url
+        deadline_s = time.monotonic() + self._timeout_s
         for _ in range(_MAX_REDIRECTS + 1):
+            timeout_s = max(deadline_s - time.monotonic(), _MIN_TIMEOUT_S)
             raw = self._pool.request(
                 "POST",
                 url,
                 body=body,
                 headers={**self._headers, **headers},
-                timeout=urllib3.Timeout(total=max(deadline_s - time.monotonic(), 0.001)),
+                timeout=urllib3.Timeout(total=timeout_s),
                 redirect=False,
                 preload_content=False,
             )
             response = _read_response(raw, max_bytes, deadline_s)
+
+            # Only these two redirects keep the method and the body.
             if response.status not in (307, 308) or "location" not in response.headers:
                 break
             try:
                 url = urljoin(url, response.headers["location"])
             except ValueError:
                 break
-            if urlsplit(url)[:2] != urlsplit(self._url)[:2]:
+            if not _is_same_origin(url, self._url):
                 break
         return response
+
+
+def _is_same_origin(url: str, other_url: str) -> bool:
+    parts = urlsplit(url)
+    other_parts = urlsplit(other_url)
+    return parts.scheme == other_parts.scheme and parts.netloc == other_parts.netloc
 
 
 def _read_response(raw: urllib3.BaseHTTPResponse, max_bytes: int, deadline_s: float) -> Response:
@@ -105,11 +120,16 @@ def _read_response(raw: urllib3.BaseHTTPResponse, max_bytes: int, deadline_s: fl
     A body that is too large, too slow or corrupt is marked as incomplete instead of raising an error, because
     only the status code determines the outcome of the task.
     """
-    body, is_complete = b"", False
+    body = b""
+    is_complete = False
     with suppress(HTTPError):
         while not is_complete and len(body) <= max_bytes and time.monotonic() < deadline_s:
+            # One extra byte reveals that the body exceeds the limit.
             chunk = raw.read1(max_bytes + 1 - len(body), decode_content=True)
-            body, is_complete = body + chunk, not chunk
+            body += chunk
+            is_complete = not chunk
+
+    # A connection with unread data cannot be reused.
     if not is_complete:
         raw.close()
     raw.release_conn()
@@ -124,13 +144,19 @@ def _split_credentials(url: str, header: str) -> tuple[str, dict[str, str]]:
     parts = urlsplit(url)
     if parts.username is None:
         return url, {}
-    credentials = b64encode(unquote_to_bytes(f"{parts.username}:{parts.password or ''}")).decode()
-    return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl(), {header: f"Basic {credentials}"}
+
+    credentials = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+    token = b64encode(credentials).decode()
+
+    _userinfo, _, host_and_port = parts.netloc.rpartition("@")
+    plain_url = parts._replace(netloc=host_and_port).geturl()
+    return plain_url, {header: f"Basic {token}"}
 
 
 def _find_proxy(url: str) -> str:
     """Return the URL of the proxy that the environment selects for `url`, or an empty string."""
-    parts, proxies = urlsplit(url), getproxies()
+    parts = urlsplit(url)
+    proxies = getproxies()
     proxy = proxies.get(parts.scheme) or proxies.get("all")
     if not proxy or proxy_bypass(parts.netloc):
         return ""
@@ -141,7 +167,8 @@ def _load_tls(options: argparse.Namespace) -> ssl.SSLContext:
     """Return the TLS settings for the endpoint, or raise `CommandError` if a file is invalid."""
     if options.endpoint_key and not options.endpoint_cert:
         raise CommandError("--endpoint-key requires --endpoint-cert", USAGE)
-    flags = "--endpoint-ca"
+
+    flags = "--endpoint-ca"  # An error names the flags of the files that are being loaded.
     try:
         context = ssl.create_default_context(cafile=options.endpoint_ca)
         if options.endpoint_ca:

@@ -127,29 +127,46 @@ def read_line(
         raise ValueError(f"invalid JSON: {problem}") from None
     if not isinstance(fields, dict):
         raise ValueError("expected a JSON object")
+    _check_field_names(fields)
+    _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
+
+    payload = _parse_payload(fields)
+    original_namespace = _read(fields, "namespace", str)
+    target_namespace = _choose_namespace(original_namespace, namespace, payload)
+    deliver_at, delay = _read_due_time(fields, now)
+    metadata = _parse_metadata(fields.get("metadata"))
+
+    # The request ID of an exported task would make this call a retry, which creates nothing.
+    is_exported = "id" in fields and "etag" in fields
+    request_id = None if is_exported else _read(fields, "request_id", str)
+
+    expire_at = _read_timestamp(fields, "expire_at", now)
+    unique_for = _read(fields, "unique_for", parse_duration)
+    on_existing = _read(fields, "on_existing", str) or "skip"
+    task_options = {
+        row.attribute: _read_option(fields, row) for row in TASK_OPTIONS if fields.get(row.name) is not None
+    }
+    return NewTask(
+        target_namespace,
+        deliver_at=deliver_at,
+        delay=delay,
+        metadata=metadata,
+        payload=payload,
+        request_id=request_id or "",
+        expire_at=expire_at,
+        unique_for=unique_for,
+        on_existing=cast("OnExisting", on_existing),
+        **task_options,
+    )
+
+
+def _check_field_names(fields: dict[str, object]) -> None:
+    """Raise `ValueError` for the first unknown field, and suggest a correction."""
     for name in fields:
         if name not in FIELDS and name not in _OUTPUT_ONLY_FIELDS:
             matches = get_close_matches(name, FIELDS, n=1)
             hint = f"did you mean {matches[0]!r}?" if matches else f"known: {', '.join(FIELDS)}"
             raise ValueError(f"unknown field {name!r}; {hint}")
-    _check_history(fields, allow_finished=allow_finished, discard_steps=discard_steps)
-    payload = _parse_payload(fields)
-    return NewTask(
-        _choose_namespace(_read(fields, "namespace", str), namespace, payload),
-        *_read_due_time(fields, now),
-        _parse_metadata(fields.get("metadata")),
-        payload,
-        # The request ID of an exported task would make this call a retry, which creates nothing.
-        "" if "id" in fields and "etag" in fields else _read(fields, "request_id", str) or "",
-        _read(fields, "expire_at", lambda at: parse_timestamp(at, now)),
-        unique_for=_read(fields, "unique_for", parse_duration),
-        on_existing=cast("OnExisting", _read(fields, "on_existing", str) or "skip"),
-        **{
-            row.attribute: _read_option(fields, row)
-            for row in TASK_OPTIONS
-            if fields.get(row.name) is not None
-        },
-    )
 
 
 def _parse_float(text: str) -> float | _InexactNumber:
@@ -178,12 +195,15 @@ def _check_history(fields: dict[str, object], *, allow_finished: bool, discard_s
             f"state: the task is {state} and would run again. Export with --state scheduled,leased, or pass "
             "--allow-finished."
         )
-    if (fields.get("steps") or fields.get("last_step")) and not discard_steps:
+
+    has_steps = fields.get("steps") or fields.get("last_step")
+    if has_steps and not discard_steps:
         raise ValueError(
             "steps: the task's finished steps would run again. Let it finish, or pass --discard-steps."
         )
-    counts = fields.get("batch_result")
-    if state not in _FINISHED and isinstance(counts, dict) and any(counts.values()):
+
+    batch_counts = fields.get("batch_result")
+    if state not in _FINISHED and isinstance(batch_counts, dict) and any(batch_counts.values()):
         raise ValueError(
             "batch_result: a new callback would lose the result of its batch. Let it finish, or remove the "
             "field."
@@ -191,8 +211,11 @@ def _check_history(fields: dict[str, object], *, allow_finished: bool, discard_s
 
 
 def _choose_namespace(original: str | None, requested: str | None, payload: bytes) -> str:
-    if not (name := requested or original):
+    """Return `requested`, which comes from the command line, or else the line's `original` namespace."""
+    name = requested or original
+    if not name:
         raise ValueError("namespace: missing; set it in the line or with -ns")
+
     if original and original != name:
         from z4sql.app.encryption import is_sealed
 
@@ -206,48 +229,65 @@ def _choose_namespace(original: str | None, requested: str | None, payload: byte
 
 def _read_due_time(fields: dict[str, object], now: datetime) -> tuple[datetime | None, timedelta | None]:
     """Return the delivery time and the delay of a line. At most one of them is set."""
-    deliver_at, next_at = (
-        _read(fields, name, lambda text: parse_timestamp(text, now))
-        for name in ("deliver_at", "next_attempt_at")
-    )
-    delay, tts_seconds = _read(fields, "delay", parse_duration), fields.get("tts_seconds")
+    deliver_at = _read_timestamp(fields, "deliver_at", now)
+    next_attempt_at = _read_timestamp(fields, "next_attempt_at", now)
+    delay = _read(fields, "delay", parse_duration)
+    tts_seconds = fields.get("tts_seconds")
     if tts_seconds is not None and (type(tts_seconds) is not int or tts_seconds < 0):
         raise ValueError("tts_seconds: must be a non-negative integer")
+
+    # A relative time excludes all other times. A `tts_seconds` of 0 counts as absent.
     if tts_seconds or delay is not None:
         first, *others = filter(fields.get, ("tts_seconds", "delay", "deliver_at", "next_attempt_at"))
         if others:
             raise ValueError(f"{first}: cannot be combined with {others[0]}")
-        return None, parse_duration(str(tts_seconds)) if tts_seconds else delay
-    if next_at is None or _read(fields, "state", str.lower) not in (None, "scheduled"):
+        if tts_seconds:
+            delay = parse_duration(str(tts_seconds))
+        return None, delay
+
+    if next_attempt_at is None or _read(fields, "state", str.lower) not in (None, "scheduled"):
         return deliver_at, None
-    postponement = max(next_at, now) - max(deliver_at or now, now)
+
+    # A scheduled task may be waiting beyond `deliver_at`, for example for a retry, and the new task
+    # must wait as long. Times in the past are equivalent, because they all mean that the task is due.
+    postponement = max(next_attempt_at, now) - max(deliver_at or now, now)
     if postponement < -_CLOCK_TOLERANCE:
         raise ValueError(
             "next_attempt_at: is before deliver_at, as after run-now. Remove the one that should not apply."
         )
-    if postponement > timedelta(0) and fields.get("group") and fields.get("last_attempt_at"):
+    if postponement <= timedelta(0):
+        return deliver_at, None
+
+    if fields.get("group") and fields.get("last_attempt_at"):
         raise ValueError(
             "next_attempt_at: a new task that waits until then would lose its position in its group. Remove "
             "the field to make the task due at deliver_at."
         )
-    return next_at if postponement > timedelta(0) else deliver_at, None
+    return next_attempt_at, None
 
 
 def _read_option(fields: dict[str, object], row: TaskField) -> Any:
     if row.type is not FieldType.INTEGER:
         return _read(fields, row.name, str)
+
     value = fields[row.name]
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= row.limit:
         raise ValueError(f"{row.name}: must be an integer from 0 to {row.limit}")
     return row.to_attribute(value)
 
 
+def _read_timestamp(fields: dict[str, object], name: str, now: datetime) -> datetime | None:
+    return _read(fields, name, lambda text: parse_timestamp(text, now))
+
+
 def _read(fields: dict[str, object], name: str, reader: Callable[[str], T]) -> T | None:
+    """Convert the string field `name` with `reader`, or return None if it is missing or null."""
     text = fields.get(name)
     if text is None:
         return None
     if not isinstance(text, str):
         raise ValueError(f"{name}: must be a string{_EXAMPLES.get(name, '')}")
+
     try:
         return reader(text)
     except ValueError as problem:
@@ -267,7 +307,8 @@ def _parse_payload(fields: dict[str, object]) -> bytes:
 
     ``payload_base64`` is decoded, a string is encoded as UTF-8, and any other value becomes compact JSON.
     """
-    encoded, payload = fields.get("payload_base64"), fields.get("payload")
+    encoded = fields.get("payload_base64")
+    payload = fields.get("payload")
     if encoded is not None:
         if payload is not None:
             raise ValueError("payload_base64: cannot be combined with payload")
@@ -275,13 +316,15 @@ def _parse_payload(fields: dict[str, object]) -> bytes:
             return base64.b64decode(str(encoded), validate=True)
         except binascii.Error as problem:
             raise ValueError(f"payload_base64: {problem}") from None
+
     if payload is None:
         return b""
-    text = (
-        payload
-        if isinstance(payload, str)
-        else json.dumps(payload, separators=(",", ":"), ensure_ascii=False, default=_reject_number)
-    )
+    if isinstance(payload, str):
+        text = payload
+    else:
+        # The only parsed value that `json.dumps` cannot encode is an `_InexactNumber`.
+        text = json.dumps(payload, separators=(",", ":"), ensure_ascii=False, default=_reject_number)
+
     try:
         return text.encode()
     except UnicodeEncodeError:
@@ -294,6 +337,7 @@ def _produce(options: argparse.Namespace) -> int:
     file = _open_input(options.file)
     endpoints = [] if options.dry_run else order_endpoints(options, needs_leader=True)
     producer = _Producer(options)
+
     try:
         asyncio.run(producer.run(file, endpoints))
     except KeyboardInterrupt:
@@ -302,6 +346,7 @@ def _produce(options: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         return INTERRUPTED
+
     if options.output == "table":
         print(producer.format_summary())
     return FAILED if producer.failed else OK
@@ -338,6 +383,8 @@ class _Producer:
         import asyncio
         import threading
 
+        # The queue holds numbered lines, and then None at the end of the input. The reader thread
+        # cannot wait for an asyncio queue, so a semaphore limits how far it reads ahead.
         lines: asyncio.Queue[tuple[int, bytes] | None] = asyncio.Queue()
         capacity = threading.Semaphore(self._options.batch * (_MAX_IN_FLIGHT + 2))
         loop = asyncio.get_running_loop()
@@ -365,11 +412,15 @@ class _Producer:
 
     def format_summary(self) -> str:
         """Return a summary of how many tasks were created, skipped, expired before delivery, or failed."""
-        done = "would be created" if self._options.dry_run else "created"
-        too_late = f", {self._too_late} will expire before delivery" if self._too_late else ""
-        skipped = f", {self._skipped} skipped because of a unique key" if self._skipped else ""
-        failed = f", {self.failed} failed" if self.failed else ""
-        return f"{format_count(self._created, 'task')} {done}{skipped}{too_late}{failed}"
+        verb = "would be created" if self._options.dry_run else "created"
+        parts = [f"{format_count(self._created, 'task')} {verb}"]
+        if self._skipped:
+            parts.append(f"{self._skipped} skipped because of a unique key")
+        if self._too_late:
+            parts.append(f"{self._too_late} will expire before delivery")
+        if self.failed:
+            parts.append(f"{self.failed} failed")
+        return ", ".join(parts)
 
     async def _send_all(
         self,
@@ -377,43 +428,58 @@ class _Producer:
         capacity: threading.Semaphore,
         client: AsyncClient | None,
     ) -> None:
+        """Send batches until the input ends. `client` is None in a dry run."""
         import asyncio
 
         in_flight: set[asyncio.Task[None]] = set()
         is_eof = False
         while not is_eof:
-            batch: list[tuple[int, NewTask]] = []
-            size = 0
-            line = await lines.get()
-            while True:
-                if line is None:
-                    is_eof = True
-                    break
-                capacity.release()
-                number, text = line
-                task = self._read(number, text)
-                if task is not None:
-                    batch.append((number, task))
-                    size += len(task.payload)
-                if len(batch) >= self._options.batch or size >= _MAX_BATCH_BYTES or lines.empty():
-                    break
-                line = lines.get_nowait()
+            batch, is_eof = await self._collect_batch(lines, capacity)
             if any(task.after_batch or task.group or task.on_existing == "replace" for _, task in batch):
                 # Callbacks, members of a group and replacements must not overtake earlier lines.
                 await asyncio.gather(*in_flight)
             if batch:
                 in_flight.add(asyncio.create_task(self._send(client, batch)))
+
             if len(in_flight) >= _MAX_IN_FLIGHT:
                 sent, in_flight = await asyncio.wait(in_flight, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.gather(*sent)
+                await asyncio.gather(*sent)  # Unlike `wait`, this raises the error of a finished batch.
+
         await asyncio.gather(*in_flight)
 
+    async def _collect_batch(
+        self, lines: asyncio.Queue[tuple[int, bytes] | None], capacity: threading.Semaphore
+    ) -> tuple[list[tuple[int, NewTask]], bool]:
+        """Return the next tasks with their line numbers, and whether the input has ended.
+
+        This method waits only for the first line, so that slow input is sent without a delay.
+        """
+        batch: list[tuple[int, NewTask]] = []
+        payload_bytes = 0
+        line = await lines.get()
+        while line is not None:
+            capacity.release()
+            number, text = line
+            task = self._read(number, text)
+            if task is not None:
+                batch.append((number, task))
+                payload_bytes += len(task.payload)
+
+            is_full = len(batch) >= self._options.batch or payload_bytes >= _MAX_BATCH_BYTES
+            if is_full or lines.empty():
+                return batch, False
+            line = lines.get_nowait()
+        return batch, True
+
     def _read(self, number: int, text: bytes) -> NewTask | None:
+        """Return the task of a line, or None if the line is blank or was reported as invalid."""
         from z4sql.client import InvalidArgument
 
         if not text.strip():
             return None
-        now, options = datetime.now(UTC), self._options
+
+        now = datetime.now(UTC)
+        options = self._options
         try:
             task = read_line(
                 text,
@@ -424,17 +490,21 @@ class _Producer:
             )
             if options.dry_run:
                 task.validate()
-        except (ValueError, InvalidArgument, RecursionError) as problem:
-            too_deep = isinstance(problem, RecursionError)
-            self._fail(number, "invalid JSON: nested too deeply" if too_deep else str(problem))
+        except RecursionError:
+            self._fail(number, "invalid JSON: nested too deeply")
             return None
+        except (ValueError, InvalidArgument) as problem:
+            self._fail(number, str(problem))
+            return None
+
         if _is_too_late(task, now):
             self._too_late += 1
             _report_line(number, "expire_at: the task expires before it is due, so it will not be delivered")
-        if self._options.request_ids and not task.request_id:
+
+        if options.request_ids and not task.request_id:
             from dataclasses import replace
 
-            return replace(task, request_id=f"{self._options.request_ids}:{number}")
+            return replace(task, request_id=f"{options.request_ids}:{number}")
         return task
 
     async def _send(self, client: AsyncClient | None, batch: list[tuple[int, NewTask]]) -> None:
@@ -450,6 +520,7 @@ class _Producer:
         if client is None:
             self._created += len(batch)
             return
+
         # Only a rejection distinguishes a skipped duplicate from a new task.
         tasks = [
             replace(task, on_existing="refuse") if task.unique_key and task.on_existing == "skip" else task
@@ -458,7 +529,10 @@ class _Producer:
         try:
             results = await client.create_many(tasks)
         except (Z4Error, ValueError) as problem:
-            results = [problem if isinstance(problem, Z4Error) else Z4Error(str(problem))] * len(batch)
+            # If the whole request fails, each of its lines fails with that error.
+            error = problem if isinstance(problem, Z4Error) else Z4Error(str(problem))
+            results = [error] * len(batch)
+
         for (number, task), result in zip(batch, results, strict=True):
             if isinstance(result, UniqueKeyHeld) and task.on_existing == "skip":
                 self._skipped += 1
@@ -470,6 +544,7 @@ class _Producer:
             else:
                 self._created += 1
                 outcome = {"id": result}
+
             if self._options.output == "json":
                 print_json({"line": number, "namespace": task.namespace, **outcome}, lines=True)
 
@@ -483,11 +558,15 @@ def _is_too_late(task: NewTask, now: datetime) -> bool:
 
     Return False if `deliver_at` is not before `expire_at`, because the server rejects such a task.
     """
-    if task.expire_at is None or (task.deliver_at is not None and task.deliver_at >= task.expire_at):
+    if task.expire_at is None:
         return False
+    if task.deliver_at is not None and task.deliver_at >= task.expire_at:
+        return False
+
     from z4sql.client.model import to_timedelta
 
-    return task.expire_at <= now + to_timedelta(task.delay or 0, "delay")
+    earliest_delivery = now + to_timedelta(task.delay or 0, "delay")
+    return task.expire_at <= earliest_delivery
 
 
 def _report_line(number: int, problem: str) -> None:

@@ -86,27 +86,27 @@ class Programs:
             self.has_lost_stdout = True
             self._worker.stop()
             raise Snooze(delay=0, reason="z4t stopped before the program started")
+
         try:
             code, last_line, output = await self._run(task)
         except (OSError, RuntimeError) as problem:
             raise Retry(f"cannot start the program: {problem}") from None
+
         if code == 0 and len(output) <= MAX_RESULT_BYTES:
             return output
         if code == self._snooze_code:
             raise Snooze(reason=last_line)
-        if code == 0:
-            error = (
-                f"the program finished, but its output exceeds the result limit of {MAX_RESULT_BYTES} bytes"
-            )
-        else:
-            error = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
-            error += f": {last_line}" if last_line else ""
-        written = self._stderr_threads.submit(
-            _write, f"z4t: task {task.id}: {error}\n".encode(errors="replace")
-        )
+
+        error = _describe_failure(code, last_line)
+        message = f"z4t: task {task.id}: {error}\n".encode(errors="replace")
+        written = self._stderr_threads.submit(_write, message)
         # A full pipe must not delay the task's failure.
         await asyncio.wait([asyncio.wrap_future(written)], timeout=_STDERR_GRACE_S)
-        raise Dead(error) if code in (0, self._dead_code) else Retry(error)
+
+        # With exit code 0, the output was too large. A retry would repeat work that has succeeded.
+        if code in (0, self._dead_code):
+            raise Dead(error)
+        raise Retry(error)
 
     async def _run(self, task: Task) -> _ProgramExit:
         """Run the shell command for `task`, and return its outcome.
@@ -114,6 +114,8 @@ class Programs:
         The command's standard error is copied to the standard error of this process. If this coroutine is
         canceled, the command is terminated.
         """
+        # The forwarding thread closes the pipe's read end. This process closes its copy of the write
+        # end after starting the program, because the thread would otherwise never reach EOF.
         last_line = bytearray()
         read_fd, write_fd = os.pipe()
         try:
@@ -124,6 +126,7 @@ class Programs:
             except RuntimeError:
                 os.close(read_fd)
                 raise
+
             process = await asyncio.create_subprocess_shell(
                 self._command,
                 stdin=asyncio.subprocess.PIPE,
@@ -135,14 +138,18 @@ class Programs:
         finally:
             os.close(write_fd)
         assert process.stdin is not None
+
         try:
             _, output = await asyncio.gather(
                 _write_payload(process.stdin, task.payload), _read_output(process.stdout)
             )
+
+            # Wait until the program exits or its stderr is closed.
             while process.returncode is None and not forwarder.done():
                 await asyncio.wait([forwarder], timeout=_POLL_INTERVAL_S)
             # Background children may hold stderr open, so wait only briefly for more output.
             await asyncio.wait([forwarder], timeout=_STDERR_GRACE_S)
+
             code = await process.wait() if process.returncode is None else process.returncode
             return _ProgramExit(code, last_line.decode(errors="replace"), output)
         except asyncio.CancelledError:
@@ -150,10 +157,19 @@ class Programs:
             raise
 
 
+def _describe_failure(code: int, last_line: str) -> str:
+    """Return the error of a failed attempt. A `code` of 0 means that the output was too large."""
+    if code == 0:
+        return f"the program finished, but its output exceeds the result limit of {MAX_RESULT_BYTES} bytes"
+
+    cause = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
+    return f"{cause}: {last_line}" if last_line else cause
+
+
 def _is_stdout_closed() -> bool:
     """Return True if standard output is a pipe whose reader has closed it."""
     poller = select.poll()
-    poller.register(1, 0)
+    poller.register(1, 0)  # Descriptor 1 is stdout. POLLERR is reported even with an empty event mask.
     return any(events & select.POLLERR for _, events in poller.poll(0))
 
 
@@ -184,20 +200,28 @@ async def _read_output(stdout: asyncio.StreamReader | None) -> bytes:
     The result is truncated to `MAX_RESULT_BYTES` + 1 bytes. The extra byte lets the caller detect that the
     output exceeds the limit. If `stdout` is None, the output is not being captured and the result is empty.
     """
+    if stdout is None:
+        return b""
+
+    # Keep reading beyond the limit, so that the program does not block on a full pipe.
     output = bytearray()
-    while stdout is not None and (data := await stdout.read(MAX_RESULT_BYTES)):
-        output += data[: MAX_RESULT_BYTES + 1 - len(output)]
+    while data := await stdout.read(MAX_RESULT_BYTES):
+        free_bytes = MAX_RESULT_BYTES + 1 - len(output)
+        output += data[:free_bytes]
     return bytes(output)
 
 
 def _forward_stderr(read_fd: int, last_line: bytearray) -> None:
     """Copy the pipe `read_fd` to stderr until EOF, and store its last non-blank line in `last_line`."""
-    rest = b""
+    tail = b""
     with open(read_fd, "rb", buffering=0) as stderr:
         while data := stderr.read(64 << 10):
-            rest = (rest + data)[-2 * _LAST_LINE_BYTES :]
-            if lines := [line.strip() for line in rest.splitlines() if line.strip()]:
+            # A line can span several reads, so search the end of all output so far.
+            tail = (tail + data)[-2 * _LAST_LINE_BYTES :]
+            lines = [line.strip() for line in tail.splitlines() if line.strip()]
+            if lines:
                 last_line[:] = lines[-1][:_LAST_LINE_BYTES]
+
             _write(data)
 
 

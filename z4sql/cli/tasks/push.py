@@ -18,6 +18,7 @@ from collections.abc import Callable, Mapping, Sequence, Sized
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import urlsplit
@@ -52,8 +53,9 @@ _MIN_TOKEN_LENGTH: Final = 6
 
 A shorter value could match unrelated text.
 """
-_HEADER: Final = re.compile(r"([\w!#$%&'*+.^`|~-]+):([\t -~]*)", re.ASCII)
+_HEADER: Final = re.compile(r"(?P<name>[\w!#$%&'*+.^`|~-]+):(?P<value>[\t -~]*)", re.ASCII)
 _MAX_ERROR_LENGTH: Final = 200
+_OVERLOAD_STATUSES: Final = (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
@@ -115,9 +117,11 @@ def run(options: argparse.Namespace) -> None:
     namespace = read_namespace(options, options.name)
     endpoint = Endpoint(options)
     access = read_access(options)
+
     worker = Worker(order_endpoints(options), token=access.token, tls=access.tls)
     # This command has no option to disable prefetching.
     worker.handler(namespace, concurrency=options.concurrency, extra_prefetch=0)(post)
+
     _report(f"posting the tasks of {namespace!r} to {strip_to_origin(options.to)}")
     worker.run()
 
@@ -139,6 +143,8 @@ class Endpoint:
         self._origin = strip_to_origin(options.to)
         self._throttle = Throttle(options.concurrency)
         self._headers = _parse_headers(options.header, "--header")
+
+        # Without --header-file, `dict` provides no headers.
         self._file_headers: Callable[[], dict[str, str]] = dict
         if options.header_file is not None:
             self._file_headers = _watch(options.header_file, _parse_headers, "header")
@@ -155,13 +161,16 @@ class Endpoint:
         from z4sql.client import Snooze
         from z4sql.client.workers.attempts import running_attempt
 
-        if (started_s := self._throttle.acquire(_MAX_WAIT_S)) is None:
+        started_s = self._throttle.acquire(_MAX_WAIT_S)
+        if started_s is None:
             raise Snooze(
                 delay=self._throttle.delay_s + _MAX_WAIT_S, reason="not sent: backing off from the endpoint"
             )
+
         try:
             # The task may have been canceled while it waited for the throttle.
-            if (attempt := running_attempt.get()) is not None and attempt.is_canceled:
+            attempt = running_attempt.get()
+            if attempt is not None and attempt.is_canceled:
                 raise Snooze(delay=0, reason="not sent: the lease was lost")
             return self._send(task, started_s)
         finally:
@@ -175,6 +184,7 @@ class Endpoint:
 
         configured_headers = self._headers | self._file_headers()
         headers = build_headers(task, self._secrets(), int(time.time())) | configured_headers
+
         try:
             response = self._client.post(task.payload, headers, MAX_RESULT_BYTES)
         except HTTPError as problem:
@@ -184,20 +194,23 @@ class Endpoint:
                 raise Snooze(delay=self._throttle.delay_s, reason=f"endpoint unreachable: {reason}") from None
             # The endpoint may have received the request, so the task may be what made it hang or crash.
             raise Retry(f"no response: {reason}") from None
+
         if 200 <= response.status < 300:
-            if not response.is_complete:
-                _report(
-                    f"task {task.id} has no result: the body is incomplete or over {MAX_RESULT_BYTES} bytes"
-                )
-            return response.body if response.is_complete else b""
+            if response.is_complete:
+                return response.body
+            _report(f"task {task.id} has no result: the body is incomplete or over {MAX_RESULT_BYTES} bytes")
+            return b""
+
         error = self._describe(response, configured_headers)
-        if response.status == 410:
+        if response.status == HTTPStatus.GONE:
             raise Dead(error)
+
+        # A valid Retry-After header indicates overload with any of the remaining statuses.
         after_s = retry_after_s(response.headers.get("retry-after"), datetime.now(UTC))
-        if response.status not in (429, 503) and after_s is None:
-            raise Retry(error)
-        self._back_off(started_s, f"{self._origin} responded with HTTP {response.status}", after_s)
-        raise Snooze(delay=after_s, reason=error)
+        if response.status in _OVERLOAD_STATUSES or after_s is not None:
+            self._back_off(started_s, f"{self._origin} responded with HTTP {response.status}", after_s)
+            raise Snooze(delay=after_s, reason=error)
+        raise Retry(error)
 
     def _back_off(self, started_s: float, reason: str, after_s: float | None = None) -> None:
         if self._throttle.pause(started_s, after_s):
@@ -211,13 +224,20 @@ class Endpoint:
         text = response.body.decode(errors="replace")
         if 300 <= response.status < 400:
             # The target may be relative, and may be signed with other secrets.
-            target = strip_credentials(response.headers.get("location", "")).partition("?")[0]
+            location = strip_credentials(response.headers.get("location", ""))
+            target, _, _query = location.partition("?")
             text = f"redirect to {target} not followed"
+
         for value in (*configured_headers.values(), *self._client.credentials):
-            if len(token := value.rpartition(" ")[2]) >= _MIN_TOKEN_LENGTH:
+            # The response may echo only the last word, such as the token of "Bearer TOKEN".
+            _scheme, _, token = value.rpartition(" ")
+            if len(token) >= _MIN_TOKEN_LENGTH:
                 text = text.replace(token, "***")
-        text = " ".join(self._client.redactor.redact(text).split())[:_MAX_ERROR_LENGTH]
-        return f"HTTP {response.status}: {text}" if text else f"HTTP {response.status}"
+        text = self._client.redactor.redact(text)
+
+        # Truncate last, because a part of a secret would not be recognized.
+        summary = " ".join(text.split())[:_MAX_ERROR_LENGTH]
+        return f"HTTP {response.status}: {summary}" if summary else f"HTTP {response.status}"
 
 
 def _report(message: str) -> None:
@@ -232,12 +252,14 @@ def _parse_headers(lines: Sequence[str], source: str) -> dict[str, str]:
     """
     headers = {}
     for line in lines:
-        if (match := _HEADER.fullmatch(line)) is None:
+        match = _HEADER.fullmatch(line)
+        if match is None:
             raise CommandError(f"{source}: invalid header: expected 'Name: value' in ASCII", USAGE)
-        name = match[1].lower()
+
+        name = match["name"].lower()
         if name.startswith("webhook-") or name in ("content-length", "transfer-encoding"):
             raise CommandError(f"{source}: cannot set {name}, because z4 push computes it", USAGE)
-        headers[name] = match[2].strip()
+        headers[name] = match["value"].strip()
     return headers
 
 
@@ -250,15 +272,20 @@ def build_headers(task: Task, secrets: Sequence[bytes], at_s: int) -> dict[str, 
 
     signed = f"{task.id}.{at_s}.".encode() + task.payload
     signatures = (b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in secrets)
+
+    # JSON escapes control characters and non-ASCII text. The slice removes the quotes.
+    escaped_namespace = json.dumps(task.namespace)[1:-1]
     headers = {
         "content-type": _content_type(task),
         "webhook-id": task.id,
         "webhook-timestamp": str(at_s),
         "webhook-signature": " ".join(f"v1,{signature}" for signature in signatures),
-        "z4-namespace": json.dumps(task.namespace)[1:-1],
+        "z4-namespace": escaped_namespace,
         "z4-attempt": str(task.attempts),
     }
-    if len(metadata := json.dumps(task.metadata)) <= _MAX_METADATA_BYTES:
+
+    metadata = json.dumps(task.metadata)
+    if len(metadata) <= _MAX_METADATA_BYTES:
         headers["z4-metadata"] = metadata
     if traceparent := get_traceparent(task):
         headers["traceparent"] = traceparent
@@ -274,19 +301,24 @@ def retry_after_s(header: str | None, now: datetime) -> float | None:
 
     if header is None:
         return None
+
     try:
-        after_s = (
-            float(header) if header.isdecimal() else (parsedate_to_datetime(header) - now).total_seconds()
-        )
+        if header.isdecimal():
+            after_s = float(header)
+        else:
+            retry_at = parsedate_to_datetime(header)
+            after_s = (retry_at - now).total_seconds()
     except (ValueError, TypeError):
         return None
     return min(max(after_s, 0.0), MAX_DELAY_S)
 
 
 def _content_type(task: Task) -> str:
+    """Return the content type in the task's metadata if it is printable ASCII, or else detect JSON."""
     content_type = task.metadata.get("content-type")
     if content_type and content_type.isascii() and content_type.isprintable():
         return content_type
+
     try:
         json.loads(task.payload)
     except (ValueError, RecursionError):
@@ -318,7 +350,8 @@ def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
     """
     file: Path | None = options.secret_file
     if file is None:
-        if not (encoded_secrets := os.environ.get("Z4_PUSH_SECRET", "").split()):
+        encoded_secrets = os.environ.get("Z4_PUSH_SECRET", "").split()
+        if not encoded_secrets:
             raise CommandError(
                 "missing signing secret: set Z4_PUSH_SECRET, or pass --secret-file FILE, which is created if "
                 "it does not exist",
@@ -326,6 +359,7 @@ def load_secrets(options: argparse.Namespace) -> Callable[[], Sequence[bytes]]:
             )
         secrets = _decode_secrets(encoded_secrets, "Z4_PUSH_SECRET")
         return lambda: secrets
+
     if not file.exists():
         _create_secret_file(file)
     return _watch(file, _decode_secrets, "secret")
@@ -339,13 +373,16 @@ def _watch(file: Path, parse: Callable[[Sequence[str], str], T], noun: str) -> C
     Raises:
         CommandError: If the file is unreadable or invalid when it is first loaded.
     """
-    fingerprint, latest = _fingerprint(file), parse(_read_lines(file), str(file))
+    fingerprint = _fingerprint(file)
+    latest = parse(_read_lines(file), str(file))
 
     def get_latest() -> T:
         nonlocal fingerprint, latest
         try:
-            if (now := _fingerprint(file)) != fingerprint:
-                fingerprint = now
+            current_fingerprint = _fingerprint(file)
+            if current_fingerprint != fingerprint:
+                # Store the fingerprint first, so that an invalid file is reported only once.
+                fingerprint = current_fingerprint
                 latest = parse(_read_lines(file), str(file))
                 _report(f"loaded {format_count(len(latest), noun)} from {file}")
         except CommandError as problem:
@@ -359,7 +396,9 @@ def _watch(file: Path, parse: Callable[[Sequence[str], str], T], noun: str) -> C
 def _create_secret_file(file: Path) -> None:
     text = SECRET_PREFIX + b64encode(os.urandom(_SECRET_BYTES)).decode()
     try:
-        with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as output:
+        # Only the owner may read the file, and an existing file is never overwritten.
+        fd = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(fd, "w") as output:
             output.write(f"{text}\n")
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
@@ -378,9 +417,11 @@ def _fingerprint(file: Path) -> tuple[int, int, int]:
 def _read_lines(file: Path) -> list[str]:
     """Return the lines of `file` that are not blank, or raise `CommandError` if there are none."""
     try:
-        lines = [line.strip() for line in file.read_text(errors="replace").splitlines() if line.strip()]
+        text = file.read_text(errors="replace")
     except OSError as problem:
         raise CommandError(f"{problem.filename}: {problem.strerror}", USAGE) from None
+
+    lines = [line.strip() for line in text.splitlines() if line.strip()]
     if not lines:
         raise CommandError(f"{file}: the file is empty", USAGE)
     return lines
@@ -395,13 +436,15 @@ def _decode_secrets(encoded_secrets: Sequence[str], source: str) -> list[bytes]:
     secrets = []
     for text in " ".join(encoded_secrets).split():
         try:
-            secrets.append(b64decode(text.removeprefix(SECRET_PREFIX), validate=True))
+            secret = b64decode(text.removeprefix(SECRET_PREFIX), validate=True)
         except ValueError:
-            secrets.append(b"")
-        if not text.startswith(SECRET_PREFIX) or len(secrets[-1]) < _MIN_SECRET_BYTES:
+            secret = b""  # The length check rejects it.
+
+        if not text.startswith(SECRET_PREFIX) or len(secret) < _MIN_SECRET_BYTES:
             raise CommandError(
                 f"{source}: invalid secret: expected one per line, each {SECRET_PREFIX} followed by at least "
                 f"{_MIN_SECRET_BYTES} bytes in base64",
                 USAGE,
             )
+        secrets.append(secret)
     return secrets

@@ -47,18 +47,21 @@ def add(commands: Commands) -> None:
     verbs = add_group(
         commands, "quota", "limit the tasks and keys that a tenant stores", example="z4t quota list"
     )
-    add_linearizable_flag(
-        add_command(verbs, "list", _list, "list all quotas with their usage", example="z4t quota list")
+
+    list_parser = add_command(
+        verbs, "list", _list, "list all quotas with their usage", example="z4t quota list"
     )
-    add_linearizable_flag(
-        _add_named(
-            verbs,
-            "get",
-            _get,
-            "print the quotas that apply to a namespace, with their usage",
-            example="z4t quota get team_a.mail",
-        )
+    add_linearizable_flag(list_parser)
+
+    get = _add_named(
+        verbs,
+        "get",
+        _get,
+        "print the quotas that apply to a namespace, with their usage",
+        example="z4t quota get team_a.mail",
     )
+    add_linearizable_flag(get)
+
     setting = _add_named(
         verbs,
         "set",
@@ -71,10 +74,11 @@ def add(commands: Commands) -> None:
         setting.add_argument(
             f"--max-{unit.replace('_', '-')}",
             type=_parse_size if is_size else parse_optional_count,
-            default=...,
+            default=...,  # None cannot mean "unchanged", because it removes the limit.
             metavar="SIZE" if is_size else "N",
             help=f"{text}, or 'none' (default: unchanged)",
         )
+
     _add_named(
         verbs,
         "delete",
@@ -112,6 +116,7 @@ def _set(options: argparse.Namespace) -> None:
     limits = {f"max_{unit}": getattr(options, f"max_{unit}") for unit in _LIMITS}
     if all(limit is ... for limit in limits.values()):
         raise CommandError("specify at least one limit, such as --max-tasks or --max-bytes", USAGE)
+
     client = connect(options, needs_leader=True)
     _print(options, [client.quotas.set(name, **limits)])
 
@@ -130,20 +135,32 @@ def _print(options: argparse.Namespace, quotas: Iterable[Quota]) -> None:
         for quota in quotas:
             print_json(asdict(quota), lines=True)
         return
+
+    # Tasks and bytes are always shown. Another unit is shown only if a quota limits it.
     listed = list(quotas)
-    units = [
-        unit
-        for unit in _LIMITS
-        if unit in ("tasks", "bytes") or any(getattr(quota, f"max_{unit}") is not None for quota in listed)
-    ]
-    titles = [title.replace("_", " ") for unit in units for title in (unit, f"max {unit}")]
-    rows = [[one.namespace, *(cell for unit in units for cell in _format(one, unit))] for one in listed]
-    print_table(("namespace", *titles), rows)
+    units: list[str] = []
+    titles = ["namespace"]
+    for unit in _LIMITS:
+        if unit in ("tasks", "bytes") or any(getattr(quota, f"max_{unit}") is not None for quota in listed):
+            units.append(unit)
+            title = unit.replace("_", " ")
+            titles += [title, f"max {title}"]
+
+    rows: list[list[str]] = []
+    for quota in listed:
+        row = [quota.namespace]
+        for unit in units:
+            row.extend(_format(quota, unit))
+        rows.append(row)
+    print_table(titles, rows)
 
 
 def _format(quota: Quota, unit: str) -> tuple[str, str]:
     """Return the cells for the usage and the limit of one `unit`."""
-    used, limit = getattr(quota, f"used_{unit}"), getattr(quota, f"max_{unit}")
+    used = getattr(quota, f"used_{unit}")
+    limit = getattr(quota, f"max_{unit}")
     if limit is None:
         return str(used or "-"), "none"
-    return f"{used} (measuring)" if quota.measuring and unit != "tasks" else str(used), str(limit)
+    if quota.measuring and unit != "tasks":
+        return f"{used} (measuring)", str(limit)
+    return str(used), str(limit)

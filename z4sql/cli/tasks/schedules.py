@@ -44,6 +44,35 @@ _add_schedule_command = partial(
 def add(commands: Commands) -> None:
     """Register the ``schedule`` command and its subcommands."""
     subcommands = add_group(commands, "schedule", "manage recurring schedules", example="z4t schedule list")
+    _add_create(subcommands)
+
+    list_parser = add_command(
+        subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
+    )
+    add_linearizable_flag(list_parser)
+    list_parser.add_argument(
+        "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
+    )
+
+    get = _add_schedule_command(
+        subcommands,
+        "get",
+        _get,
+        "show a schedule and its next run times",
+        example="z4t schedule get reports",
+    )
+    add_linearizable_flag(get)
+
+    for name, run, explanation in (
+        ("pause", _pause, "pause a schedule; runs that fall in the pause are skipped"),
+        ("resume", _resume, "resume a schedule at its next run time"),
+        ("run-now", _run_now, "create an extra task from a schedule and print its ID"),
+        ("delete", _delete, "delete a schedule, but not its existing tasks"),
+    ):
+        _add_schedule_command(subcommands, name, run, explanation, example=f"z4t schedule {name} reports")
+
+
+def _add_create(subcommands: Commands) -> None:
     create = _add_schedule_command(
         subcommands,
         "create",
@@ -51,6 +80,7 @@ def add(commands: Commands) -> None:
         "create a schedule, or replace all options of the one with the same name",
         example="z4t schedule create reports --cron '0 9 * * MON' --time-zone Europe/Berlin --payload weekly",
     )
+
     when = create.add_mutually_exclusive_group(required=True)
     when.add_argument(
         "--cron",
@@ -64,6 +94,7 @@ def add(commands: Commands) -> None:
         metavar="DURATION",
         help="interval between runs (required without --cron)",
     )
+
     create.add_argument(
         "--time-zone", default="", metavar="ZONE", help="time zone, such as Europe/Berlin (default: UTC)"
     )
@@ -110,29 +141,6 @@ def add(commands: Commands) -> None:
         help="time after its due time at which a waiting task expires (default: never)",
     )
     add_content_flags(create, SCHEDULE_OPTIONS)
-    list_parser = add_command(
-        subcommands, "list", _list, "list schedules", example="z4t schedule list reports"
-    )
-    add_linearizable_flag(list_parser)
-    list_parser.add_argument(
-        "name", nargs="?", metavar="NAMESPACE", help="name of the namespace (default: all namespaces)"
-    )
-    add_linearizable_flag(
-        _add_schedule_command(
-            subcommands,
-            "get",
-            _get,
-            "show a schedule and its next run times",
-            example="z4t schedule get reports",
-        )
-    )
-    for name, run, explanation in (
-        ("pause", _pause, "pause a schedule; runs that fall in the pause are skipped"),
-        ("resume", _resume, "resume a schedule at its next run time"),
-        ("run-now", _run_now, "create an extra task from a schedule and print its ID"),
-        ("delete", _delete, "delete a schedule, but not its existing tasks"),
-    ):
-        _add_schedule_command(subcommands, name, run, explanation, example=f"z4t schedule {name} reports")
 
 
 def _parse_date(text: str) -> date:
@@ -145,10 +153,15 @@ def _parse_date(text: str) -> date:
 def _read_reference(options: argparse.Namespace) -> tuple[str, str]:
     """Return the namespace and schedule name from the command line. The namespace may come from ``-ns``."""
     references = list(options.references)
-    namespace = read_namespace(options, None if options.namespace or not references else references.pop(0))
+    if references and not options.namespace:
+        namespace = read_namespace(options, references.pop(0))
+    else:
+        namespace = read_namespace(options, None)
+
     if len(references) > 1:
         raise CommandError("too many arguments: expected one namespace and one schedule name", USAGE)
-    return namespace, references[0] if references else ""
+    name = references[0] if references else ""
+    return namespace, name
 
 
 def _create(options: argparse.Namespace) -> None:
@@ -171,15 +184,17 @@ def _create(options: argparse.Namespace) -> None:
         expire_after=options.expire_after,
         **read_field_flags(options, SCHEDULE_OPTIONS),
     )
+
     _print(options, schedule)
     if name in ("", namespace):
         warn_if_declared(client, namespace, {"schedule": schedule})
 
 
 def _list(options: argparse.Namespace) -> None:
-    namespace = (
-        read_namespace(options, options.name) if options.name or options.namespace or options.queue else ""
-    )
+    namespace = ""  # The default is all namespaces.
+    if options.name or options.namespace or options.queue:
+        namespace = read_namespace(options, options.name)
+
     client = connect(options, needs_leader=options.linearizable)
     found = client.schedules.list(namespace, linearizable=options.linearizable)
     if options.output == "json":
@@ -191,17 +206,20 @@ def _list(options: argparse.Namespace) -> None:
 
 def _get(options: argparse.Namespace) -> None:
     client = connect(options, needs_leader=True)
-    _print(options, client.schedules.get(*_read_reference(options), linearizable=options.linearizable))
+    namespace, name = _read_reference(options)
+    _print(options, client.schedules.get(namespace, name, linearizable=options.linearizable))
 
 
 def _pause(options: argparse.Namespace) -> None:
     client = connect(options, needs_leader=True)
-    _print(options, client.schedules.pause(*_read_reference(options)))
+    namespace, name = _read_reference(options)
+    _print(options, client.schedules.pause(namespace, name))
 
 
 def _resume(options: argparse.Namespace) -> None:
     client = connect(options, needs_leader=True)
-    _print(options, client.schedules.resume(*_read_reference(options)))
+    namespace, name = _read_reference(options)
+    _print(options, client.schedules.resume(namespace, name))
 
 
 def _run_now(options: argparse.Namespace) -> None:
@@ -231,13 +249,18 @@ def _format_recurrence(schedule: Schedule) -> str:
 
 def _format_row(schedule: Schedule) -> tuple[str, ...]:
     """Format a schedule as a table row with the columns in `_TITLES`."""
-    next_at = "paused" if schedule.paused else "finished"
     if schedule.next_times:
         next_at = format_timestamp(schedule.next_times[0])
+    elif schedule.paused:
+        next_at = "paused"
+    else:
+        next_at = "finished"
     if schedule.error:
         next_at += " (failing)"
-    counts = map(str, (schedule.tasks, sum(schedule.skipped.values())))
-    return schedule.namespace, schedule.name, _format_recurrence(schedule), next_at, *counts
+
+    recurrence = _format_recurrence(schedule)
+    skipped = sum(schedule.skipped.values())
+    return schedule.namespace, schedule.name, recurrence, next_at, str(schedule.tasks), str(skipped)
 
 
 def _format_outcome(outcome: ScheduleOutcome) -> str:
@@ -260,6 +283,7 @@ def _schedule_json(schedule: Schedule) -> dict[str, object]:
         "skipped": schedule.skipped,
         "recent": [asdict(outcome) | {"at": format_timestamp(outcome.at)} for outcome in schedule.recent],
     }
+
     if schedule.expire_after:
         fields["expire_after_seconds"] = schedule.expire_after.total_seconds()
     if schedule.every is None:
@@ -274,15 +298,20 @@ def _schedule_json(schedule: Schedule) -> dict[str, object]:
         fields["jitter_seconds"] = schedule.jitter.total_seconds()
     if schedule.last_at is not None:
         fields["last_at"] = format_timestamp(schedule.last_at)
-    for name in ("first_day", "last_day", "error"):
-        if value := getattr(schedule, name):
-            fields[name] = value.isoformat() if isinstance(value, date) else value
-    return {
-        **fields,
-        **{row.name: value for row in SCHEDULE_OPTIONS if (value := row.read(schedule))},
-        "metadata": dict(sorted(schedule.metadata.items())),
-        **bytes_json("payload", schedule.payload),
-    }
+    if schedule.first_day:
+        fields["first_day"] = schedule.first_day.isoformat()
+    if schedule.last_day:
+        fields["last_day"] = schedule.last_day.isoformat()
+    if schedule.error:
+        fields["error"] = schedule.error
+
+    # The remaining fields describe the tasks that the schedule creates.
+    for row in SCHEDULE_OPTIONS:
+        if value := row.read(schedule):
+            fields[row.name] = value
+    fields["metadata"] = dict(sorted(schedule.metadata.items()))
+    fields.update(bytes_json("payload", schedule.payload))
+    return fields
 
 
 def _print(options: argparse.Namespace, schedule: Schedule) -> None:
@@ -290,12 +319,16 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
         if options.output == "json":
             print_json({"namespace": schedule.namespace, "name": schedule.name, "paused": schedule.paused})
         else:
-            print(f"{schedule.namespace} {schedule.name} {'paused' if schedule.paused else 'active'}")
-        return
-    if options.output == "json":
+            state = "paused" if schedule.paused else "active"
+            print(f"{schedule.namespace} {schedule.name} {state}")
+    elif options.output == "json":
         print_json(_schedule_json(schedule))
-        return
-    now = datetime.now(UTC)
+    else:
+        print_pairs(_schedule_pairs(schedule, datetime.now(UTC)))
+
+
+def _schedule_pairs(schedule: Schedule, now: datetime) -> list[tuple[str, str]]:
+    """Return the labels and values that describe a schedule. Only the first item of a list has a label."""
     within = f" within {format_duration(schedule.catch_up_within)}" if schedule.catch_up_within else ""
     pairs = [
         ("namespace", schedule.namespace),
@@ -311,12 +344,16 @@ def _print(options: argparse.Namespace, schedule: Schedule) -> None:
         ("error", schedule.error),
         ("late by", format_duration(schedule.lateness) if schedule.lateness else ""),
         ("last at", describe_time(schedule.last_at, now)),
-        *(
-            ("next at" if not at else "", describe_time(time, now))
-            for at, time in enumerate(schedule.next_times)
-        ),
-        ("tasks", str(schedule.tasks)),
-        ("skipped", ", ".join(f"{count} ({cause})" for cause, count in schedule.skipped.items() if count)),
-        *(("" if at else "recent", _format_outcome(outcome)) for at, outcome in enumerate(schedule.recent)),
     ]
-    print_pairs(pairs)
+    for index, next_time in enumerate(schedule.next_times):
+        label = "next at" if index == 0 else ""
+        pairs.append((label, describe_time(next_time, now)))
+
+    skipped = ", ".join(f"{count} ({cause})" for cause, count in schedule.skipped.items() if count)
+    pairs.append(("tasks", str(schedule.tasks)))
+    pairs.append(("skipped", skipped))
+
+    for index, outcome in enumerate(schedule.recent):
+        label = "recent" if index == 0 else ""
+        pairs.append((label, _format_outcome(outcome)))
+    return pairs

@@ -6,6 +6,7 @@ import threading
 import time
 from typing import Final
 
+_FIRST_BACKOFF_S: Final = 1.0
 _MAX_BACKOFF_S: Final = 60.0
 _MAX_PAUSE_S: Final = 3_600.0
 """The maximum pause that a Retry-After header can cause, in seconds.
@@ -30,10 +31,18 @@ class Throttle:
 
     def __init__(self, concurrency: int) -> None:
         self._changed = threading.Condition()
-        self._concurrency = self._window = concurrency
+        self._concurrency = concurrency
+        self._window = concurrency
+        """The number of requests that may currently be in flight."""
         self._in_flight = 0
-        self._gap_s = self._backoff_s = 0.0
-        self._next_start_s = self._paused_at_s = time.monotonic()
+        self._gap_s = 0.0
+        """The current minimum time between the starts of two requests."""
+        self._backoff_s = 0.0
+        """The length of a pause without Retry-After. It is 0 while the endpoint seems healthy."""
+
+        now_s = time.monotonic()
+        self._next_start_s = now_s
+        self._paused_at_s = now_s
 
     @property
     def delay_s(self) -> float:
@@ -45,9 +54,13 @@ class Throttle:
         deadline_s = time.monotonic() + timeout_s
         with self._changed:
             while (delay_s := self.delay_s) or self._in_flight >= self._window:
-                if (left_s := deadline_s - time.monotonic()) <= 0:
+                left_s = deadline_s - time.monotonic()
+                if left_s <= 0:
                     return None
-                self._changed.wait(min(delay_s or left_s, left_s))
+                # Without a delay, the window is full, and `release` ends the wait.
+                wait_s = min(delay_s, left_s) if delay_s else left_s
+                self._changed.wait(wait_s)
+
             started_s = time.monotonic()
             self._in_flight += 1
             self._next_start_s = started_s + self._gap_s
@@ -63,7 +76,10 @@ class Throttle:
             if started_s > self._paused_at_s:
                 self._backoff_s = 0.0
                 self._window = min(self._window + 1, self._concurrency)
-                self._gap_s = self._gap_s * _GAP_FACTOR if self._gap_s > _MIN_GAP_S else 0.0
+                if self._gap_s > _MIN_GAP_S:
+                    self._gap_s *= _GAP_FACTOR
+                else:
+                    self._gap_s = 0.0
             self._changed.notify_all()
 
     def pause(self, started_s: float, retry_after_s: float | None = None) -> bool:
@@ -74,10 +90,18 @@ class Throttle:
             Such a request does not increase the backoff.
         """
         with self._changed:
-            now_s, is_new = time.monotonic(), started_s > self._paused_at_s
+            now_s = time.monotonic()
+            is_new = started_s > self._paused_at_s
             if is_new:
-                self._backoff_s = min(2 * self._backoff_s or 1.0, _MAX_BACKOFF_S)
+                backoff_s = 2 * self._backoff_s if self._backoff_s else _FIRST_BACKOFF_S
+                self._backoff_s = min(backoff_s, _MAX_BACKOFF_S)
+
+            # A pause can be extended, but never shortened.
             pause_s = self._backoff_s if retry_after_s is None else min(retry_after_s, _MAX_PAUSE_S)
             self._next_start_s = max(self._next_start_s, now_s + pause_s)
-            self._paused_at_s, self._window, self._gap_s = now_s, 1, _FIRST_GAP_S
+            self._paused_at_s = now_s
+
+            # Restart the ramp-up.
+            self._window = 1
+            self._gap_s = _FIRST_GAP_S
             return is_new

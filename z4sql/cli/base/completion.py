@@ -24,6 +24,7 @@ def add(commands: Commands) -> None:
 def _print(options: argparse.Namespace) -> None:
     import shtab
 
+    # Prepare the arguments of every command, including the nested ones, for shtab.
     parsers = [options.program]
     while parsers:
         for action in parsers.pop()._actions:
@@ -34,6 +35,7 @@ def _print(options: argparse.Namespace) -> None:
             elif isinstance(action.metavar, str):
                 # zsh would read the colon of HOST:PORT as the start of a second value.
                 action.metavar = action.metavar.replace(":", r"\:")
+
     script = shtab.complete(options.program, options.shell)
     if options.shell == "fish":
         # shtab declares a flag such as -ns with -s, which fish reads as the two flags -n and -s.

@@ -34,7 +34,8 @@ class CommandError(Exception):
 def redact_stderr(arguments: Sequence[str] | None) -> AbstractContextManager[None]:
     """Return a context that hides URL credentials from `arguments` and ``Z4_*`` variables on stderr."""
     variables = [value for name, value in os.environ.items() if name.startswith("Z4_")]
-    return Redactor([*(sys.argv if arguments is None else arguments), *variables]).filter_stderr()
+    words = sys.argv if arguments is None else arguments
+    return Redactor([*words, *variables]).filter_stderr()
 
 
 def report(message: str) -> None:
@@ -47,9 +48,15 @@ def report_error(error: Exception) -> int:
     if isinstance(error, CommandError | errors.Z4Error):
         report(str(error))
         return choose_exit_code(error)
-    if isinstance(error, OSError):  # This comes second, because `WaitTimeout` is also an `OSError`.
-        report(f"{error.filename}: {error.strerror}" if error.filename else str(error.strerror or error))
+
+    # This comes second, because `WaitTimeout` is also an `OSError`.
+    if isinstance(error, OSError):
+        if error.filename:
+            report(f"{error.filename}: {error.strerror}")
+        else:
+            report(str(error.strerror or error))
         return FAILED
+
     report(f"{type(error).__name__}: {error}")
     return FAILED
 

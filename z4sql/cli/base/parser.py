@@ -51,16 +51,19 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
     flags = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     # `z4sql.cli.base.connection` stores the command's client here.
     flags.set_defaults(client=None)
+
     group = flags.add_argument_group("connection and output")
     group.add_argument(
-        *("-t", "--endpoint"),
+        "-t",
+        "--endpoint",
         dest="endpoints",
         metavar="HOST:PORT[,...]",
         default=default(None),
         help=f"service addresses of the peers (default: Z4_ENDPOINT, or {DEFAULT_ENDPOINT})",
     )
     group.add_argument(
-        *("-timeout", "--timeout"),
+        "-timeout",
+        "--timeout",
         dest="timeout_s",
         metavar="TIME",
         type=_parse_timeout,
@@ -68,14 +71,16 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         help="timeout, such as 30s (default: depends on the command)",
     )
     group.add_argument(
-        *("-o", "--output"),
+        "-o",
+        "--output",
         dest="output",
         choices=("table", "json"),
         default=default("table"),
         help="output format; the JSON format is stable (default: table)",
     )
     group.add_argument(
-        *("-ns", "--namespace"),
+        "-ns",
+        "--namespace",
         dest="namespace",
         metavar="NAME",
         default=default(None),
@@ -88,6 +93,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         default=default(""),
         help="reason to record with a change, for the SQL table changes (default: none)",
     )
+
     for flag, name, help_text in (
         (
             "--token-file",
@@ -99,6 +105,8 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
         ("--key", "key_file", "private key of the client certificate (default: none)"),
     ):
         group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=help_text)
+
+    # This undocumented flag also names the namespace. See `read_namespace`.
     group.add_argument("-q", dest="queue", metavar="NAME", default=default(None), help=argparse.SUPPRESS)
     return flags
 
@@ -180,14 +188,16 @@ def add_range_flags(
         "--name", dest="task_name", metavar="NAME", help="name of the tasks to select (default: any)"
     )
     parser.add_argument(
-        *("--fingerprint", "--group"),
+        "--fingerprint",
+        "--group",
         dest="error_fingerprint",
         metavar="FINGERPRINT",
         help="cause of the last failure, as listed by 'z4t dead groups' (default: any)",
     )
     if states:
         parser.add_argument(
-            *("-s", "--state"),
+            "-s",
+            "--state",
             dest="states",
             metavar="STATE[,...]",
             type=_parse_states,
@@ -200,7 +210,8 @@ def add_range_flags(
 def add_metadata_filter(parser: argparse.ArgumentParser) -> None:
     """Add ``--metadata`` to a command that selects tasks."""
     parser.add_argument(
-        *("-m", "--metadata"),
+        "-m",
+        "--metadata",
         action="append",
         default=[],
         metavar="KEY=VALUE",
@@ -215,21 +226,23 @@ def parse_metadata_arguments(pairs: list[str]) -> dict[str, str]:
     Raises:
         CommandError: If an argument is not of the form ``KEY=VALUE``, or if a key has two values.
     """
-    found: dict[str, str] = {}
+    metadata: dict[str, str] = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not name:
             raise CommandError(f"invalid metadata {pair!r}: expected KEY=VALUE", USAGE)
-        if found.setdefault(name, value) != value:
+        if name in metadata and metadata[name] != value:
             raise CommandError(f"invalid metadata {pair!r}: the key {name!r} can have only one value", USAGE)
-    return found
+        metadata[name] = value
+    return metadata
 
 
 def read_range_flags(options: argparse.Namespace) -> dict[str, Any]:
     """Return the arguments of `Client.list` and `Client.change_tasks` that select tasks, except states."""
     names = ("deliver_from", "deliver_to", "task_name", "error_fingerprint")
-    metadata = parse_metadata_arguments(options.metadata) or "all"
-    return {name: getattr(options, name, None) for name in names} | {"metadata": metadata}
+    arguments: dict[str, Any] = {name: getattr(options, name, None) for name in names}
+    arguments["metadata"] = parse_metadata_arguments(options.metadata) or "all"
+    return arguments
 
 
 def parse_time_argument(text: str) -> datetime:
@@ -277,13 +290,14 @@ def _parse_timeout(text: str) -> float:
 
 
 def _parse_states(text: str) -> tuple[str, ...]:
-    found = tuple(word.strip() for word in text.split(",") if word.strip())
-    if not found:
+    states = tuple(word.strip() for word in text.split(",") if word.strip())
+    if not states:
         raise argparse.ArgumentTypeError("no state given; omit the flag to select all states")
-    for word in found:
-        if word not in STATES:
-            raise argparse.ArgumentTypeError(f"unknown state {word!r} (valid: {', '.join(STATES)})")
-    return found
+
+    for state in states:
+        if state not in STATES:
+            raise argparse.ArgumentTypeError(f"unknown state {state!r} (valid: {', '.join(STATES)})")
+    return states
 
 
 def read_namespace(options: argparse.Namespace, specified: str | None = None) -> str:
@@ -314,18 +328,25 @@ def read_task_references(options: argparse.Namespace, specified: Sequence[str]) 
     """
     namespace = options.namespace or options.queue
     words = list(specified)
-    # A single ID must not be taken for a namespace without tasks.
-    if not namespace and words and "/" not in words[0] and (words[1:] or not _TASK_ID.fullmatch(words[0])):
-        namespace = words.pop(0)
-    references, name = [], namespace
+    if not namespace and words and "/" not in words[0]:
+        # A single ID must not be taken for a namespace without tasks.
+        is_single_id = len(words) == 1 and _TASK_ID.fullmatch(words[0]) is not None
+        if not is_single_id:
+            namespace = words.pop(0)
+
+    # A bare ID belongs to the namespace that was named last, so `mail/ID1 ID2` names two tasks of `mail`.
+    references: list[tuple[str, str]] = []
+    current_namespace = namespace
     for word in words:
         prefix, _, task_id = word.rpartition("/")
-        name = prefix or name
-        if namespace and name != namespace:
+        if prefix:
+            current_namespace = prefix
+
+        if namespace and current_namespace != namespace:
             raise CommandError(f"{word!r} is not in namespace {namespace!r}", USAGE)
-        if not name or not task_id:
+        if not current_namespace or not task_id:
             raise CommandError(MISSING_TASK, USAGE)
-        references.append((name, task_id))
+        references.append((current_namespace, task_id))
     return references
 
 
@@ -341,12 +362,19 @@ def add_field_flag(
         metavar: The name of the value in the help, unless the field is a duration.
         remark: The end of the help text, which follows the field's description.
     """
+    if row.unit:
+        parse = parse_duration_argument
+        metavar = "DURATION"
+    description = row.description[0].lower() + row.description[1:]
+
     parser.add_argument(
         f"--{row.attribute.replace('_', '-')}",
-        type=parse_duration_argument if row.unit else parse,
+        type=parse,
+        # An ellipsis marks an absent flag, because None is a value that `parse` may return.
         default=...,
-        metavar="DURATION" if row.unit else metavar,
-        help=f"{row.description[0].lower()}{row.description[1:]}{remark}".replace("%", "%%"),
+        metavar=metavar,
+        # argparse treats a help text as a format string.
+        help=f"{description}{remark}".replace("%", "%%"),
     )
 
 

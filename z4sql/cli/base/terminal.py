@@ -47,11 +47,15 @@ class _EscapingBytes(io.RawIOBase):
 @contextmanager
 def escaped_output() -> Iterator[None]:
     """Escape control characters in all text that is written to stdout and stderr, including pipes."""
-    stdout, stderr = (cast("TextIO", one and _EscapingText(one)) for one in (sys.stdout, sys.stderr))
+    # A stream is None if the process started with its descriptor closed, and must then stay None.
+    stdout = cast("TextIO", sys.stdout and _EscapingText(sys.stdout))
+    stderr = cast("TextIO", sys.stderr and _EscapingText(sys.stderr))
     with redirect_stdout(stdout), redirect_stderr(stderr):
         yield
 
 
 def data_stdout() -> BinaryIO:
     """Return a binary stdout for payloads and values. It escapes control characters only on a terminal."""
-    return cast("BinaryIO", _EscapingBytes()) if sys.stdout.isatty() else sys.stdout.buffer
+    if sys.stdout.isatty():
+        return cast("BinaryIO", _EscapingBytes())
+    return sys.stdout.buffer

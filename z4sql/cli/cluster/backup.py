@@ -20,6 +20,7 @@ from z4sql.proto.rpcs import Rpc
 if TYPE_CHECKING:
     from z4sql.proto import z4_pb2 as pb
     from z4sql.server.backup.format import BackupInfo, StateFile
+    from z4sql.server.backup.restore import Survivor
 
 
 _HEALTH_TIMEOUTS_S: Final = (1, 1, 1, 1, 2, 2, 2, 4, 4, 8)
@@ -83,6 +84,7 @@ def _input_path(file: str) -> Path:
 def _save(options: argparse.Namespace, file: str) -> None:
     if not file:
         raise CommandError("missing backup file name", USAGE)
+
     import grpc
 
     from z4sql.client.connections.connection import Retries
@@ -95,6 +97,7 @@ def _save(options: argparse.Namespace, file: str) -> None:
     can_restart = file != "-" and (Path(file).is_file() or not Path(file).exists())
     if options.record and not can_restart:
         raise CommandError(f"cannot verify a backup in {file}: --record needs a regular file", USAGE)
+
     connection = get_connection(options)
     retries = Retries(connection.discovery, Rpc.BACKUP, _RETRY_PERIOD_S, wait_s=math.inf)
     while True:
@@ -109,10 +112,14 @@ def _save(options: argparse.Namespace, file: str) -> None:
         except grpc.RpcError as error:
             failure = decode_failure(error)
             failure.message = f"cannot download the backup: {failure.message}"
-            if not can_restart or failure.code is not Code.UNAVAILABLE or failure.reason == SHARD_MISSING:
+            is_transient = failure.code is Code.UNAVAILABLE and failure.reason != SHARD_MISSING
+            if not (can_restart and is_transient):
                 raise to_command_error(failure.to_error()) from None
+
         retries.on_failure(failure)
         run_blocking(connection.find_peer(retries))
+
+    # On stdout, the summary would become part of the backup.
     if file != "-":
         _print_summary(options, info, f"saved {size_bytes / 1e6:.1f} MB to {file}")
     if options.record:
@@ -125,7 +132,8 @@ def _record(options: argparse.Namespace, info: BackupInfo) -> None:
 
     client = connect(options)
     try:
-        client.keys.set(RECORD_KEY, f"{datetime.fromisoformat(info.taken_at).timestamp():.0f}")
+        taken_at_s = datetime.fromisoformat(info.taken_at).timestamp()
+        client.keys.set(RECORD_KEY, f"{taken_at_s:.0f}")
     except Z4Error as error:
         raise CommandError(f"the backup is valid, but its time was not recorded: {error}") from None
 
@@ -144,17 +152,18 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
     channel, has_leader = _dial(options, peer, cluster)
     with channel:
         call = channel.unary_stream(Rpc.BACKUP)
-        parts = (
-            pb.BackupPart.FromString(data)
-            for data in call(
-                pb.BackupRequest().SerializeToString(),
-                timeout=options.timeout_s,
-                metadata=access.metadata(peer, get_connection(options).cluster_id),
-            )
+        messages = call(
+            pb.BackupRequest().SerializeToString(),
+            timeout=options.timeout_s,
+            metadata=access.metadata(peer, get_connection(options).cluster_id),
         )
+        parts = (pb.BackupPart.FromString(data) for data in messages)
+
+        # The first part describes the backup, and the others hold its files.
         header = next(parts).info
         if not has_leader:
             report(f"{header.server_id} has no contact with a leader, so this backup may lack recent writes")
+
         info = BackupInfo(
             version=header.version,
             cluster_id=header.cluster_id,
@@ -164,7 +173,8 @@ def _download(options: argparse.Namespace, target: BinaryIO) -> tuple[BackupInfo
             cluster_version=header.cluster_version,
             former_cluster_ids=list(header.former_cluster_ids),
         )
-        return info, write_backup(target, info, _iter_files(parts))
+        size_bytes = write_backup(target, info, _iter_files(parts))
+        return info, size_bytes
 
 
 def _dial(options: argparse.Namespace, address: str, cluster: pb.ClusterInfo | None) -> tuple[Any, bool]:
@@ -178,7 +188,10 @@ def _dial(options: argparse.Namespace, address: str, cluster: pb.ClusterInfo | N
 
     tls = read_access(options).tls
     if not get_connection(options).discovery.may_be_balanced(address):
-        return dial_blocking(address, tls), cluster is None or bool(cluster.leader_address)
+        has_leader = cluster is None or bool(cluster.leader_address)
+        return dial_blocking(address, tls), has_leader
+
+    # Reconnect until the load balancer selects a healthy peer. If it never does, accept any peer.
     for timeout_s in _HEALTH_TIMEOUTS_S:
         channel = dial_blocking(address, tls)
         try:
@@ -200,6 +213,7 @@ def _iter_files(parts: Iterator[pb.BackupPart]) -> Iterator[StateFile]:
             size_bytes -= len(data)
             yield data
 
+    # Each file is sent as a part with its name and size, followed by the parts with its content.
     for part in parts:
         yield StateFile(part.file.name, part.file.size_bytes, content(part.file.size_bytes))
 
@@ -235,16 +249,17 @@ def restore(options: argparse.Namespace) -> None:
     from z4sql.server import config
     from z4sql.server.backup.format import InvalidBackup
     from z4sql.server.backup.restore import RecoveryError, preserve_ownership
-    from z4sql.server.backup.restore import restore as restored
+    from z4sql.server.backup.restore import restore as restore_backup
 
     try:
         state_dir, log_dir = config.data_directories(vars(options), os.environ)
     except config.ConfigError as problem:
         raise CommandError(str(problem), USAGE) from None
+
     try:
         now_us = time.time_ns() // 1000
         with preserve_ownership(state_dir, log_dir):
-            found = restored(
+            restored = restore_backup(
                 _input_path(options.file), state_dir, log_dir, now_us=now_us, paused=options.paused
             )
     except KeyboardInterrupt:
@@ -256,11 +271,18 @@ def restore(options: argparse.Namespace) -> None:
         raise CommandError(f"{path}: {problem.strerror}; nothing was restored") from None
     except RecoveryError as problem:
         raise CommandError(str(problem)) from None
-    due = f"{format_count(found.due, 'task')} {'is' if found.due == 1 else 'are'} due"
-    wait = ", but all namespaces are paused" if options.paused else " and will be delivered immediately"
+
+    verb = "is" if restored.due == 1 else "are"
+    due = f"{format_count(restored.due, 'task')} {verb} due"
+    if restored.due and options.paused:
+        due += ", but all namespaces are paused"
+    elif restored.due:
+        due += " and will be delivered immediately"
+
+    info = restored.info
     print(
-        f"restored cluster {found.info.cluster_id} at log index {found.info.applied_index}, taken at "
-        f"{found.info.taken_at}: {due}{wait if found.due else ''}\nstart `z4 server` with {state_dir} "
+        f"restored cluster {info.cluster_id} at log index {info.applied_index}, taken at "
+        f"{info.taken_at}: {due}\nstart `z4 server` with {state_dir} "
         f"and {log_dir} and any peer ID to form a new cluster that other peers can join"
     )
 
@@ -293,37 +315,36 @@ def recover(options: argparse.Namespace) -> None:
 
     try:
         settings = config.load(vars(options), os.environ)
-        state_dir, log_dir = settings.db_data_dir, settings.peer_data_dir
+        state_dir = settings.db_data_dir
+        log_dir = settings.peer_data_dir
         with preserve_ownership(state_dir, log_dir):
-            found = inspect_survivor(state_dir, log_dir)
-        at = datetime.fromtimestamp(found.clock_us / 1e6, UTC).isoformat(sep=" ", timespec="seconds")
-        if not found.others and not found.has_lost_entries:
+            survivor = inspect_survivor(state_dir, log_dir)
+        written_at = datetime.fromtimestamp(survivor.clock_us / 1e6, UTC)
+
+        if not survivor.others and not survivor.has_lost_entries:
             print(
-                f"{found.name} is the only member of cluster {found.cluster_id}: there is nothing to recover"
+                f"{survivor.name} is the only member of cluster {survivor.cluster_id}: "
+                "there is nothing to recover"
             )
             return
+
+        # Recovering while the cluster has a quorum would leave two clusters with the same tasks.
         security = Security(settings)
-        probe = find_live_members(found, settings.join, security.peer_client_tls, security.peer_tokens())
-        if alive := asyncio.run(probe):
+        probe = find_live_members(survivor, settings.join, security.peer_client_tls, security.peer_tokens())
+        alive = asyncio.run(probe)
+        if alive:
+            remedy = f"Restart {survivor.name}"
+            if survivor.is_removed:
+                remedy += " and add it to the cluster"
             raise CommandError(
-                f"cluster {found.cluster_id} still has a quorum: {' and '.join(alive)} reported a leader. "
-                f"Restart {found.name}{' and add it to the cluster' if found.is_removed else ''}"
+                f"cluster {survivor.cluster_id} still has a quorum: {' and '.join(alive)} reported a leader. "
+                f"{remedy}"
             )
-        others = ", ".join(found.others) or "any other peers"
-        stores = " and ".join(found.lacking)
-        missing_note = f"It has no replica of {stores}, which will be empty.\n" if stores else ""
-        if found.has_lost_entries:
-            print(f"The log of {found.name} is damaged. Acknowledged writes may be missing.")
-        if found.is_removed:
-            print(f"{found.name} was removed from its cluster, so any surviving member has newer data.")
-        print(
-            f"{found.name} has the log of cluster {found.cluster_id} up to index {found.last_index}, "
-            f"written {at}.\nLater writes, which only {others} had, will be lost even if they were "
-            f"acknowledged.\n{missing_note}{found.name} will become a one-peer cluster. Move the data "
-            f"directories of {others} aside before you restart them."
-        )
+
+        _print_consequences(survivor, written_at)
         if options.dry_run:
             return
+
         confirm("Continue?", yes=options.yes)
         with preserve_ownership(state_dir, log_dir):
             create_single_peer_cluster(state_dir, log_dir, settings.peer_advertise_addr)
@@ -331,4 +352,25 @@ def recover(options: argparse.Namespace) -> None:
         raise CommandError(str(problem), USAGE) from None
     except (AccessFileError, RecoveryError, OSError) as problem:
         raise CommandError(str(problem)) from None
-    print(f"recovery complete: start {found.name}, then add peers to it")
+    print(f"recovery complete: start {survivor.name}, then add peers to it")
+
+
+def _print_consequences(survivor: Survivor, written_at: datetime) -> None:
+    """Print which data a recovery from `survivor` loses. `written_at` is the time of its last write."""
+    if survivor.has_lost_entries:
+        print(f"The log of {survivor.name} is damaged. Acknowledged writes may be missing.")
+    if survivor.is_removed:
+        print(f"{survivor.name} was removed from its cluster, so any surviving member has newer data.")
+
+    others = ", ".join(survivor.others) or "any other peers"
+    print(
+        f"{survivor.name} has the log of cluster {survivor.cluster_id} up to index {survivor.last_index}, "
+        f"written {written_at.isoformat(sep=' ', timespec='seconds')}."
+    )
+    print(f"Later writes, which only {others} had, will be lost even if they were acknowledged.")
+    if survivor.lacking:
+        print(f"It has no replica of {' and '.join(survivor.lacking)}, which will be empty.")
+    print(
+        f"{survivor.name} will become a one-peer cluster. Move the data "
+        f"directories of {others} aside before you restart them."
+    )

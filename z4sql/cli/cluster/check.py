@@ -25,6 +25,7 @@ from z4sql.proto.rpcs import Rpc
 if TYPE_CHECKING:
     from z4sql.client.connections.connection import R
     from z4sql.client.connections.http_connection import BlockingConnection
+    from z4sql.proto import z4_pb2 as pb
 
 _RETRY_INTERVAL_S = 0.2
 
@@ -83,13 +84,12 @@ def check(target: str, timeout_s: float, connection: BlockingConnection | None =
     while True:
         responses = _fetch_all_states(target, deadline, connection)
         verdict = compare_states(responses)
-        is_over = (
-            any(response.is_permanent for response in responses)
-            or time.monotonic() + _RETRY_INTERVAL_S >= deadline
-        )
-        if verdict != NOT_COMPARED or is_over:
+        is_hopeless = any(response.is_permanent for response in responses)
+        is_out_of_time = time.monotonic() + _RETRY_INTERVAL_S >= deadline
+        if verdict != NOT_COMPARED or is_hopeless or is_out_of_time:
             break
         time.sleep(_RETRY_INTERVAL_S)
+
     print(format_states(responses))
     if verdict == DIFFERENT:
         print("z4t: the members' states differ at the same applied index", file=sys.stderr)
@@ -100,21 +100,29 @@ def check(target: str, timeout_s: float, connection: BlockingConnection | None =
 
 def _describe_obstacle(responses: Sequence[MemberState]) -> str:
     """Return a message that explains why the members' states could not be compared."""
-    if problem := next((response.problem for response in responses if response.problem), ""):
-        return problem
-    for shard, missing in _find_missing_replicas(responses).items():
-        return f"shard {shard} has no replica on {' and '.join(sorted(missing))}: see `z4t shard list`"
+    for response in responses:
+        if response.problem:
+            return response.problem
+
+    missing_replicas = _find_missing_replicas(responses)
+    if missing_replicas:
+        shard = next(iter(missing_replicas))
+        members = " and ".join(sorted(missing_replicas[shard]))
+        return f"shard {shard} has no replica on {members}: see `z4t shard list`"
+
     return "the members never reported the same applied index: stop all writes and retry"
 
 
 def _find_missing_replicas(responses: Sequence[MemberState]) -> dict[str, set[str]]:
     """Return, for each shard, the members that should have a replica but reported none."""
-    found = {}
-    for shard in {response.shard: None for response in responses}:
-        wanted = {response.member for response in responses if shard not in response.absent}
-        if missing := wanted - {response.member for response in responses if response.shard == shard}:
-            found[shard] = missing
-    return found
+    shards = dict.fromkeys(response.shard for response in responses)
+    missing: dict[str, set[str]] = {}
+    for shard in shards:
+        expected = {response.member for response in responses if shard not in response.absent}
+        reported = {response.member for response in responses if response.shard == shard}
+        if expected - reported:
+            missing[shard] = expected - reported
+    return missing
 
 
 def compare_states(responses: Sequence[MemberState]) -> int:
@@ -123,23 +131,29 @@ def compare_states(responses: Sequence[MemberState]) -> int:
     The result is `DIFFERENT` if two hashes of one shard differ at the same applied index. It is `EQUAL` only
     if, for every shard, all expected replicas reported the same index and hash.
     """
+    # The task shard is always compared, so that a list without responses is not considered equal.
     shards: dict[str, list[MemberState]] = {"": []}
     for response in responses:
         shards.setdefault(response.shard, []).append(response)
+
     verdicts = {_compare_shard_states(states) for states in shards.values()}
     if DIFFERENT in verdicts:
         return DIFFERENT
-    return EQUAL if verdicts == {EQUAL} and not _find_missing_replicas(responses) else NOT_COMPARED
+    if NOT_COMPARED in verdicts or _find_missing_replicas(responses):
+        return NOT_COMPARED
+    return EQUAL
 
 
 def _compare_shard_states(responses: Sequence[MemberState]) -> int:
-    hashes: dict[int, set[str]] = {}
+    hashes_by_index: dict[int, set[str]] = {}
     for response in responses:
         if not response.problem:
-            hashes.setdefault(response.applied_index, set()).add(response.state_hash)
-    if any(len(found) > 1 for found in hashes.values()):
+            hashes_by_index.setdefault(response.applied_index, set()).add(response.state_hash)
+
+    # Two replicas suffice to prove a difference, but equality needs all of them at one index.
+    if any(len(hashes) > 1 for hashes in hashes_by_index.values()):
         return DIFFERENT
-    if len(hashes) == 1 and not any(response.problem for response in responses):
+    if len(hashes_by_index) == 1 and not any(response.problem for response in responses):
         return EQUAL
     return NOT_COMPARED
 
@@ -153,8 +167,10 @@ def format_states(responses: Sequence[MemberState]) -> str:
             rows.append((name, "-", response.problem))
         else:
             rows.append((name, str(response.applied_index), response.state_hash))
-    widths = [max(len(row[column]) for row in rows) for column in range(2)]
-    return "\n".join(f"{row[0]:<{widths[0]}}  {row[1]:>{widths[1]}}  {row[2]}" for row in rows)
+
+    name_width = max(len(name) for name, _, _ in rows)
+    index_width = max(len(index) for _, index, _ in rows)
+    return "\n".join(f"{name:<{name_width}}  {index:>{index_width}}  {state}" for name, index, state in rows)
 
 
 def _fetch_all_states(target: str, deadline: float, connection: BlockingConnection) -> list[MemberState]:
@@ -168,26 +184,33 @@ def _fetch_all_states(target: str, deadline: float, connection: BlockingConnecti
             raise CommandError(problem, UNAVAILABLE) from None
         raise to_command_error(failure.to_error()) from None
     connection.discovery.cluster_id = info.cluster_id
-    request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
+
+    # The peer that responded is called at `target` instead of its advertised address.
     addresses = {member.id: member.service_address for member in info.members}
     if info.server_id in addresses or not addresses:
         addresses[info.server_id] = target
-    replica_hosts = {
-        shard.name: {*shard.member_ids, *shard.learner_ids} for shard in info.shards if shard.replicas
-    }
+
+    request = pb.CheckStateRequest(applied_index=info.applied_index).SerializeToString()
+    states: list[MemberState] = []
     with ThreadPoolExecutor(len(addresses)) as threads:
         futures = [
             threads.submit(_fetch_states, connection, member, address, request, deadline)
             for member, address in addresses.items()
         ]
-        states = sorted((state for one in futures for state in one.result()), key=lambda state: state.shard)
-    return [
-        replace(
-            state,
-            absent=frozenset(shard for shard, names in replica_hosts.items() if state.member not in names),
-        )
-        for state in states
-    ]
+        for future in futures:
+            states += future.result()
+    states.sort(key=lambda state: state.shard)
+
+    return [replace(state, absent=_find_absent_shards(info, state.member)) for state in states]
+
+
+def _find_absent_shards(info: pb.ClusterInfo, member: str) -> frozenset[str]:
+    """Return the shards that have a fixed number of replicas, of which none is assigned to `member`."""
+    return frozenset(
+        shard.name
+        for shard in info.shards
+        if shard.replicas and member not in shard.member_ids and member not in shard.learner_ids
+    )
 
 
 def _find_obstacle(connection: BlockingConnection, member: str, address: str, deadline: float) -> str:
@@ -197,10 +220,12 @@ def _find_obstacle(connection: BlockingConnection, member: str, address: str, de
 
     if not address:
         return f"{member} has not registered its address"
+
     timeout_s = max(1.0, min(RESPONSE_TIMEOUT_S, deadline - time.monotonic()))
     found = run_blocking(connection.probe(address, timeout_s))
     if isinstance(found, AttemptFailed):
         return f"{member}: {describe_unreachable(address, found) or found.message}"
+
     if found.info.not_member_reason or not found.cluster_id:
         return f"{member} is not a cluster member: {found.info.not_member_reason or 'it has no data'}"
     if found.cluster_id != connection.cluster_id:
@@ -217,7 +242,9 @@ def _fetch_states(
     from z4sql.proto import z4_pb2 as pb
 
     if problem := _find_obstacle(connection, member, address, deadline):
+        # A member without an address may still register one, so that case is retried.
         return [MemberState(member, problem=problem, is_permanent=bool(address))]
+
     try:
         response = _call_member(
             connection, address, Rpc.CHECK_STATE, request, pb.CheckStateResponse, deadline=deadline
@@ -227,6 +254,7 @@ def _fetch_states(
         if isinstance(failure.cause, TimeoutError):
             details = "hashing the state timed out: stop all writes, and increase -timeout"
         return [MemberState(member, problem=f"{member}: {details}", is_permanent=not failure.is_retryable)]
+
     states = [MemberState(member, response.applied_index, response.state_hash)]
     for other in response.shards:
         states.append(MemberState(member, other.applied_index, other.state_hash, shard=other.name))

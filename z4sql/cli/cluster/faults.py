@@ -42,6 +42,8 @@ def add(commands: Commands) -> None:
         "reject client requests on a peer, which remains a member",
         example="z4t fault grpc off peer2",
     )
+
+    # Positional arguments are parsed in the order in which they are added: `grpc off PEER`, `delay PEER 1s`.
     grpc_parser.add_argument(
         "switch", choices=("off",), help="new state of the client API; only 'off' is supported"
     )
@@ -58,6 +60,7 @@ def add(commands: Commands) -> None:
             metavar="PEER",
             help="peer at the other end of the affected link (default: all other peers)",
         )
+
     clear_parser = add_command(
         subcommands,
         "clear",

@@ -26,6 +26,7 @@ def add(commands: Commands) -> None:
     """Register the ``kv`` command and its subcommands."""
     group = add_command(commands, "kv", None, "read and write the key-value store", example="z4t kv get mode")
     verbs = group.add_subparsers(dest="verb", required=True, metavar="COMMAND")
+
     set_parser = add_command(
         verbs, "set", _set, "set the value of a key", example="z4t kv set mode quiet --ttl 1h"
     )
@@ -46,6 +47,7 @@ def add(commands: Commands) -> None:
         metavar="N",
         help="version that the key must have, or 0 if it must not exist (default: no check)",
     )
+
     get_parser = add_command(
         verbs,
         "get",
@@ -54,6 +56,7 @@ def add(commands: Commands) -> None:
         example="z4t kv get mode",
     )
     get_parser.add_argument("key", metavar="KEY", help="name of the key")
+
     list_parser = add_command(
         verbs, "list", _list, "list the keys that start with a prefix", example="z4t kv list config/"
     )
@@ -63,6 +66,7 @@ def add(commands: Commands) -> None:
     list_parser.add_argument(
         "--limit", type=parse_count_argument, metavar="N", help="maximum number of keys (default: no limit)"
     )
+
     delete_parser = add_command(
         verbs,
         "delete",
@@ -71,6 +75,7 @@ def add(commands: Commands) -> None:
         example="z4t kv delete mode",
     )
     delete_parser.add_argument("key", metavar="KEY", help="name of the key")
+
     watch_parser = add_command(
         verbs,
         "watch",
@@ -87,14 +92,18 @@ def add(commands: Commands) -> None:
         metavar="N",
         help="number of changes after which to exit (default: no limit)",
     )
-    # Accept --shard both before and after the subcommand.
-    for parser, default in ((group, _SHARD), *((verb, argparse.SUPPRESS) for verb in verbs.choices.values())):
+
+    # Accept --shard both before and after the subcommand. A subcommand has no default, which would
+    # overwrite a flag that precedes it.
+    for parser in (group, *verbs.choices.values()):
+        default = _SHARD if parser is group else argparse.SUPPRESS
         parser.add_argument(
             "--shard",
             default=default,
             metavar="NAME",
             help=f"key-value shard to use; see `z4t shard create` (default: {_SHARD})",
         )
+
     add_kv_raft_commands(verbs, "z4t kv")
 
 
@@ -128,7 +137,8 @@ def _delete(options: argparse.Namespace) -> int:
     keys = _open_store(options)
     while True:
         try:
-            if (found := keys.get(options.key)) is not None:
+            found = keys.get(options.key)
+            if found is not None:
                 keys.delete(options.key, expected_version=found.version)
         except PreconditionFailed:
             continue  # The key changed concurrently. Retry, so that the deleted value is printed.
@@ -169,6 +179,7 @@ def _watch(options: argparse.Namespace) -> None:
         elif change.key:
             print(change.kind, clean(change.key), clean(change.value.decode(errors="replace")))
         sys.stdout.flush()
+
         if remaining is not None and change.key:
             remaining -= 1
             if not remaining:
@@ -176,12 +187,18 @@ def _watch(options: argparse.Namespace) -> None:
 
 
 def _key_json(found: Key) -> dict[str, object]:
-    fields = {"key": found.key, **bytes_json("value", found.value), "version": found.version}
-    return fields | ({"lease": found.lease} if found.lease else {})
+    fields: dict[str, object] = {"key": found.key}
+    fields |= bytes_json("value", found.value)
+    fields["version"] = found.version
+    if found.lease:
+        fields["lease"] = found.lease
+    return fields
 
 
 def _change_json(change: KeyChange) -> dict[str, object]:
     fields: dict[str, object] = {"kind": change.kind}
     if change.key:
         fields |= {"key": change.key, "version": change.version}
-    return fields | (bytes_json("value", change.value) if change.kind == "set" else {})
+    if change.kind == "set":
+        fields |= bytes_json("value", change.value)
+    return fields

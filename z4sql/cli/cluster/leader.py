@@ -46,13 +46,17 @@ def add(commands: Commands) -> None:
 
 
 def _move(options: argparse.Namespace) -> None:
-    print(f"{_transfer_leadership(options, options.peer)} is the leader")
+    leader = _transfer_leadership(options, options.peer)
+    print(f"{leader} is the leader")
 
 
 def _shuffle(options: argparse.Namespace) -> None:
     moves = 0
     while True:
-        print(f"{_transfer_leadership(options, '')} is the leader", flush=True)
+        leader = _transfer_leadership(options, "")
+        print(f"{leader} is the leader", flush=True)
+
+        # The default count of 0 is never reached, so the loop then runs until it is interrupted.
         moves += 1
         if moves == options.count:
             return

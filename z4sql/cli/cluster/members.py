@@ -43,6 +43,7 @@ def add(commands: Commands) -> None:
         "check that a peer is up and knows the leader",
         example="z4t -t 127.0.0.1:6355 health",
     )
+
     add_parser = add_command(
         commands,
         "add-peer",
@@ -60,6 +61,7 @@ def add(commands: Commands) -> None:
     remove_parser.add_argument("--force", action="store_true", help=_FORCE_HELP)
     for parser in (add_parser, remove_parser):
         add_member_flags(parser, suppress=True)
+
     add_kv_raft_commands(commands, "z4t")
 
 
@@ -73,23 +75,27 @@ def add_kv_raft_commands(commands: Commands, prefix: str) -> None:
         prefix: The start of the command line in the help examples, such as ``z4t kv``.
     """
     add_command(commands, "ping", _ping, "print 'pong' if the peer is healthy", example=f"{prefix} ping")
+
     peer_id = {"dest": "member_id", "metavar": "NAME", "help": "ID of the peer"}
-    add_command(
+    add_parser = add_command(
         commands,
         "add_node",
         lambda options: _add_member(options, options.member_id, options.member_address),
         "add a peer to the cluster (like add-peer, but with positional arguments)",
         example=f"{prefix} add_node peer2 peer2:6356",
         about=peer_id,
-    ).add_argument("member_address", metavar="HOST:PORT", help="Raft address of the peer")
-    add_command(
+    )
+    add_parser.add_argument("member_address", metavar="HOST:PORT", help="Raft address of the peer")
+
+    remove_parser = add_command(
         commands,
         "remove_node",
         lambda options: _remove_member(options, options.member_id),
         "remove a peer from the cluster (like remove-peer, but with a positional argument)",
         example=f"{prefix} remove_node peer2",
         about=peer_id,
-    ).add_argument("--force", action="store_true", help=_FORCE_HELP)
+    )
+    remove_parser.add_argument("--force", action="store_true", help=_FORCE_HELP)
 
 
 def add_member_flags(parser: argparse.ArgumentParser, *, suppress: bool) -> None:
@@ -126,6 +132,7 @@ def _info(options: argparse.Namespace) -> None:
             Rpc.GET_CLUSTER_INFO, b"", pb.ClusterInfo, ADMIN_RETRY_S, address=target
         )
         info = run_blocking(call)
+
     fields: dict[str, object] = {}
     if info.server_id:
         fields["server_id"] = info.server_id

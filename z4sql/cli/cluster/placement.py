@@ -30,6 +30,7 @@ def add(commands: Commands) -> None:
     add_command(
         commands, "plan", _plan, "show pending and blocked placement changes", example="z4t plan -o json"
     )
+
     drain_parser = add_command(
         commands,
         "drain",
@@ -39,6 +40,7 @@ def add(commands: Commands) -> None:
     )
     drain_parser.add_argument("peer", metavar="PEER", help="ID of the peer")
     drain_parser.add_argument("--undo", action="store_true", help="return a drained peer to service")
+
     voters_parser = add_command(
         commands,
         "voters",
@@ -86,10 +88,11 @@ def _plan(options: argparse.Namespace) -> None:
             }
         )
         return
+
     for step in plan.steps:
         print(f"next: {step}")
-    for event in plan.deferred_steps:
-        print(f"later: {event}")
+    for step in plan.deferred_steps:
+        print(f"later: {step}")
     for obstacle in plan.obstacles:
         print(f"blocked: {obstacle}")
     if not (plan.steps or plan.deferred_steps or plan.obstacles):
@@ -99,14 +102,20 @@ def _plan(options: argparse.Namespace) -> None:
 def _drain(options: argparse.Namespace) -> None:
     from z4sql.proto import z4_pb2 as pb
 
-    submit_placement_change(
-        options, Rpc.DRAIN_MEMBER, pb.DrainMemberRequest(member_id=options.peer, undo=options.undo)
-    )
+    request = pb.DrainMemberRequest(member_id=options.peer, undo=options.undo)
+    submit_placement_change(options, Rpc.DRAIN_MEMBER, request)
+
     plan = _wait_for_plan(options)
     if plan.steps:
         print(f"still in progress: {'; '.join(plan.steps)}; see `z4t plan`", file=sys.stderr)
-    obstacles = [each for each in plan.obstacles if each.startswith(f"{options.peer} ")]
-    print("; ".join(obstacles) or f"{options.peer} {'is back in service' if options.undo else 'is drained'}")
+
+    obstacles = [obstacle for obstacle in plan.obstacles if obstacle.startswith(f"{options.peer} ")]
+    if obstacles:
+        print("; ".join(obstacles))
+    elif options.undo:
+        print(f"{options.peer} is back in service")
+    else:
+        print(f"{options.peer} is drained")
 
 
 def _voters(options: argparse.Namespace) -> None:
@@ -117,8 +126,10 @@ def _voters(options: argparse.Namespace) -> None:
         raise CommandError(
             "--replace-after: must be at least 1s, because an election takes about that long", USAGE
         )
+
     request = pb.Placement(voters=options.count, replace_after_seconds=replace_after_s)
     submit_placement_change(options, Rpc.SET_PLACEMENT, request)
+
     if options.count:
         replace_after = format_duration(options.replace_after)
         print(f"voters set to {options.count}; a voter that is unreachable for {replace_after} is replaced")
@@ -145,9 +156,11 @@ def _wait_for_plan(options: argparse.Namespace) -> pb.Plan:
     A leader change during the wait is tolerated.
     """
     deadline_s = time.monotonic() + (options.timeout_s or _TIMEOUT_S)
-    while (plan := fetch_plan(options)).steps and time.monotonic() < deadline_s:
+    while True:
+        plan = fetch_plan(options)
+        if not plan.steps or time.monotonic() >= deadline_s:
+            return plan
         time.sleep(_POLL_S)
-    return plan
 
 
 def fetch_plan(options: argparse.Namespace) -> pb.Plan:

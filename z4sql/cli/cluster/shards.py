@@ -36,6 +36,12 @@ _ANY: Final = "any"
 
 def add(commands: Commands) -> None:
     """Register ``shard``, ``replica`` and ``bus`` with their subcommands."""
+    _add_shard_commands(commands)
+    _add_replica_commands(commands)
+    _add_bus_commands(commands)
+
+
+def _add_shard_commands(commands: Commands) -> None:
     verbs = add_group(commands, "shard", "list shards, and manage key-value shards", example="z4t shard list")
     list_parser = add_command(
         verbs,
@@ -45,10 +51,12 @@ def add(commands: Commands) -> None:
         example="z4t shard list",
     )
     list_parser.set_defaults(shard="")
+
     get_parser = add_command(
         verbs, "get", _list, "show the leader and replicas of a shard", example="z4t shard get sessions"
     )
     get_parser.add_argument("shard", metavar="NAME", help="name of the shard")
+
     create_parser = add_command(
         verbs,
         "create",
@@ -64,6 +72,7 @@ def add(commands: Commands) -> None:
         metavar="N",
         help="number of replicas (default: 3)",
     )
+
     set_parser = add_command(
         verbs,
         "set",
@@ -75,6 +84,7 @@ def add(commands: Commands) -> None:
     set_parser.add_argument(
         "--replicas", type=parse_count_argument, required=True, metavar="N", help="number of replicas"
     )
+
     for parser, spread, tags in ((create_parser, "zone", "any"), (set_parser, "unchanged", "unchanged")):
         parser.add_argument(
             "--spread",
@@ -90,6 +100,7 @@ def add(commands: Commands) -> None:
             metavar="TAG,...|any",
             help=f"tags that a peer must have to host a replica, or 'any' (default: {tags})",
         )
+
     delete_parser = add_command(
         verbs,
         "delete",
@@ -99,6 +110,9 @@ def add(commands: Commands) -> None:
     )
     delete_parser.add_argument("shard", metavar="NAME", help="name of the shard")
     delete_parser.add_argument("--yes", action="store_true", help="skip the confirmation prompt")
+
+
+def _add_replica_commands(commands: Commands) -> None:
     verbs = add_group(
         commands,
         "replica",
@@ -115,12 +129,16 @@ def add(commands: Commands) -> None:
         replica_parser.add_argument("shard", metavar="SHARD", help="name of the shard")
         replica_parser.add_argument("--on", required=True, metavar="PEER", help="ID of the peer")
     verbs.choices["add"].add_argument("--learner", action="store_true", help="add a non-voting replica")
+
+
+def _add_bus_commands(commands: Commands) -> None:
     verbs = add_group(
         commands,
         "bus",
         "send raw commands and queries to a key-value shard",
         example="""z4t bus query sessions '{"get": {"key": "a"}}'""",
     )
+
     propose_parser = add_command(
         verbs,
         "propose",
@@ -134,6 +152,7 @@ def add(commands: Commands) -> None:
         metavar="COMMAND",
         help="JSON object with one of: set, delete, batch, lease, end_lease",
     )
+
     query_parser = add_command(
         verbs,
         "query",
@@ -161,53 +180,65 @@ def _list(options: argparse.Namespace) -> None:
             "Use -t to query another peer",
             UNAVAILABLE,
         )
+
     shards = [shard for shard in info.shards if options.shard in ("", shard.name)]
     if not shards:
         raise CommandError(f"unknown shard {options.shard!r}; see `z4t shard list`", NOT_FOUND)
+
     if options.output == "json":
         for shard in shards:
-            print_json(
-                {
-                    "name": shard.name,
-                    "leader": shard.leader_id or None,
-                    "members": list(shard.member_ids),
-                    "learners": list(shard.learner_ids),
-                    "applied_index": shard.applied_index,
-                    **({"replicas": shard.replicas} if shard.replicas else {}),
-                },
-                lines=True,
-            )
+            print_json(_shard_json(shard), lines=True)
         return
-    has_learners = any(shard.learner_ids for shard in shards)
-    print_table(
-        ("SHARD", "LEADER", "APPLIED", "MEMBERS", *(["LEARNERS"] if has_learners else [])),
-        (
-            (
-                shard.name,
-                shard.leader_id or "none",
-                str(shard.applied_index or "-"),
-                " ".join(shard.member_ids),
-                *([" ".join(shard.learner_ids)] if has_learners else []),
-            )
-            for shard in shards
-        ),
-    )
+
+    _print_shards(shards)
+    leaderless = [shard.name for shard in shards if not shard.leader_id]
     if not info.leader_id:
         print(f"{info.server_id} has no contact with a leader, so this list may be stale", file=sys.stderr)
-    elif leaderless := [shard.name for shard in shards if not shard.leader_id]:
+    elif leaderless:
         print(f"no leader for {' and '.join(leaderless)}: showing the last known replicas", file=sys.stderr)
+
+
+def _shard_json(shard: pb.Shard) -> dict[str, object]:
+    fields: dict[str, object] = {
+        "name": shard.name,
+        "leader": shard.leader_id or None,
+        "members": list(shard.member_ids),
+        "learners": list(shard.learner_ids),
+        "applied_index": shard.applied_index,
+    }
+    if shard.replicas:
+        fields["replicas"] = shard.replicas
+    return fields
+
+
+def _print_shards(shards: list[pb.Shard]) -> None:
+    """Print a table of `shards`, which has a column for learners only if a shard has one."""
+    has_learners = any(shard.learner_ids for shard in shards)
+    titles = ["SHARD", "LEADER", "APPLIED", "MEMBERS"]
+    if has_learners:
+        titles.append("LEARNERS")
+
+    rows: list[list[str]] = []
+    for shard in shards:
+        applied_index = str(shard.applied_index or "-")
+        row = [shard.name, shard.leader_id or "none", applied_index, " ".join(shard.member_ids)]
+        if has_learners:
+            row.append(" ".join(shard.learner_ids))
+        rows.append(row)
+    print_table(titles, rows)
 
 
 def _create(options: argparse.Namespace) -> None:
     submit_placement_change(options, Rpc.CREATE_SHARD, _build_shard_request(options))
-    found = _wait_for_replicas(options)
-    if found is None:
+    shard = _wait_for_replicas(options)
+    if shard is None:
         print(f"shard {options.shard} is not ready yet: see `z4t plan`", file=sys.stderr)
         return
-    print(f"{options.shard} has replicas on {' '.join(found.member_ids)}")
-    if len(found.member_ids) < options.replicas:
+
+    print(f"{options.shard} has replicas on {' '.join(shard.member_ids)}")
+    if len(shard.member_ids) < options.replicas:
         print(
-            f"{len(found.member_ids)} of {options.replicas} replicas placed: no other peer is eligible",
+            f"{len(shard.member_ids)} of {options.replicas} replicas placed: no other peer is eligible",
             file=sys.stderr,
         )
 
@@ -238,16 +269,21 @@ def _wait_for_replicas(options: argparse.Namespace) -> pb.Shard | None:
     from z4sql.proto import z4_pb2 as pb
 
     now_s = time.monotonic()
-    deadline_s, stable_since_s = now_s + _PLACEMENT_TIMEOUT_S, now_s
+    deadline_s = now_s + _PLACEMENT_TIMEOUT_S
+    stable_since_s = now_s
     while now_s < deadline_s:
         info = call_admin(options, Rpc.GET_CLUSTER_INFO, pb.GetClusterInfoRequest(), pb.ClusterInfo)
-        found = next(
-            (shard for shard in info.shards if shard.name == options.shard and shard.leader_id), None
-        )
-        if found is None or fetch_plan(options).steps:
+        shard = next((each for each in info.shards if each.name == options.shard and each.leader_id), None)
+
+        if shard is None or fetch_plan(options).steps:
+            # The shard has no leader yet, or replicas are still being placed.
             stable_since_s = now_s
-        elif len(found.member_ids) >= options.replicas or now_s - stable_since_s > _PROPAGATION_S:
-            return found
+        elif len(shard.member_ids) >= options.replicas:
+            return shard
+        elif now_s - stable_since_s > _PROPAGATION_S:
+            # No more replicas are planned, and the peer has had time to learn of the existing ones.
+            return shard
+
         time.sleep(_POLL_S)
         now_s = time.monotonic()
     return None
@@ -268,7 +304,8 @@ def _delete(options: argparse.Namespace) -> None:
 
 def _add_replica(options: argparse.Namespace) -> None:
     _place_replica(options, reader=options.learner)
-    print(f"adding a {'learner' if options.learner else 'voting'} replica of {options.shard} on {options.on}")
+    kind = "learner" if options.learner else "voting"
+    print(f"adding a {kind} replica of {options.shard} on {options.on}")
 
 
 def _delete_replica(options: argparse.Namespace) -> None:
@@ -288,9 +325,13 @@ def _propose(options: argparse.Namespace) -> None:
 
     command = kv.Command()
     _parse_json(command, options.command_text)
-    if not (command.request_id or command.HasField("lease") or command.HasField("end_lease")):
+    is_lease_command = command.HasField("lease") or command.HasField("end_lease")
+    if not command.request_id and not is_lease_command:
         command.request_id = secrets.token_hex(8).encode()
-    result = kv.WriteResult.FromString(_call(options, Rpc.PROPOSE_TO_SHARD, command))
+
+    response = _call(options, Rpc.PROPOSE_TO_SHARD, command)
+    result = kv.WriteResult.FromString(response)
+    # `_message_json` omits fields with default values, but "done" is printed even if it is false.
     print_json({"done": result.done} | _message_json(result), lines=True)
 
 
@@ -299,8 +340,10 @@ def _query(options: argparse.Namespace) -> None:
 
     query = kv.Request()
     _parse_json(query, options.question)
-    found = kv.Items.FromString(_call(options, Rpc.QUERY_SHARD, query, stale=not options.linearizable))
-    print_json(_message_json(found), lines=True)
+
+    response = _call(options, Rpc.QUERY_SHARD, query, stale=not options.linearizable)
+    items = kv.Items.FromString(response)
+    print_json(_message_json(items), lines=True)
 
 
 def _call(options: argparse.Namespace, rpc: Rpc, request: Message, *, stale: bool = False) -> bytes:
@@ -323,19 +366,24 @@ def _parse_json(message: Message, text: str) -> None:
 
 
 def _fill(message: Any, values: dict[str, Any]) -> None:
+    """Set the fields of a protobuf message, including nested messages, from a JSON object."""
     for name, value in values.items():
         field = message.DESCRIPTOR.fields_by_name.get(name)
         if field is None:
             known = ", ".join(message.DESCRIPTOR.fields_by_name)
             raise ValueError(f"unknown field {name!r} (valid: {known})")
-        if field.message_type is None:
-            if field.type == field.TYPE_BYTES and not isinstance(value, str):
+
+        if field.type == field.TYPE_BYTES:
+            if not isinstance(value, str):
                 raise ValueError(f"{name} must be a string, not {json.dumps(value)}")
-            setattr(message, name, value.encode() if field.type == field.TYPE_BYTES else value)
+            setattr(message, name, value.encode())
+        elif field.message_type is None:
+            setattr(message, name, value)
         elif isinstance(value, list):
-            for each in value:
-                _fill(getattr(message, name).add(), each)
+            for item in value:
+                _fill(getattr(message, name).add(), item)
         else:
+            # The nested message must count as present even if `value` is empty.
             getattr(message, name).SetInParent()
             _fill(getattr(message, name), value)
 
@@ -348,6 +396,8 @@ def _message_json(message: Message) -> dict[str, object]:
             return value.decode(errors="replace")
         if isinstance(value, bool | int | str):
             return value
-        return _message_json(value) if hasattr(value, "DESCRIPTOR") else [convert(each) for each in value]
+        if hasattr(value, "DESCRIPTOR"):
+            return _message_json(value)
+        return [convert(item) for item in value]
 
     return {field.name: convert(value) for field, value in message.ListFields()}

@@ -74,6 +74,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     members.add_member_flags(parser, suppress=False)
     parser.add_argument("--version", action="version", version=VERSION_TEXT, help="print the version")
+
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     for module in (
         tasks,
@@ -96,7 +97,9 @@ def make_parser() -> argparse.ArgumentParser:
         completion,
     ):
         module.add(commands)
+
     parser.group_commands(_TOPICS)
+    # `z4t completion` generates its script from the root parser.
     parser.set_defaults(program=parser)
     return parser
 

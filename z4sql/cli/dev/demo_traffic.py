@@ -45,17 +45,20 @@ class _Airline:
     """One release of the demo's application."""
 
     def __init__(self, endpoints: Sequence[str], release: str) -> None:
-        self.app = app = App("airline", endpoints, release=release, inherit_metadata=["flight"])
+        app = App("airline", endpoints, release=release, inherit_metadata=["flight"])
 
         @app.task
         def depart(flight: str, destination: str) -> None:
+            # Each flight has three passengers, one of whom has a number that the faulty release rejects.
             seed = crc32(f"{flight} {destination}".encode())
             for number in range(seed, seed + 3):
                 email = f"{_PASSENGERS[number % len(_PASSENGERS)]}@example.com"
-                phone = (
-                    f"+44 20 7946 0{number % 1000:03}" if number % 3 == 0 else f"+1 555 01{number % 100:02}"
-                )
+                if number % 3 == 0:
+                    phone = f"+44 20 7946 0{number % 1000:03}"
+                else:
+                    phone = f"+1 555 01{number % 100:02}"
                 send_boarding_pass.enqueue(email, phone, flight)
+
             if seed % 4 == 0:
                 update_display.enqueue(flight, destination)
                 offer_upgrade.enqueue(f"{_PASSENGERS[seed % len(_PASSENGERS)]}@example.com")
@@ -75,7 +78,9 @@ class _Airline:
         def offer_upgrade(email: str) -> None:
             _log.info("offering an upgrade to %s", email)
 
-        self.depart, self.offer_upgrade = depart, offer_upgrade
+        self.app = app
+        self.depart = depart
+        self.offer_upgrade = offer_upgrade
 
 
 def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -> None:
@@ -89,6 +94,7 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
     logging.getLogger("z4.worker").setLevel(logging.CRITICAL)
     _log.addHandler(logging.FileHandler(os.devnull))  # A failure stores only lines that a handler writes.
     _log.setLevel(logging.INFO)
+
     workers = {name: _Airline(endpoints, release) for name, release in _RELEASES.items()}
     airline = next(iter(workers.values()))
     with Client(endpoints, rpc_timeout=120) as client:
@@ -97,8 +103,10 @@ def start(endpoints: Sequence[str], historical_namespaces: Sequence[str] = ()) -
                 client.namespaces.pause(namespace)
         with change_reason("The prices in the offers are wrong"):
             client.namespaces.pause(airline.offer_upgrade.namespace)
+
         running = _run_workers(workers)
         threading.Thread(target=asyncio.run, args=(running,), name="demo workers", daemon=True).start()
+
         tasks = _generate_departures(airline, datetime.now(UTC) + _START_DELAY)
         while batch := list(islice(tasks, _BATCH_SIZE)):
             client.create_many(batch)
@@ -111,18 +119,22 @@ async def _run_workers(workers: dict[str, _Airline]) -> None:
 def _generate_departures(airline: _Airline, start_at: datetime) -> Iterator[NewTask]:
     for number, (after, row) in enumerate(_list_flights()):
         flight = f"{row['carrier']} {row['flight']}"
-        due_at = start_at + (timedelta(seconds=number) if number < _EARLY_FLIGHTS else after)
-        departure = airline.depart.using(deliver_at=due_at, metadata={"flight": flight})
+        delay = timedelta(seconds=number) if number < _EARLY_FLIGHTS else after
+        departure = airline.depart.using(deliver_at=start_at + delay, metadata={"flight": flight})
         yield departure.prepare(flight, row["dest"]).task
 
 
 def _list_flights() -> Iterator[tuple[timedelta, dict[str, str]]]:
     """Yield the flights to replay, each with the time from the start of the demo to its departure."""
     for row in flight_rows(whole_year=False):
-        if int(row["day"]) not in _WEEK:
+        day = int(row["day"])
+        if day not in _WEEK:
             continue
+
+        # The flight number supplies the seconds, which spreads the flights that depart in the same minute.
         hour, minute = divmod(int(row["sched_dep_time"]), 100)
-        after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=int(row["flight"]) % 60)
+        second = int(row["flight"]) % 60
+        after = timedelta(hours=hour - _FIRST_HOUR, minutes=minute, seconds=second)
         if timedelta(0) <= after < _TRAFFIC_WINDOW:
             # Offset each day, so that a daily flight does not look like a duplicate delivery.
-            yield (after + int(row["day"]) * _DAY_OFFSET) % _TRAFFIC_WINDOW, row
+            yield (after + day * _DAY_OFFSET) % _TRAFFIC_WINDOW, row

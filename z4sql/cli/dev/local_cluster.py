@@ -88,6 +88,7 @@ class PeerProcess:
             "Z4_DISK_RESERVE": "32MB",
             **self.environment,
         }
+
         self._output = self.log.open("ab")
         self._process = subprocess.Popen(  # noqa: S603 - the command line is trusted
             self.command(),
@@ -103,7 +104,8 @@ class PeerProcess:
 
     def check_ready(self) -> str:
         """Return the reason why the peer's ``/readyz`` fails, or an empty string if the peer is ready."""
-        url = f"http://{self.service_address.rpartition(':')[0]}:{self.ports.metrics}/readyz"
+        host, _, _ = self.service_address.rpartition(":")
+        url = f"http://{host}:{self.ports.metrics}/readyz"
         try:
             with _DIRECT_OPENER.open(url, timeout=_PROBE_TIMEOUT_S):
                 return ""
@@ -129,9 +131,12 @@ class PeerProcess:
         return self._signal(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> int | None:
-        process, self._process = self._process, None
+        """Send a signal, wait for the process to exit, close its files, and return its exit code."""
+        process = self._process
+        self._process = None
         if process is None:
             return None
+
         if process.poll() is None:
             process.send_signal(number)
             try:
@@ -139,6 +144,7 @@ class PeerProcess:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+
         for file in (process.stdin, self._output):
             if file is not None:
                 file.close()
@@ -174,16 +180,19 @@ class LocalCluster:
         """
         for peer in self.peers:
             peer.start()
-        self.wait_healthy(self.peers[0])
+
+        first = self.peers[0]
+        self.wait_healthy(first)
         for peer in self.peers[1:]:
             # add-peer waits only briefly for the new peer, which may still be starting.
             self.wait_healthy(peer, leaderless=True)
-            arguments = ["-t", self.peers[0].service_address, "-p", peer.peer_address, "-id", peer.name]
+            arguments = ["-t", first.service_address, "-p", peer.peer_address, "-id", peer.name]
             if z4t.main([*arguments, "add-peer"]) != 0:
                 raise ClusterFailed(f"cannot add {peer.name} to the cluster: see {peer.log}")
+
         self.wait_ready()
-        for peer in self.peers:
-            if self.sql:
+        if self.sql:
+            for peer in self.peers:
                 self.wait_sql(peer)
 
     def start_joining(self, *peers: PeerProcess) -> None:
@@ -194,6 +203,7 @@ class LocalCluster:
             peer.start()
 
     def stop(self) -> None:
+        # Signal all peers before waiting for any, so that they shut down concurrently.
         for peer in self.peers:
             peer.send_signal(signal.SIGTERM)
         for peer in self.peers:
@@ -236,6 +246,7 @@ class LocalCluster:
                     check(b"", timeout=1.0, wait_for_ready=True)
                     return
                 except grpc.RpcError as error:
+                    # A peer that is running but knows no leader responds with INTERNAL.
                     if leaderless and error.code() is grpc.StatusCode.INTERNAL:
                         return
                     self._check(peer, deadline, f"not healthy: {error.details()}")
@@ -253,6 +264,7 @@ class LocalCluster:
             time.sleep(0.02)
 
     def _check(self, peer: PeerProcess, deadline: float, problem: str) -> None:
+        """Raise `ClusterFailed` if further waiting is pointless. `problem` is why the peer is not ready."""
         if not peer.is_running():
             raise ClusterFailed(f"{peer.name} stopped: see {peer.log}")
         if time.monotonic() > deadline:
@@ -277,7 +289,10 @@ def free_ports(count: int) -> list[PeerPorts]:
 
 def default_ports(count: int) -> list[PeerPorts]:
     """Return the documented ports for `count` peers: 6355, 6455, ... (gRPC) and 3306, 3307, ... (SQL)."""
-    return [PeerPorts(6355 + 100 * n, 6356 + 100 * n, 3306 + n, 2112 + n) for n in range(count)]
+    return [
+        PeerPorts(service=6355 + 100 * index, peer=6356 + 100 * index, sql=3306 + index, metrics=2112 + index)
+        for index in range(count)
+    ]
 
 
 def find_busy_ports(ports: list[PeerPorts]) -> list[int]:
@@ -291,6 +306,7 @@ def find_busy_ports(ports: list[PeerPorts]) -> list[int]:
             except OSError:
                 busy.append(number)
                 continue
+
             # On macOS, the bind succeeds even if another program listens on all interfaces.
             listener.close()
             client.settimeout(1.0)
@@ -306,7 +322,12 @@ def reserve_ports(ports: list[PeerPorts]) -> list[int]:
     that start concurrently would both find the same ports free.
     """
     busy = find_busy_ports(ports)
-    return [number for number in _list_port_numbers(ports) if not lock_port(number) or number in busy]
+    unavailable: list[int] = []
+    for number in _list_port_numbers(ports):
+        is_locked = lock_port(number)
+        if not is_locked or number in busy:
+            unavailable.append(number)
+    return unavailable
 
 
 def _list_port_numbers(ports: list[PeerPorts]) -> list[int]:

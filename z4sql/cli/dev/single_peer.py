@@ -30,15 +30,22 @@ def run(data_dir: Path | None, port: int | None, sql_port: int | None) -> int:
     with ExitStack() as stack:
         try:
             ports = _choose_ports(port, sql_port)
-            directory = data_dir or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-dev-")))
+            directory = data_dir
+            if directory is None:
+                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-dev-")))
             directory.mkdir(parents=True, exist_ok=True)
-            with _redirect_stderr(log := directory / "log"):
+
+            log = directory / "log"
+            with _redirect_stderr(log):
                 code = _serve(directory, ports, is_temporary=data_dir is None)
         except OSError as problem:
             print(f"z4 dev: {problem}", file=sys.stderr)
             return 1
+
         if code:
-            errors = [line for line in log.read_text(errors="replace").splitlines() if line.startswith("z4 ")]
+            # The peer's error went to the log, so repeat it on the terminal with this command's name.
+            lines = log.read_text(errors="replace").splitlines()
+            errors = [line for line in lines if line.startswith("z4 ")]
             print(errors[-1].replace("z4 server", "z4 dev", 1), file=sys.stderr)
         return code
 
@@ -54,9 +61,9 @@ def _serve(directory: Path, ports: PeerPorts, *, is_temporary: bool) -> int:
         f"  SQL       mysql -h 127.0.0.1 -P {ports.sql} -u root z4 --auto-vertical-output"
     )
     threading.Thread(target=_print_when_ready, args=(ports, banner), daemon=True).start()
-    return main.run(
-        load_single_peer(directory, astuple(ports), {"Z4_DISK_RESERVE": "32MB"}), formation_wait_s=0
-    )
+
+    settings = load_single_peer(directory, astuple(ports), {"Z4_DISK_RESERVE": "32MB"})
+    return main.run(settings, formation_wait_s=0)
 
 
 def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:
@@ -67,13 +74,21 @@ def _choose_ports(port: int | None, sql_port: int | None) -> PeerPorts:
     """
     (usual,) = default_ports(1)
     wanted = replace(usual, service=port or usual.service, sql=sql_port or usual.sql)
+
+    requested = {port, sql_port}
     if port and port == sql_port:
         raise OSError("--port and --sql-port must differ")
-    if busy := {port, sql_port}.intersection(find_busy_ports([wanted])):
+    if busy := requested.intersection(find_busy_ports([wanted])):
         raise OSError(f"port {busy.pop()} is in use; choose another one")
-    taken = {*reserve_ports([wanted]), port, sql_port}
-    pairs = zip(astuple(wanted), astuple(free_ports(1)[0]), strict=True)
-    chosen = PeerPorts(*(free if number in taken else number for number, free in pairs))
+
+    # A requested port counts as taken, because it may equal the default of another kind of port.
+    taken = requested.union(reserve_ports([wanted]))
+    (spare,) = free_ports(1)
+    pairs = zip(astuple(wanted), astuple(spare), strict=True)
+    numbers = [spare_number if number in taken else number for number, spare_number in pairs]
+
+    # That step also replaced the requested ports themselves, so restore them.
+    chosen = PeerPorts(*numbers)
     return replace(chosen, service=port or chosen.service, sql=sql_port or chosen.sql)
 
 

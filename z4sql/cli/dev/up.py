@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import yaml
 
@@ -35,7 +35,12 @@ from z4sql.testing import ClusterFailed
 
 _FIELDS: Final = ("data", "settings", "peers", "artifact")
 _DERIVED_SETTINGS: Final = (
-    *("peer_id", "peer_advertise_addr", "join", "bootstrap_cluster", "db_data_dir", "peer_data_dir"),
+    "peer_id",
+    "peer_advertise_addr",
+    "join",
+    "bootstrap_cluster",
+    "db_data_dir",
+    "peer_data_dir",
 )
 """Settings that ``z4 up`` derives itself, so the file must not specify them."""
 _PORTS: Final = {"service_port": "service", "peer_port": "peer", "sql_port": "sql", "metrics_port": "metrics"}
@@ -85,16 +90,22 @@ def run(path: Path) -> int:
     except FileError as problem:
         print(f"z4 up: {problem}", file=sys.stderr)
         return 2
+
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
+
     with ExitStack() as stack:
-        directory = plan.data or Path(
-            stack.enter_context(tempfile.TemporaryDirectory(prefix="z4-up-", ignore_cleanup_errors=True))
-        )
+        directory = plan.data
+        if directory is None:
+            temporary = tempfile.TemporaryDirectory(prefix="z4-up-", ignore_cleanup_errors=True)
+            directory = Path(stack.enter_context(temporary))
+
         cluster = stack.enter_context(LocalCluster(directory, []))
         cluster.peers = [_create_process(name, peer, directory / name) for name, peer in plan.peers.items()]
+        with_sql = {name for name, peer in plan.peers.items() if peer.has_sql}
+
         try:
-            _supervise(cluster, {name for name, peer in plan.peers.items() if peer.has_sql})
+            _supervise(cluster, with_sql)
         except ClusterFailed as problem:
             print(f"z4 up: {problem}", file=sys.stderr)
             return 1
@@ -123,15 +134,9 @@ def _supervise(cluster: LocalCluster, with_sql: Collection[str]) -> None:
         ClusterFailed: If a peer exits before the cluster is first ready.
     """
     cluster.start_joining()
-    report_at_s, reported = time.monotonic() + _QUIET_STARTUP_S, {"": ""}
-    while obstacles := _check_peers(cluster, with_sql):
-        if obstacles != reported and time.monotonic() > report_at_s:
-            reported = obstacles
-            print(
-                *(f"waiting for {name}: {reason}" for name, reason in obstacles.items()), sep="\n", flush=True
-            )
-        time.sleep(_POLL_S)
+    _wait_until_ready(cluster, with_sql)
     _print_peers(cluster, with_sql)
+
     while True:
         for peer in cluster.peers:
             if not peer.is_running():
@@ -142,36 +147,43 @@ def _supervise(cluster: LocalCluster, with_sql: Collection[str]) -> None:
         time.sleep(_POLL_S)
 
 
+def _wait_until_ready(cluster: LocalCluster, with_sql: Collection[str]) -> None:
+    """Wait until all peers are ready. If that takes long, print the obstacles whenever they change."""
+    report_at_s = time.monotonic() + _QUIET_STARTUP_S
+    reported: dict[str, str] = {}
+    while obstacles := _check_peers(cluster, with_sql):
+        if obstacles != reported and time.monotonic() > report_at_s:
+            reported = obstacles
+            lines = [f"waiting for {name}: {reason}" for name, reason in obstacles.items()]
+            print("\n".join(lines), flush=True)
+        time.sleep(_POLL_S)
+
+
 def _check_peers(cluster: LocalCluster, with_sql: Collection[str]) -> dict[str, str]:
     """Return the reason why each peer is not ready yet, by name. Ready peers are omitted.
 
     Raises:
         ClusterFailed: If a peer has exited.
     """
-    found = {}
+    obstacles: dict[str, str] = {}
     for peer in cluster.peers:
         if not peer.is_running():
             raise ClusterFailed(f"{peer.name} failed to start: {_read_last_log_line(peer)}")
+
         if obstacle := peer.check_ready():
-            found[peer.name] = obstacle
+            obstacles[peer.name] = obstacle
         elif peer.name in with_sql and not is_serving_sql(peer.ports.sql):
-            found[peer.name] = "its SQL port is not responding"
-    return found
+            obstacles[peer.name] = "its SQL port is not responding"
+    return obstacles
 
 
 def _print_peers(cluster: LocalCluster, with_sql: Collection[str]) -> None:
-    print_table(
-        ("PEER", "SERVICE", "SQL", "LOG"),
-        (
-            (
-                peer.name,
-                peer.service_address,
-                f"127.0.0.1:{peer.ports.sql}" if peer.name in with_sql else "",
-                str(peer.log),
-            )
-            for peer in cluster.peers
-        ),
-    )
+    rows: list[tuple[str, ...]] = []
+    for peer in cluster.peers:
+        sql_address = f"127.0.0.1:{peer.ports.sql}" if peer.name in with_sql else ""
+        rows.append((peer.name, peer.service_address, sql_address, str(peer.log)))
+
+    print_table(("PEER", "SERVICE", "SQL", "LOG"), rows)
     print("the cluster is ready; press Ctrl-C to stop it", flush=True)
 
 
@@ -192,13 +204,28 @@ def read(path: Path) -> ClusterPlan:
         raise FileError(f"{path}: {getattr(problem, 'strerror', None) or problem}") from None
     except yaml.MarkedYAMLError as problem:
         mark = problem.problem_mark
-        raise FileError(f"{path}:{mark.line + 1 if mark else 1}: {problem.problem}") from None
+        line = mark.line + 1 if mark else 1
+        raise FileError(f"{path}:{line}: {problem.problem}") from None
     return _Reader(path).cluster(root)
 
 
 def _is_empty(node: yaml.Node) -> bool:
     """Return True if a YAML node is null, that is, empty, ``~`` or ``null``."""
     return bool(node.tag == "tag:yaml.org,2002:null")
+
+
+class _Entry(NamedTuple):
+    """An entry of a YAML mapping."""
+
+    key: yaml.Node
+    value: yaml.Node
+
+
+class _PeerEntry(NamedTuple):
+    """A peer in the file: the node whose line number error messages give, and the peer's settings."""
+
+    node: yaml.Node
+    settings: dict[str, str]
 
 
 class _Reader:
@@ -211,56 +238,64 @@ class _Reader:
         """Convert the root node to a plan, and raise `FileError` if the file is invalid."""
         if root is None:
             raise FileError(f"{self._path}: the file is empty; define at least one peer under `peers`")
-        found = dict(self._fields(root, "the file"))
-        for name, (key, _) in found.items():
+
+        sections = dict(self._fields(root, "the file"))
+        for name, section in sections.items():
             if name not in _FIELDS:
-                raise self._error(key, f"unknown field {name!r} (valid: {', '.join(_FIELDS)})")
-        shared = self._settings(found["settings"][1], "settings") if "settings" in found else {}
-        if "artifact" not in found:
-            peers = self._peers(self._require(root, "peers", "the file"))
-        elif "peers" not in found:
-            peers = self._controllers(self._require(found["artifact"][1], "cluster", "artifact"))
+                raise self._error(section.key, f"unknown field {name!r} (valid: {', '.join(_FIELDS)})")
+
+        shared: dict[str, str] = {}
+        if "settings" in sections:
+            shared = self._settings(sections["settings"].value, "settings")
+
+        if "artifact" in sections and "peers" in sections:
+            raise self._error(sections["peers"].key, "`peers` cannot be combined with `artifact`; remove one")
+        if "artifact" in sections:
+            peers = self._controllers(self._require(sections["artifact"].value, "cluster", "artifact"))
         else:
-            raise self._error(found["peers"][0], "`peers` cannot be combined with `artifact`; remove one")
-        data = None
-        if "data" in found and not _is_empty(found["data"][1]):
-            data = Path(self._text(found["data"][1], "data")).expanduser()
+            peers = self._peers(self._require(root, "peers", "the file"))
+
+        data: Path | None = None
+        if "data" in sections and not _is_empty(sections["data"].value):
+            data = Path(self._text(sections["data"].value, "data")).expanduser()
+
+        # A peer's own settings override the shared ones, and its default ports depend on its position.
         plans: dict[str, PeerPlan] = {}
-        for (name, (key, own)), defaults in zip(peers.items(), default_ports(len(peers)), strict=True):
-            plans[name] = self._peer(name, key, shared | own, defaults)
+        for (name, peer), ports in zip(peers.items(), default_ports(len(peers)), strict=True):
+            plans[name] = self._peer(name, peer.node, shared | peer.settings, ports)
         self._check_ports(plans)
         return ClusterPlan(data, plans)
 
-    def _peers(self, node: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
-        """Parse the ``peers`` section of the file.
+    def _peers(self, node: yaml.Node) -> dict[str, _PeerEntry]:
+        """Parse the ``peers`` section of the file, and return the peers by name."""
+        peers: dict[str, _PeerEntry] = {}
+        for name, entry in self._fields(node, "peers"):
+            peers[name] = _PeerEntry(entry.key, self._settings(entry.value, name))
 
-        Returns:
-            A mapping from each peer's name to a pair: the YAML node of that name, which gives error messages
-                their line number, and the peer's settings.
-        """
-        peers = {name: (key, self._settings(own, name)) for name, (key, own) in self._fields(node, "peers")}
         if not peers:
             raise self._error(node, "`peers` is empty; define at least one peer")
         return peers
 
-    def _controllers(self, cluster: yaml.Node) -> dict[str, tuple[yaml.Node, dict[str, str]]]:
+    def _controllers(self, cluster: yaml.Node) -> dict[str, _PeerEntry]:
         """Parse the ``artifact.cluster`` section, in which a Rocinante file lists its peers as controllers.
 
-        Controllers have no names, so the peers are named ``peer1``, ``peer2`` and so on.
-
-        Returns:
-            A mapping from each peer's name to a pair: the YAML node of its entry, and the peer's settings.
+        Return the peers by name. Controllers have no names, so they are named ``peer1``, ``peer2`` and so on.
         """
         where = "artifact.cluster"
         controllers = self._require(cluster, "controllers", where)
         if not isinstance(controllers, yaml.SequenceNode) or not controllers.value:
             raise self._error(controllers, f"{where}.controllers must be a list with at least one entry")
-        name = dict(self._fields(cluster, where)).get("name")
-        shared = {"cluster_name": self._text(name[1], f"{where}.name")} if name else {}
-        return {
-            f"peer{index + 1}": (node, shared | self._controller_ports(node, f"{where}.controllers[{index}]"))
-            for index, node in enumerate(controllers.value)
-        }
+
+        shared: dict[str, str] = {}
+        fields = dict(self._fields(cluster, where))
+        if "name" in fields:
+            shared["cluster_name"] = self._text(fields["name"].value, f"{where}.name")
+
+        peers: dict[str, _PeerEntry] = {}
+        for index, node in enumerate(controllers.value):
+            ports = self._controller_ports(node, f"{where}.controllers[{index}]")
+            peers[f"peer{index + 1}"] = _PeerEntry(node, shared | ports)
+        return peers
 
     def _controller_ports(self, node: yaml.Node, where: str) -> dict[str, str]:
         """Validate one peer's entry in ``artifact.cluster.controllers``, and return the ports that it sets.
@@ -274,6 +309,7 @@ class _Reader:
                 raise self._error(
                     key, f"{where}: unknown field {name!r} (valid: {', '.join(_CONTROLLER_FIELDS)})"
                 )
+
             text = self._text(value, f"{where}.{name}")
             if name == "address" and not is_loopback(text) and text != "0.0.0.0":  # noqa: S104 - not bound
                 raise self._error(
@@ -281,6 +317,7 @@ class _Reader:
                     f"{where}.address: must be a loopback address such as 127.0.0.1, because `z4 up` runs "
                     "all peers on this machine",
                 )
+
             if setting := _CONTROLLER_PORTS.get(name):
                 # The metrics port is written as a bind address, such as ":2112".
                 ports[setting] = text.rpartition(":")[2]
@@ -288,10 +325,13 @@ class _Reader:
         return ports
 
     def _peer(self, name: str, key: yaml.Node, texts: Mapping[str, str], ports: PeerPorts) -> PeerPlan:
+        settings: dict[str, str] = {}
         for setting, text in texts.items():
             if setting in _PORTS:
                 ports = replace(ports, **{_PORTS[setting]: int(text)})
-        settings = {setting: text for setting, text in texts.items() if setting not in _PORTS}
+            else:
+                settings[setting] = text
+
         try:
             check_setting("peer_id", name)
             has_sql = load({"peer_id": name, **settings}, {}).sql_enabled
@@ -319,45 +359,46 @@ class _Reader:
             raise self._error(key, f"{where}: {problem}") from None
 
     def _check_ports(self, plans: Mapping[str, PeerPlan]) -> None:
+        """Raise `FileError` if a port is 0, is assigned twice or is in use."""
         owners: dict[int, str] = {}
         for name, plan in plans.items():
+            location = f"{self._path}:{plan.line}"
             for setting, kind in _PORTS.items():
                 port = getattr(plan.ports, kind)
                 label = f"{name}: {setting} {port}"
                 if not port:
-                    raise FileError(
-                        f"{self._path}:{plan.line}: {label} is invalid; use a port from 1 to 65535"
-                    )
-                if (other := owners.setdefault(port, label)) != label:
-                    raise FileError(
-                        f"{self._path}:{plan.line}: {label} conflicts with {other}; use another port"
-                    )
+                    raise FileError(f"{location}: {label} is invalid; use a port from 1 to 65535")
+                if port in owners:
+                    raise FileError(f"{location}: {label} conflicts with {owners[port]}; use another port")
+                owners[port] = label
+
             if busy := find_busy_ports([plan.ports]):
                 raise FileError(
-                    f"{self._path}:{plan.line}: {owners[busy[0]]} is in use by another program; "
+                    f"{location}: {owners[busy[0]]} is in use by another program; "
                     "stop that program or use another port"
                 )
 
-    def _fields(self, node: yaml.Node, where: str) -> Iterator[tuple[str, tuple[yaml.Node, yaml.Node]]]:
-        """Yield (name, (key node, value node)) for each entry of a mapping. A null node has no entries."""
+    def _fields(self, node: yaml.Node, where: str) -> Iterator[tuple[str, _Entry]]:
+        """Yield the name and the nodes of each entry of a mapping. A null node has no entries."""
         if _is_empty(node):
             return
         if not isinstance(node, yaml.MappingNode):
             raise self._error(node, f"{where} must be a mapping of `name: value` entries")
+
         names = set()
         for key, value in node.value:
             name = self._text(key, where)
             if name in names:
                 raise self._error(key, f"{where} has a duplicate key {name!r}")
             names.add(name)
-            yield name, (key, value)
+            yield name, _Entry(key, value)
 
     def _require(self, node: yaml.Node, name: str, where: str) -> yaml.Node:
         """Return the value of the field `name` in a mapping, or raise `FileError` if it is missing."""
         entry = dict(self._fields(node, where)).get(name)
         if entry is None:
             raise self._error(node, f"missing field `{name}` in {where}")
-        return entry[1]
+        return entry.value
 
     def _text(self, node: yaml.Node, where: str) -> str:
         """Return a scalar as it is written in the file, or a list's items joined with commas."""

@@ -69,8 +69,11 @@ class Backend(KeyValueStoreBackend):
         return self._unpack(self.cluster.read_key(bytes_to_str(key)))
 
     def _unpack(self, found: pb.Key | None) -> bytes | None:
+        if found is None:
+            return None
+
         try:
-            return None if found is None else large_values.unpack(self.cluster, found.value)
+            return large_values.unpack(self.cluster, found.value)
         except ValueError:
             return None  # The chunks expire shortly before the key that refers to them.
 
@@ -78,12 +81,14 @@ class Backend(KeyValueStoreBackend):
         return [self.get(key) for key in keys]
 
     def set(self, key: bytes, value: str | bytes, expires: Any = None, version: int | None = None) -> None:
-        name, ttl_ms = (
-            bytes_to_str(key),
-            math.ceil(1000 * ((self.expires if expires is None else expires) or 0)),
-        )
+        name = bytes_to_str(key)
+        if expires is None:
+            expires = self.expires
+
+        ttl_ms = math.ceil(1000 * (expires or 0))
         if ttl_ms > MAX_TTL_MS:
-            ttl_ms = 0
+            ttl_ms = 0  # z4 does not accept such a long lifetime, so the key never expires.
+
         try:
             with large_values.pack(self.cluster, name, str_to_bytes(value), ttl_ms) as packed:
                 self.cluster.set_key(name, packed, ttl_ms, expected_version=version)
@@ -92,16 +97,21 @@ class Backend(KeyValueStoreBackend):
 
     def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **kwargs: Any) -> Any:
         meta = super()._get_result_meta(result, state, traceback, request, **kwargs)
-        if state != states.SUCCESS and (retries := getattr(request, "retries", 0)):
-            meta[_RETRIES] = retries
+        if state != states.SUCCESS:
+            retries = getattr(request, "retries", 0)
+            if retries:
+                meta[_RETRIES] = retries
         return meta
 
     def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
-        expires = self.app.conf.get("result_failure_expires") if state == states.FAILURE else None
+        expires = None
+        if state == states.FAILURE:
+            expires = self.app.conf.get("result_failure_expires")
+        if expires is not None:
+            expires = self.prepare_expires(expires)
+
         try:
-            self._set_unless_outdated(
-                key, value, None if expires is None else self.prepare_expires(expires), state
-            )
+            self._set_unless_outdated(key, value, expires, state)
         except QuotaExceeded as error:
             if state in states.READY_STATES:
                 raise
@@ -118,6 +128,7 @@ class Backend(KeyValueStoreBackend):
         call_errbacks: bool = True,
         state: str = states.FAILURE,
     ) -> None:
+        # `_finish` may call `mark` repeatedly or drop its result, so the errbacks are called separately.
         mark = partial(super().mark_as_failure, task_id, exc, traceback, request, store_result, False, state)
         self._finish(mark, task_id, request, (state, exc, traceback))
         if call_errbacks and request and request.errbacks:
@@ -133,14 +144,20 @@ class Backend(KeyValueStoreBackend):
         """Store a result. If it is dropped, ack the task with a note, so that it gets an error later."""
         mark = partial(super().mark_as_done, task_id, result, request, *args, **kwargs)
         self._finish(mark, task_id, request, (states.SUCCESS, result, None))
-        if getattr(request, IS_DROPPED, False) and (delivery := Delivery.find(request)):
-            # Celery passes no details of a success to the process that holds the message.
-            ack = pb.Ack(lease_token=delivery.lease_token, result=_SUCCESS_DROPPED.encode())
-            ack.error_kind = ErrorKind.CELERY_SUCCESS_DROPPED
-            settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
-            broker = self.app.connection_for_read().transport.connect_to_cluster()
-            with closing(broker):
-                broker.call(Rpc.SETTLE, settle, pb.SettleResponse)
+        if not getattr(request, IS_DROPPED, False):
+            return
+        delivery = Delivery.find(request)
+        if delivery is None:
+            return
+
+        # Celery passes no details of a success to the process that holds the message.
+        ack = pb.Ack(lease_token=delivery.lease_token, result=_SUCCESS_DROPPED.encode())
+        ack.error_kind = ErrorKind.CELERY_SUCCESS_DROPPED
+        settle = pb.SettleRequest(namespaces=[delivery.namespace], acks=[ack])
+
+        broker = self.app.connection_for_read().transport.connect_to_cluster()
+        with closing(broker):
+            broker.call(Rpc.SETTLE, settle, pb.SettleResponse)
 
     def _finish(
         self, mark: Callable[[], None], task_id: str, request: Any, outcome: tuple[str, Any, Any]
@@ -163,15 +180,22 @@ class Backend(KeyValueStoreBackend):
                 setattr(request, IS_DROPPED, True)
                 return None
             _log.error("waiting for space for the result %s: %s", task_id, error)
+
+        # A large outcome may never fit, so a short error without the task's arguments replaces it.
         state, result, traceback = outcome
         meta = self._get_result_meta(self.encode_result(result, state), state, traceback, request)
         if len(self.encode(meta)) > _MAX_WAITING_BYTES:
-            brief = Context(vars(request), args=(), kwargs={}, _children=None)
-            reason = f"the task ended with {state}{DROPPED}"
+            short_request = Context(vars(request), args=(), kwargs={}, _children=None)
             if state == states.SUCCESS:
-                brief.chain, reason = None, _SUCCESS_DROPPED  # The chain has continued.
+                short_request.chain = None  # The chain has continued.
+                reason = _SUCCESS_DROPPED
+            else:
+                reason = f"the task ended with {state}{DROPPED}"
             failure = exceptions.BackendError(reason)
-            mark = partial(super().mark_as_failure, task_id, failure, request=brief, call_errbacks=False)
+            mark = partial(
+                super().mark_as_failure, task_id, failure, request=short_request, call_errbacks=False
+            )
+
         while True:
             with suppress(QuotaExceeded, *TRANSIENT_ERRORS):
                 return mark()
@@ -182,22 +206,35 @@ class Backend(KeyValueStoreBackend):
 
         Celery's own check is not atomic, and a retry can finish before the failed attempt has stored RETRY.
         """
-        task, name = get_current_worker_task(), bytes_to_str(key)
-        is_own = task is not None and task.request.id and key == self.get_key_for_task(task.request.id)
-        if state == states.SUCCESS and not is_own:
+        task = get_current_worker_task()
+        name = bytes_to_str(key)
+        is_success = state == states.SUCCESS
+        is_running_task = (
+            task is not None and task.request.id and key == self.get_key_for_task(task.request.id)
+        )
+        if is_success and not is_running_task:
             self.set(key, value, expires)
             return
-        # A success is usually the first state, so it needs no read.
-        found = None if state == states.SUCCESS and not task.track_started else self.cluster.read_key(name)
+
+        if is_success and not task.track_started:
+            found = None  # A success is usually the first state, so it needs no read.
+        else:
+            found = self.cluster.read_key(name)
+
+        # Compare and swap: decide against the stored state, and write only if it is still the same.
         while True:
-            stored = self.decode(packed) if (packed := self._unpack(found)) else {"status": states.PENDING}
-            if packed and state != states.SUCCESS and _is_outdated(self.decode(value), stored):
+            encoded = self._unpack(found)
+            stored = self.decode(encoded) if encoded else {"status": states.PENDING}
+            if encoded and not is_success and _is_outdated(self.decode(value), stored):
                 return
+
             has_failed = partial(contains, states.PROPAGATE_STATES, stored["status"])
-            if is_own and is_late(task, has_failed, is_final=state in states.READY_STATES):
+            if is_running_task and is_late(task, has_failed, is_final=state in states.READY_STATES):
                 return
+
+            expected_version = 0 if found is None else found.version
             with suppress(PreconditionFailed):
-                self.set(key, value, expires, 0 if found is None else found.version)
+                self.set(key, value, expires, expected_version)
                 return
             found = self.cluster.read_key(name)
 
@@ -226,10 +263,14 @@ class Backend(KeyValueStoreBackend):
     def wait_for(
         self, task_id: str, timeout: float | None = None, interval: float = 0.5, **kwargs: Any
     ) -> Any:
+        # Poll quickly during the first interval, and at Celery's rate afterwards.
         if timeout is None or timeout > interval > _QUICK_POLL_S:
+            quick_timeout_s = interval or _QUICK_POLL_S
             with suppress(exceptions.TimeoutError):
-                return super().wait_for(task_id, interval or _QUICK_POLL_S, _QUICK_POLL_S, **kwargs)
-            timeout = timeout and timeout - interval
+                return super().wait_for(task_id, quick_timeout_s, _QUICK_POLL_S, **kwargs)
+            if timeout:
+                timeout -= interval
+
         return super().wait_for(task_id, timeout, interval, **kwargs)
 
     def wait_for_pending(
@@ -243,14 +284,16 @@ class Backend(KeyValueStoreBackend):
         self, task_id: str, timeout_s: float | None, on_message: Callable[[Any], None], on_interval: Any
     ) -> None:
         """Pass each state of a task to `on_message` until the task is ready. Polling would skip states."""
-        deadline_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
-        cluster, values = Cluster(self.url or "z4://"), queue.SimpleQueue[bytes | Z4Error]()
+        deadline_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        # Closing this separate connection stops the watch.
+        cluster = Cluster(self.url or "z4://")
+        values = queue.SimpleQueue[bytes | Z4Error]()
         key = cluster.prefix + bytes_to_str(self.get_key_for_task(task_id))
 
         def watch() -> None:
             try:
                 for change in cluster.connection.watch(key, cluster.timeout_s):
-                    if (change.kind, change.key) == ("set", key):
+                    if change.kind == "set" and change.key == key:
                         values.put(change.value)
             except Z4Error as error:
                 values.put(error)
@@ -259,8 +302,10 @@ class Backend(KeyValueStoreBackend):
         try:
             while (left_s := deadline_s - time.monotonic()) > 0:
                 with suppress(queue.Empty):
-                    if isinstance(value := values.get(timeout=min(left_s, 0.5)), Z4Error):
+                    value = values.get(timeout=min(left_s, 0.5))
+                    if isinstance(value, Z4Error):
                         raise value
+
                     meta = self.decode_result(large_values.unpack(cluster, value))
                     on_message(meta)
                     if meta["status"] in states.READY_STATES:
@@ -274,7 +319,12 @@ class Backend(KeyValueStoreBackend):
 
 def _is_outdated(meta: dict[str, Any], stored: dict[str, Any]) -> bool:
     """Return True if the task has succeeded, or if `meta` announces a retry that is started or revoked."""
-    is_late_retry = meta["status"] == states.RETRY and (
-        stored["status"] == states.REVOKED or meta.get(_RETRIES, 0) < stored.get(_RETRIES, 0)
-    )
-    return bool(stored["status"] == states.SUCCESS or is_late_retry)
+    if stored["status"] == states.SUCCESS:
+        return True
+    if meta["status"] != states.RETRY:
+        return False
+    if stored["status"] == states.REVOKED:
+        return True
+
+    # A later attempt has already stored a state.
+    return bool(meta.get(_RETRIES, 0) < stored.get(_RETRIES, 0))

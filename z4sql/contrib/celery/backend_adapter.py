@@ -77,7 +77,9 @@ class BackendAdapter:
 def _fence_count(method: Any) -> Any:
     @wraps(method)
     def count(backend: Any, request: Any, *args: Any, **kwargs: Any) -> Any:
-        return None if getattr(request, IS_LATE, False) else method(backend, request, *args, **kwargs)
+        if getattr(request, IS_LATE, False):
+            return None
+        return method(backend, request, *args, **kwargs)
 
     return count
 
@@ -85,7 +87,9 @@ def _fence_count(method: Any) -> Any:
 def _fence_mark(method: Any) -> Any:
     @wraps(method)
     def mark(backend: Any, *args: Any, **kwargs: Any) -> Any:
-        return None if getattr(kwargs.get("request"), IS_LATE, False) else method(backend, *args, **kwargs)
+        if getattr(kwargs.get("request"), IS_LATE, False):
+            return None
+        return method(backend, *args, **kwargs)
 
     return mark
 
@@ -93,13 +97,17 @@ def _fence_mark(method: Any) -> Any:
 def _fence_store(method: Any) -> Any:
     @wraps(method)
     def store(backend: Any, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        # A retry must not overwrite a revocation.
         adapter = BackendAdapter(backend)
         if state == states.RETRY and adapter.read_state(task_id) == states.REVOKED:
             return result
+
         task = get_current_worker_task()
-        is_own, is_final = task is not None and task.request.id == task_id, state in states.READY_STATES
-        if is_own and is_late(task, partial(adapter.has_failed, task_id), is_final=is_final):
+        is_running_task = task is not None and task.request.id == task_id
+        is_final = state in states.READY_STATES
+        if is_running_task and is_late(task, partial(adapter.has_failed, task_id), is_final=is_final):
             return result
+
         return method(backend, task_id, result, state, *args, **kwargs)
 
     return store

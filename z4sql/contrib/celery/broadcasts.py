@@ -51,13 +51,14 @@ def broadcast(cluster: Cluster, exchange: str, messages: Sequence[Envelope]) -> 
     # The timestamp and the number order the messages if a watch receives them as a snapshot.
     prefix = f"{cluster.prefix}{_key_prefix(exchange)}{time.time_ns()}-{request.request_id}"
     for number, message in enumerate(messages):
-        request.operations.add(
-            set=pb.KeySet(key=f"{prefix}-{number:03}", value=envelopes.encode(message), ttl_ms=_TTL_MS)
-        )
+        key = f"{prefix}-{number:03}"
+        request.operations.add(set=pb.KeySet(key=key, value=envelopes.encode(message), ttl_ms=_TTL_MS))
+
     try:
         cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
     except QuotaExceeded as error:
-        if not (exchange.startswith("reply.") and exchange.endswith(".pidbox")):
+        is_control_reply = exchange.startswith("reply.") and exchange.endswith(".pidbox")
+        if not is_control_reply:
             raise
         _log.warning("dropped a message to the exchange %s: %s", exchange, error)
 
@@ -97,11 +98,14 @@ class Subscription:
             Z4Error: The subscription to the exchange failed or timed out.
         """
         self.bindings |= {binding}
+
         # The thread is also gone after a fork.
         if self._thread is None or not self._thread.is_alive():
-            self._started, self._start_error = threading.Event(), None
+            self._started = threading.Event()
+            self._start_error = None
             self._thread = threading.Thread(target=self._run, name="z4 broadcasts", daemon=True)
             self._thread.start()
+
         if not self._started.wait(self._cluster.timeout_s):
             raise Unavailable(f"the subscription to the exchange {self._exchange!r} timed out")
         if self._start_error is not None:
@@ -109,7 +113,11 @@ class Subscription:
 
     def _run(self) -> None:
         prefix = self._cluster.prefix + _key_prefix(self._exchange)
-        newest_version = routed_version = 0
+
+        # Each watch sends "begin", a snapshot of the existing keys, "ready", and then the changes.
+        # The first snapshot has messages from before the subscription, so it is not routed.
+        newest_version = 0
+        routed_version = 0
         while True:
             try:
                 for change in self._cluster.connection.watch(prefix, self._cluster.timeout_s):
@@ -139,6 +147,7 @@ class Subscription:
         except ValueError as error:
             _log.warning("ignored a broadcast to the exchange %s: %s", self._exchange, error)
             return
+
         for queue in self._router.lookup(self.bindings, self._exchange, routing_key, None):
             # Consumers modify their messages, so each queue needs a separate copy.
             self._inbox.queues[queue].append(envelopes.decode(payload))

@@ -85,13 +85,17 @@ class Chord:
         except EncodeError:
             # Only the members' serializer can encode the callback, and they carry a copy of it.
             header = self._backend.encode([members, None])
+
         while True:
             self._renew()
             values = {self._prefix + _SIZE: b"", self._waiting_key: b""}
             with self._pack("header", header) as packed:
-                if self._write(values | {self._prefix + "header": packed}, {_SIZE: 0}):
+                values[self._prefix + "header"] = packed
+                if self._write(values, {_SIZE: 0}):
                     return
-            self._close()  # The application runs the same frozen signature again.
+
+            # The chord exists already, because the application runs the same frozen signature again.
+            self._close()
 
     def set_size(self, size: int) -> None:
         """Store the number of members, which is never less than the number of IDs in the header.
@@ -100,9 +104,16 @@ class Chord:
         chord with the size of that group alone, either before or after the call for the whole chord.
         """
         while (key := self._cluster.read_key(self._prefix + _SIZE)) is not None:
-            known = int(key.value) if key.value else len(list(_flatten(self._read_header()[0])))
-            value = b"%d" % max(size, known)
-            if value == key.value or self._write({self._prefix + _SIZE: value}, {_SIZE: key.version}):
+            if key.value:
+                known_size = int(key.value)
+            else:
+                members, _, _ = self._read_header()
+                known_size = len(list(_flatten(members)))
+
+            value = b"%d" % max(size, known_size)
+            if value == key.value:
+                return
+            if self._write({self._prefix + _SIZE: value}, {_SIZE: key.version}):
                 return
 
     def add(self, task_id: str) -> None:
@@ -120,14 +131,20 @@ class Chord:
         A success replaces an earlier failure, so redriving all failed members completes the chord.
         """
         name = f"outcomes/{quote(outcome.task_id, safe='')}/{outcome.position}"
-        counts = Counter(finished=1, failed=int(outcome.state in states.PROPAGATE_STATES))
+        has_failed = outcome.state in states.PROPAGATE_STATES
+        counts = Counter(finished=1, failed=int(has_failed))
         if not self._record(name, self._backend.encode(list(outcome)), counts):
             _log.warning("did not count the task %s: %s", outcome.task_id, self._describe_absence())
             return
+
         state = self._read_state()
-        if _is_complete(state) and not (_FAILED in state and _sum_counts(state)["failed"]):
-            members, _, _ = self._read_header()
-            self._conclude(state, members, self._read_outcomes(), callback)
+        if not _is_complete(state):
+            return
+        if _FAILED in state and _sum_counts(state)["failed"]:
+            return  # The callback is marked as failed, and stays so while any member has failed.
+
+        members, _, _ = self._read_header()
+        self._conclude(state, members, self._read_outcomes(), callback)
 
     def check(self, awaited_id: str) -> str:
         """Conclude the chord if all members have finished, even if some of them were not counted.
@@ -143,22 +160,33 @@ class Chord:
         """
         if awaited_id and self._is_unfinished(awaited_id):
             return awaited_id
+
         state = self._read_state()
-        if _SIZE not in state or not state[_SIZE].value:
+        if not _has_size(state):
             return ""
+
+        # Check the last member before reading the outcomes of all members.
         members, callback, opened_version = self._read_header()
         ids = list(_flatten(members))
         if ids and not _is_complete(state) and self._is_unfinished(ids[-1]):
             return ids[-1]
+
         outcomes = self._read_outcomes()
         if not _is_complete(state):
-            ids += [unquote(key.key.rpartition("/")[2]) for key in self._list("added/")]
-            counted = {outcome.task_id for outcome in outcomes}
+            for key in self._list("added/"):
+                _, _, quoted_id = key.key.rpartition("/")
+                ids.append(unquote(quoted_id))
+
+            # A member that was not counted has finished if it has a stored result.
+            counted_ids = {outcome.task_id for outcome in outcomes}
             for position, task_id in reversed(list(enumerate(ids))):
-                if task_id not in counted:
-                    if (outcome := self._read_result(task_id, opened_version)) is None:
-                        return task_id
-                    outcomes.append(outcome._replace(position=position))
+                if task_id in counted_ids:
+                    continue
+                outcome = self._read_result(task_id, opened_version)
+                if outcome is None:
+                    return task_id
+                outcomes.append(outcome._replace(position=position))
+
         if callback is not None:
             self._conclude(state, members, outcomes, callback)
         return ""
@@ -173,21 +201,38 @@ class Chord:
         if _SIZE not in state:
             return False
         self._renew()
-        version = 0
+
+        # The version of the failure that this write replaces. While it is 0, the key must not exist.
+        replaced_version = 0
         with self._pack(name, value) as packed:
             while _SIZE in state:
-                counter = f"{_COUNTS}{random.randrange(_COUNTERS)}"  # noqa: S311
-                stored = state.get(counter, pb.Key(value=b"{}"))
-                totals = Counter(json.loads(stored.value))
-                totals.update(Counter(failed=-1) if version else counts)
-                values = {self._prefix + name: packed, self._prefix + counter: json.dumps(totals).encode()}
-                if self._write(values, {name: version, counter: stored.version, _SIZE: state[_SIZE].version}):
+                counter_name = f"{_COUNTS}{random.randrange(_COUNTERS)}"  # noqa: S311
+                counter = state.get(counter_name, pb.Key(value=b"{}"))
+                totals = Counter(json.loads(counter.value))
+                if replaced_version:
+                    totals["failed"] -= 1  # The member already counts as finished.
+                else:
+                    totals.update(counts)
+
+                values = {
+                    self._prefix + name: packed,
+                    self._prefix + counter_name: json.dumps(totals).encode(),
+                }
+                versions = {
+                    name: replaced_version,
+                    counter_name: counter.version,
+                    _SIZE: state[_SIZE].version,
+                }
+                if self._write(values, versions):
                     break
-                if (earlier := self._cluster.read_key(self._prefix + name)) is not None:
+
+                # If the key exists, it has been counted. Only a success may replace it, and only a failure.
+                earlier = self._cluster.read_key(self._prefix + name)
+                if earlier is not None:
                     is_success = counts["finished"] and not counts["failed"]
                     if not is_success or self._decode_outcome(earlier).state not in states.PROPAGATE_STATES:
                         break
-                    version = earlier.version
+                    replaced_version = earlier.version
                 state = self._read_state()
         return True
 
@@ -198,9 +243,12 @@ class Chord:
         has_failure = any(outcome.state in states.PROPAGATE_STATES for outcome in outcomes)
         # The claims differ, so that a redriven member does not wait for the report of its own failure.
         claim = "failing" if has_failure else "sending"
-        conditions = {claim: 0, _SIZE: state[_SIZE].version} | ({_FAILED: 0} if has_failure else {})
+        conditions = {claim: 0, _SIZE: state[_SIZE].version}
+        if has_failure:
+            conditions[_FAILED] = 0
         if not self._write({self._prefix + claim: b""}, conditions, ttl_ms=_CLAIM_MS):
             return
+
         callback = maybe_signature(callback, app=self._backend.app)
         try:
             self._send(callback, self._arrange(members, outcomes))
@@ -217,20 +265,27 @@ class Chord:
 
     def _fail(self, callback: Any, error: ChordError, versions: Mapping[str, int]) -> None:
         """Mark `callback` as failed. After `QuotaExceeded`, a further call does not repeat its errbacks."""
+        # An empty value shows that the errbacks were called, unless it is left from an earlier run.
         key = self._prefix + "errbacks"
-        if (found := self._cluster.read_key(key)) and not found.value and found.version > versions[_SIZE]:
+        marker = self._cluster.read_key(key)
+        has_called_errbacks = marker is not None and not marker.value and marker.version > versions[_SIZE]
+        if has_called_errbacks:
             callback.options.pop("link_error", None)
         else:
             self._write({key: b"due"}, versions)
             _log.error("Chord %r raised: %r", self._id, error, exc_info=error)
+
         try:
             self._backend.chord_error_from_stack(callback, error)
         finally:
             self._write({key: b""}, versions)  # Even a full store accepts a smaller value.
+
         if isinstance(callback, group):  # Celery only logs it if it cannot store the result of a member.
-            for task_id in _flatten(_list_ids(callback.freeze().results)):
+            members = _list_ids(callback.freeze().results)
+            for task_id in _flatten(members):
                 if self._read_result(task_id) is None:
                     self._backend.mark_as_failure(task_id, error)
+
         self._write({self._prefix + _FAILED: b""}, versions)
         self._cluster.delete_key(self._waiting_key)
 
@@ -250,19 +305,27 @@ class Chord:
             ChordError: A member failed or was revoked.
         """
         if self._backend.is_chord_ordered:
+            # Members without a position come last.
             outcomes = sorted(outcomes, key=lambda item: (item.position is None, item.position, item.task_id))
+
         for outcome in outcomes:
             if outcome.state in states.PROPAGATE_STATES:
                 error = self._backend.exception_to_python(outcome.result)
                 raise ChordError(f"Dependency {outcome.task_id} raised {error!r}") from error
-        if not any(isinstance(member, list) for member in members):
+
+        has_nested_group = any(isinstance(member, list) for member in members)
+        if not has_nested_group:
             return [outcome.result for outcome in outcomes]
+
+        # The results are nested in the same way as the members.
         by_id = {outcome.task_id: outcome for outcome in outcomes}
 
         def get_result(member: Members | str) -> Any:
             if isinstance(member, list):
                 return [get_result(item) for item in member]
-            if (found := by_id.get(member) or self._read_result(member)) is None:
+
+            found = by_id.get(member) or self._read_result(member)
+            if found is None:
                 raise ChordError(f"Join error: the task {member} has no result")
             return found.result
 
@@ -299,9 +362,11 @@ class Chord:
         key = self._cluster.read_key(bytes_to_str(self._backend.get_key_for_task(task_id)))
         if key is None or key.version <= after_version:
             return None
+
         stored = self._decode(key)
-        is_ready = stored["status"] in states.READY_STATES
-        return Outcome(task_id, None, stored["status"], stored["result"]) if is_ready else None
+        if stored["status"] not in states.READY_STATES:
+            return None
+        return Outcome(task_id, None, stored["status"], stored["result"])
 
     def _decode_outcome(self, key: pb.Key) -> Outcome:
         return Outcome(*self._decode(key))
@@ -315,12 +380,15 @@ class Chord:
     def _write(self, values: Mapping[str, bytes], versions: Mapping[str, int], ttl_ms: int = 0) -> bool:
         """Set the keys `values` if the chord's keys have `versions`. Return False if they do not."""
         prefix = self._cluster.prefix
+        # A key without its own lifetime expires with the chord.
         lease = "" if ttl_ms else prefix + self._prefix
+
         request = pb.WriteKeysRequest(request_id=new_request_id())
         for key, value in values.items():
             request.operations.add(set=pb.KeySet(key=prefix + key, value=value, ttl_ms=ttl_ms, lease=lease))
         for name, version in versions.items():
             request.conditions.add(key=prefix + self._prefix + name, expected_version=version)
+
         try:
             self._cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
         except PreconditionFailed as error:
@@ -330,11 +398,17 @@ class Chord:
         return True
 
     def _renew(self) -> None:
-        backend = self._backend
-        lifetime_s = backend.prepare_expires(backend.app.conf.get("result_chord_expires"))
-        if not backend.app.conf.get("result_chord_expires"):
-            lifetime_s = lifetime_s and max(lifetime_s, _MIN_LIFETIME_S)
-        ttl_ms = min(int(1000 * (lifetime_s or 0)) or MAX_TTL_MS, MAX_TTL_MS)
+        """Restart the lifetime of the chord's keys."""
+        configured = self._backend.app.conf.get("result_chord_expires")
+        lifetime_s = self._backend.prepare_expires(configured)
+        if lifetime_s and not configured:
+            lifetime_s = max(lifetime_s, _MIN_LIFETIME_S)
+
+        # A chord that should never expire gets the longest lifetime that z4 allows.
+        ttl_ms = int(1000 * (lifetime_s or 0))
+        if ttl_ms == 0 or ttl_ms > MAX_TTL_MS:
+            ttl_ms = MAX_TTL_MS
+
         request = pb.KeepLeaseRequest(name=self._cluster.prefix + self._prefix, ttl_ms=ttl_ms)
         self._cluster.call(Rpc.KEEP_LEASE, request, pb.KeyLease)
 
@@ -347,6 +421,7 @@ class Chord:
         ]
         request = pb.WriteKeysRequest(request_id=new_request_id(), operations=deletes)
         self._cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
+
         end = pb.EndLeaseRequest(request_id=new_request_id(), name=self._cluster.prefix + self._prefix)
         self._cluster.call(Rpc.END_LEASE, end, pb.EndLeaseResponse)
 
@@ -364,16 +439,24 @@ class ChordMonitor:
         prefix = _waiting_prefix(self._backend)
         listed = self._backend.cluster.list_keys(prefix, self._after, page_size=_CHECKS_PER_PASS)
         keys = [key.key for key in islice(listed, _CHECKS_PER_PASS)]
-        if len(keys) < _CHECKS_PER_PASS:
+
+        # A partial page is the last one, so the next pass starts from the beginning.
+        is_last_page = len(keys) < _CHECKS_PER_PASS
+        if is_last_page:
             self._after = ""
+
         for key in keys:
-            if len(keys) == _CHECKS_PER_PASS:
+            if not is_last_page:
                 self._after = key
+
             chord = Chord(self._backend, unquote(key.removeprefix(prefix)))
+            awaited_id = self._awaited_ids.pop(key, "")
             with suppress(QuotaExceeded):  # The end of another chord may free enough space.
-                self._awaited_ids[key] = chord.check(self._awaited_ids.pop(key, ""))
+                self._awaited_ids[key] = chord.check(awaited_id)
+
             if len(self._awaited_ids) > _MAX_REMEMBERED:
-                del self._awaited_ids[next(iter(self._awaited_ids))]
+                oldest_key = next(iter(self._awaited_ids))
+                del self._awaited_ids[oldest_key]
 
 
 def _waiting_prefix(backend: Any) -> str:
@@ -382,12 +465,21 @@ def _waiting_prefix(backend: Any) -> str:
 
 
 def _list_ids(results: Any) -> Members:
-    return [_list_ids(item.results) if isinstance(item, GroupResult) else str(item.id) for item in results]
+    members: Members = []
+    for result in results:
+        if isinstance(result, GroupResult):
+            members.append(_list_ids(result.results))
+        else:
+            members.append(str(result.id))
+    return members
 
 
 def _flatten(members: Members) -> Iterator[str]:
     for member in members:
-        yield from _flatten(member) if isinstance(member, list) else [member]
+        if isinstance(member, list):
+            yield from _flatten(member)
+        else:
+            yield member
 
 
 def _sum_counts(state: Mapping[str, pb.Key]) -> Counter[str]:
@@ -398,8 +490,15 @@ def _sum_counts(state: Mapping[str, pb.Key]) -> Counter[str]:
     return totals
 
 
+def _has_size(state: Mapping[str, pb.Key]) -> bool:
+    """Return True if the chord is open, and Celery has reported its size."""
+    return _SIZE in state and bool(state[_SIZE].value)
+
+
 def _is_complete(state: Mapping[str, pb.Key]) -> bool:
-    if _SIZE not in state or not state[_SIZE].value:
+    """Return True if all members have been counted as finished, including the added ones."""
+    if not _has_size(state):
         return False
+
     counts = _sum_counts(state)
     return counts["finished"] >= int(state[_SIZE].value) + counts["added"]

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from typing import Any, ClassVar, Final
-from urllib.parse import parse_qs, unquote, urlsplit
+from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
 from celery import current_task
 from google.protobuf.message import Message
@@ -51,6 +51,32 @@ def new_request_id() -> str:
     return os.urandom(12).hex()
 
 
+def _read_options(url: SplitResult, query: dict[str, list[str]]) -> dict[str, str]:
+    """Validate a URL with the parameters `query`, and return the last value of each parameter."""
+    if unknown := query.keys() - _PARAMETERS:
+        raise ValueError(f"unknown parameter {min(unknown)!r} in the z4 URL; use {', '.join(_PARAMETERS)}")
+
+    _, _, address = url.netloc.rpartition("@")
+    if "," in address:
+        raise ValueError("invalid z4 URL: write several peers as z4://HOST:PORT?peer=HOST:PORT&peer=...")
+
+    options = {name: values[-1] for name, values in query.items()}
+    if options.get("tls", "true") != "true":
+        raise ValueError("invalid parameter tls in the z4 URL: write tls=true or omit it")
+    return options
+
+
+def _read_endpoint(url: SplitResult) -> str | None:
+    """Return the ``HOST:PORT`` of a URL, or None if it has no host."""
+    host = url.hostname
+    port = url.port or DEFAULT_PORT
+    if not host:
+        return None
+    if ":" in host:  # An IPv6 address
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
+
+
 def _choose_tls(options: dict[str, str]) -> Tls | None:
     """Return the TLS configuration for the parameters of a URL, or None if they do not mention TLS."""
     if options.keys().isdisjoint(("tls", *_TLS_FILES)):
@@ -84,23 +110,16 @@ class Cluster:
     def __init__(self, url: str, token: str = "", peers: Sequence[str] = ()) -> None:
         parts = urlsplit(url)
         query = parse_qs(parts.query)
-        if unknown := query.keys() - _PARAMETERS:
-            raise ValueError(
-                f"unknown parameter {min(unknown)!r} in the z4 URL; use {', '.join(_PARAMETERS)}"
-            )
-        if "," in parts.netloc.rpartition("@")[2]:
-            raise ValueError("invalid z4 URL: write several peers as z4://HOST:PORT?peer=HOST:PORT&peer=...")
-        options = {name: values[-1] for name, values in query.items()}
-        if options.get("tls", "true") != "true":
-            raise ValueError("invalid parameter tls in the z4 URL: write tls=true or omit it")
-        host = parts.hostname or ""
-        endpoint = f"{f'[{host}]' if ':' in host else host}:{parts.port or DEFAULT_PORT}"
-        endpoints = [*resolve_endpoints(endpoint if host else None), *query.get("peer", ()), *peers]
-        token = unquote(parts.password or "") or token
-        access = Access.resolve(
-            TokenFile(options["token_file"]) if "token_file" in options else token or None,
-            _choose_tls(options),
-        )
+        options = _read_options(parts, query)
+        endpoints = [*resolve_endpoints(_read_endpoint(parts)), *query.get("peer", ()), *peers]
+
+        credential: TokenFile | str | None
+        if "token_file" in options:
+            credential = TokenFile(options["token_file"])
+        else:
+            credential = unquote(parts.password or "") or token or None
+        access = Access.resolve(credential, _choose_tls(options))
+
         name = unquote(parts.path.strip("/"))
         self.prefix = f"{name}." if name else ""
         """The prefix of all namespace names and keys. Methods such as `read_key` add it automatically."""
@@ -112,7 +131,9 @@ class Cluster:
     @property
     def timeout_s(self) -> float:
         """How long a call is retried, in seconds."""
-        return self._timeout_s or (_DAEMON_TIMEOUT_S if self._is_patient() else _TIMEOUT_S)
+        if self._timeout_s:
+            return self._timeout_s
+        return _DAEMON_TIMEOUT_S if self._is_patient() else _TIMEOUT_S
 
     def _is_patient(self) -> bool:
         # A worker with another broker imports this package too late to set `is_in_daemon`.
@@ -124,11 +145,17 @@ class Cluster:
         Raises:
             QuotaExceeded: A quota is exhausted, or the key-value store has no space.
         """
-        is_outage = time.monotonic() < self._outage_until_s.get(self._endpoint, 0) and not self._is_patient()
-        timeout_s = _OUTAGE_TIMEOUT_S if is_outage else timeout_s or self.timeout_s
+        outage_until_s = self._outage_until_s.get(self._endpoint, 0)
+        is_outage = time.monotonic() < outage_until_s and not self._is_patient()
+        if is_outage:
+            timeout_s = _OUTAGE_TIMEOUT_S
+        elif not timeout_s:
+            timeout_s = self.timeout_s
+
         sets_keys = rpc in (Rpc.SET_KEY, Rpc.WRITE_KEYS)
+        reason = change_reason(_KEYS_REASON, automatic=True) if sets_keys else nullcontext()
         try:
-            with change_reason(_KEYS_REASON, automatic=True) if sets_keys else nullcontext():
+            with reason:
                 return self.send(rpc, request, response, timeout_s)
         except (Unavailable, OutcomeUnknown, Overloaded) as error:
             if error.reason == "STORE_FULL" or (error.reason == "DISK_LOW" and sets_keys):
@@ -214,7 +241,8 @@ class Cluster:
         while True:
             page = self.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse)
             for key in page.keys:
-                request.after, key.key = key.key, key.key.removeprefix(self.prefix)
+                request.after = key.key
+                key.key = key.key.removeprefix(self.prefix)
                 yield key
             if not page.more:
                 return

@@ -50,6 +50,7 @@ class EndingMonitor:
     def report_deleted(self, cluster: Cluster, leases: Leases) -> None:
         """Report the tasks that were deleted while this worker held them. z4 has no copy of them."""
         while leases.deleted:
+            # The task is removed only after its report, which may fail.
             task = leases.deleted[0]
             self._report(cluster, task, calls_errbacks=True)
             leases.deleted.popleft()
@@ -59,16 +60,20 @@ class EndingMonitor:
         # A failed write would also be a log entry.
         if cluster.read_key(_LOCK + namespace) is not None:
             return
+
         position = _read_position(cluster, namespace)
         if position and namespace not in self._confirmed:
             self._confirm(cluster, namespace, position)  # It may be from before the cluster's upgrade.
+
         # The position must also pass the tasks that need no report, or each check would examine them again.
         if not _read_page(cluster, namespace, position, 1, may_omit=False).tasks:
             return
+
         try:
             cluster.set_key(_LOCK + namespace, b"", _LOCK_MS, expected_version=0)
         except PreconditionFailed:
-            return
+            return  # Another worker has taken the lock.
+
         self._renewed_s = time.monotonic()
         try:
             self._catch_up(cluster, namespace)
@@ -76,15 +81,22 @@ class EndingMonitor:
             cluster.set_key(_LOCK + namespace, b"", _PAUSE_MS)
 
     def _catch_up(self, cluster: Cluster, namespace: str) -> None:
+        """Report the tasks after the stored position, page by page. The caller holds the lock."""
         page = pb.ReadFinishedResponse(after=_read_position(cluster, namespace))
-        errbacks_since = None if page.after else datetime.now(UTC) - _MAX_INITIAL_ERRBACK_AGE
+        is_first_pass = not page.after
+        errbacks_since = datetime.now(UTC) - _MAX_INITIAL_ERRBACK_AGE if is_first_pass else None
+
         while not page.is_end:
             start = page.after
             page = _read_page(cluster, namespace, start, 1_000)
             if not start:
                 # Reserve the position's space. Without a position, the next worker would repeat the errbacks.
                 cluster.set_key(_POSITION + namespace, bytes(len(page.after)))
-            for task in filter(needs_result, page.tasks):
+
+            for index, task in enumerate(page.tasks):
+                if not needs_result(task):
+                    continue
+
                 finished_at = task.finished_at.ToDatetime(UTC)
                 self._renew_lock(cluster, namespace)
                 calls_errbacks = errbacks_since is None or finished_at > errbacks_since
@@ -92,8 +104,9 @@ class EndingMonitor:
                     self._report_unless_redriven(cluster, task, calls_errbacks=calls_errbacks)
                 except QuotaExceeded:
                     if calls_errbacks:
-                        self._advance(cluster, namespace, start, page.tasks[: list(page.tasks).index(task)])
+                        self._advance(cluster, namespace, start, reported=page.tasks[:index])
                     raise
+
             self._renew_lock(cluster, namespace)
             if page.tasks:
                 self._confirm(cluster, namespace, page.after)
@@ -102,11 +115,14 @@ class EndingMonitor:
 
     def _advance(self, cluster: Cluster, namespace: str, start: bytes, reported: list[pb.Task]) -> None:
         """Store the position after a part of a page, because any worker may continue once there is space."""
-        if reported:
-            page = _read_page(cluster, namespace, start, len(reported))
-            if list(page.tasks) == reported:
-                self._confirm(cluster, namespace, page.after)
-                cluster.set_key(_POSITION + namespace, page.after)
+        if not reported:
+            return
+
+        # Only a page has a position, so read a page that ends with the last reported task.
+        page = _read_page(cluster, namespace, start, len(reported))
+        if list(page.tasks) == reported:
+            self._confirm(cluster, namespace, page.after)
+            cluster.set_key(_POSITION + namespace, page.after)
 
     def _confirm(self, cluster: Cluster, namespace: str, position: bytes) -> None:
         request = pb.ConfirmFinishedRequest(namespace=namespace, after=position)
@@ -119,19 +135,22 @@ class EndingMonitor:
             self._renewed_s = time.monotonic()
 
     def _report_unless_redriven(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
+        # The task may have changed since its page was read.
         with suppress(NotFound):
             task = cluster.get_task(task.namespace, task.id)
-        if (
-            needs_result(task)
-            and (ending := (task.id, task.finished_at.ToMicroseconds())) not in self._reported
-        ):
+        if not needs_result(task):
+            return
+
+        ending = (task.id, task.finished_at.ToMicroseconds())
+        if ending not in self._reported:
             self._report(cluster, task, calls_errbacks=calls_errbacks)
             self._reported.add(ending)
 
     def _report(self, cluster: Cluster, task: pb.Task, *, calls_errbacks: bool) -> None:
         result = None
         try:
-            if (result := FinalResult.read(self._app, cluster, task)) is not None:
+            result = FinalResult.read(self._app, cluster, task)
+            if result is not None:
                 result.store(cluster, calls_errbacks=calls_errbacks)
         except (OperationalError, *TRANSIENT_ERRORS):
             raise
@@ -143,8 +162,11 @@ class EndingMonitor:
 
 
 def _read_position(cluster: Cluster, namespace: str) -> bytes:
-    position = (cluster.read_key(_POSITION + namespace) or pb.Key()).value
-    return position if any(position) else b""
+    """Return the stored position, or an empty one. A value of zero bytes only reserves the space."""
+    key = cluster.read_key(_POSITION + namespace)
+    if key is None or not any(key.value):
+        return b""
+    return key.value
 
 
 def _read_page(

@@ -48,14 +48,19 @@ def encode(envelope: Envelope) -> bytes:
     rest = dict(envelope)
     body: bytes = str_to_bytes(rest.pop("body")) or b""
     is_compressed = "compression" in rest["headers"]
+
     if rest["content-type"] == "application/json" and not is_compressed:
-        payload = b"".join((_BODY_START, body, _BODY_END, dumps(rest)[1:].encode()))
+        # The other fields continue the object that `_BODY_START` opens, so they lose their opening brace.
+        other_fields = dumps(rest).removeprefix("{").encode()
+        payload = b"".join((_BODY_START, body, _BODY_END, other_fields))
     else:
         payload = dumps(rest | {"body_base64": b64encode(body).decode()}).encode()
     if len(payload) <= large_values.MAX_BYTES or is_compressed:
         return payload
+
     body, method = compress(body, "zlib")
-    return encode(rest | {"body": body, "headers": rest["headers"] | {"compression": method}})
+    headers = rest["headers"] | {"compression": method}
+    return encode(rest | {"body": body, "headers": headers})
 
 
 def decode(payload: bytes) -> Envelope:
@@ -66,12 +71,16 @@ def decode(payload: bytes) -> Envelope:
     Raises:
         ValueError: The payload is not a message, for example because another program created the task.
     """
-    body, is_json, rest = payload.removeprefix(_BODY_START).rpartition(_BODY_END)
+    # Only a payload with a JSON body has the separator. That body is returned without being parsed.
+    body, separator, rest = payload.removeprefix(_BODY_START).rpartition(_BODY_END)
+    envelope: Envelope
     try:
-        envelope: Envelope = loads(b"{" + rest if is_json else payload)
-        envelope["body"] = (
-            body if is_json else b"" if CHUNKS in envelope else b64decode(envelope.pop("body_base64"))
-        )
+        if separator:
+            envelope = loads(b"{" + rest)
+        else:
+            envelope = loads(payload)
+            body = b"" if CHUNKS in envelope else b64decode(envelope.pop("body_base64"))
+        envelope["body"] = body
         envelope["properties"]["delivery_info"]["redelivered"] = False
     except Exception as error:  # kombu's decoder calls the constructors of arbitrary registered types.
         raise ValueError(f"the payload is not a kombu message: {error!r}") from None
@@ -93,11 +102,14 @@ def from_task(cluster: Cluster, task: pb.Task) -> Envelope:
 
 def move_body_to_chunks(cluster: Cluster, envelope: Envelope, task: pb.CreateTaskRequest) -> None:
     """Store the body of `envelope` in the key-value store, and refer to it in the payload of `task`."""
-    lifetime = max(task.deliver_at.ToDatetime(UTC) - datetime.now(UTC), timedelta(0)) + _CHUNK_LIFETIME
-    ttl_ms = lifetime // timedelta(milliseconds=1)
+    until_due = max(task.deliver_at.ToDatetime(UTC) - datetime.now(UTC), timedelta(0))
+    ttl_ms = (until_due + _CHUNK_LIFETIME) // timedelta(milliseconds=1)
+    if ttl_ms > MAX_TTL_MS:
+        ttl_ms = 0  # z4 does not accept such a long lifetime, so the chunks never expire.
+
     rest = dict(envelope)
     body = str_to_bytes(rest.pop("body"))
-    rest[CHUNKS] = large_values.write_chunks(cluster, "messages", body, ttl_ms if ttl_ms <= MAX_TTL_MS else 0)
+    rest[CHUNKS] = large_values.write_chunks(cluster, "messages", body, ttl_ms)
     task.payload = dumps(rest).encode()
 
 
@@ -110,7 +122,10 @@ def read_time(headers: dict[str, Any], name: str) -> datetime | None:
         time: datetime | None = maybe_iso8601(headers.get(name))
     except (AttributeError, OverflowError, TypeError, ValueError):
         return None
-    return time if time is None or time.tzinfo else time.replace(tzinfo=UTC)
+
+    if time is None or time.tzinfo:
+        return time
+    return time.replace(tzinfo=UTC)
 
 
 def has_expired(headers: dict[str, Any], at: datetime) -> bool:
@@ -124,26 +139,32 @@ def to_task(envelope: Envelope, namespace: str, priority: int) -> pb.CreateTaskR
     headers = envelope["headers"]
     task = pb.CreateTaskRequest(namespace=namespace, payload=encode(envelope), priority=priority)
     now = datetime.now(UTC)
+
+    # Without this header, the message uses Celery's protocol 1 or is not from Celery.
     if "task" not in headers:
-        if named := _PROTOCOL_1_NAME.match(task.payload):
-            task.metadata.update({"task": named[1].decode(), HOLD_KEY: "celery"})
+        if match := _PROTOCOL_1_NAME.match(task.payload):
+            task.metadata.update({"task": match[1].decode(), HOLD_KEY: "celery"})
         # An expired Celery task must still reach a worker, which records its result as revoked.
         if ttl_ms := envelope["properties"].get("expiration"):
             task.expire_at.FromDatetime(now + timedelta(milliseconds=int(ttl_ms)))
         return task
-    task.metadata.update(
-        {name: str(headers[key]) for key, name in _METADATA_BY_HEADER.items() if headers.get(key)}
-    )
+
+    metadata = {name: str(headers[key]) for key, name in _METADATA_BY_HEADER.items() if headers.get(key)}
+    task.metadata.update(metadata)
     task.metadata[HOLD_KEY] = "celery"
-    if headers.get("eta"):
-        if (eta := read_time(headers, "eta")) is None:
-            raise ValueError(f"invalid eta {headers['eta']!r}: pass a datetime or an ISO 8601 string")
-        task.deliver_at.FromDatetime(max(now, eta))
-        # The key lets the application find the task by its ID, and a client of z4 0.8.0 revoke it.
-        task_id = task.metadata.get("task_id", "")
-        if not headers.get("group") and len(task_id.encode()) <= _MAX_UNIQUE_KEY_BYTES:
-            task.unique_key = task_id
-        if task.unique_key:
-            # A retry has the same unique key as the running attempt, so it must replace that attempt.
-            task.on_existing = "replace" if headers.get("retries") else "refuse"
+    if not headers.get("eta"):
+        return task
+
+    eta = read_time(headers, "eta")
+    if eta is None:
+        raise ValueError(f"invalid eta {headers['eta']!r}: pass a datetime or an ISO 8601 string")
+    task.deliver_at.FromDatetime(max(now, eta))
+
+    # The key lets the application find the task by its ID, and a client of z4 0.8.0 revoke it.
+    task_id = task.metadata.get("task_id", "")
+    if not headers.get("group") and len(task_id.encode()) <= _MAX_UNIQUE_KEY_BYTES:
+        task.unique_key = task_id
+    if task.unique_key:
+        # A retry has the same unique key as the running attempt, so it must replace that attempt.
+        task.on_existing = "replace" if headers.get("retries") else "refuse"
     return task

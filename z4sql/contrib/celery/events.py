@@ -54,7 +54,8 @@ class EventSender:
 
     def flush(self) -> None:
         """Wait until all events have been sent or dropped."""
-        if (thread := self._thread) is not None:
+        thread = self._thread  # The thread clears the attribute when it exits.
+        if thread is not None:
             thread.join()
 
     def _run(self) -> None:
@@ -71,4 +72,6 @@ class EventSender:
         with self._lock:
             if not self._pending:
                 self._thread = None
-            return [self._pending.popleft() for _ in range(min(len(self._pending), _MAX_BATCH))]
+
+            count = min(len(self._pending), _MAX_BATCH)
+            return [self._pending.popleft() for _ in range(count)]

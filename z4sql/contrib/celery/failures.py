@@ -52,12 +52,14 @@ class Failure(NamedTuple):
     def describe(cls, error: BaseException, report: FailureReport = NO_REPORT) -> Failure:
         text = f"{type(error).__name__}: {format_error(error)}".removesuffix(": ")
         text = text.encode()[:_MAX_ERROR_BYTES].decode(errors="ignore")
-        kind = ErrorKind.WORKER_LOST if isinstance(error, WorkerLostError) else ErrorKind.FAILED
-        if kind is ErrorKind.WORKER_LOST:
-            report = report_interruption(kind, text, report)
-        elif isinstance(error, TimeLimitExceeded):
+
+        if isinstance(error, WorkerLostError):
+            report = report_interruption(ErrorKind.WORKER_LOST, text, report)
+            return cls(text, report).mark(ErrorKind.WORKER_LOST)
+
+        if isinstance(error, TimeLimitExceeded):
             report = report_interruption(ErrorKind.TIMED_OUT, text, report)
-        return cls(text, report).mark(kind)
+        return cls(text, report).mark(ErrorKind.FAILED)
 
     @classmethod
     def capture(
@@ -90,14 +92,22 @@ def observe_failures(*, capture_log: bool) -> None:
 
 
 def _find_log() -> AttemptLog | None:
-    if (task := get_current_worker_task()) is None:
+    """Return the log of the running task, which is created on first use, or None outside a task."""
+    task = get_current_worker_task()
+    if task is None:
         return None
+
     from z4sql.client.workers.attempt_logs import AttemptLog
 
     log: AttemptLog | None = task.request.get(_LOG)
-    if log is None and (delivery := Delivery.find(task.request)):
-        log = _logs[delivery.lease_token] = AttemptLog(_claim_slot(delivery.lease_token))
-    log = vars(task.request)[_LOG] = log or AttemptLog()
+    if log is None:
+        delivery = Delivery.find(task.request)
+        if delivery is None:
+            log = AttemptLog()
+        else:
+            log = AttemptLog(_claim_slot(delivery.lease_token))
+            _logs[delivery.lease_token] = log
+        vars(task.request)[_LOG] = log
     return log
 
 
@@ -116,7 +126,11 @@ def _claim_slot(token: int) -> memoryview | None:
     index = current_process_index(base=0)
     if index is None or index >= _SLOTS:
         return None
-    slot = memoryview(_get_slots())[index * _SLOT_BYTES :][:_SLOT_BYTES]
+
+    start = index * _SLOT_BYTES
+    slot = memoryview(_get_slots())[start : start + _SLOT_BYTES]
+
+    # The previous log is erased first, so that `read_log` never finds it under the new tag.
     slot[_TAG_BYTES:] = bytes(MAX_LOG_BYTES)
     slot[:_TAG_BYTES] = _build_tag(token)
     return slot[_TAG_BYTES:]
@@ -126,18 +140,27 @@ def read_log(token: int) -> str:
     """Return the log of a lease's task, if it runs in this process or in a forked process of the pool."""
     from z4sql.client.workers.attempt_logs import decode_shared_log
 
-    if (log := _logs.get(token)) is not None:
+    log = _logs.get(token)
+    if log is not None:
         return FailureReport(log=log.format()).truncate().log
-    slots, tag = _get_slots(), _build_tag(token)
-    at = slots.find(tag, 0)
-    data = slots[at + _TAG_BYTES : at + _SLOT_BYTES]
-    # The process may have started its next task in the meantime.
-    return decode_shared_log(data) if at >= 0 and slots[at : at + _TAG_BYTES] == tag else ""
+
+    slots = _get_slots()
+    tag = _build_tag(token)
+    start = slots.find(tag, 0)
+    if start < 0:
+        return ""
+
+    # Check the tag again after copying, because the process may have started its next task in the meantime.
+    data = slots[start + _TAG_BYTES : start + _SLOT_BYTES]
+    if slots[start : start + _TAG_BYTES] != tag:
+        return ""
+    return decode_shared_log(data)
 
 
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
     # The signal has only a copy of an exception that cannot be pickled. The main process also sends it.
-    if (error := sys.exception()) is not None and sender.request.id is not None:
+    error = sys.exception()
+    if error is not None and sender.request.id is not None:
         setattr(einfo, FAILURE, Failure.capture(error, sender.request, ()))
 
 

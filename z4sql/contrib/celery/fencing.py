@@ -48,7 +48,8 @@ def fence_task(task: Any) -> None:
 
     if IS_FENCED not in vars(task):
         setattr(task, IS_FENCED, True)
-        task.retry, task.replace = check_before(task.retry), check_before(task.replace)
+        task.retry = check_before(task.retry)
+        task.replace = check_before(task.replace)
         if not iscoroutinefunction(run):  # Third-party pools recognize these, and await them.
             task.run = run_and_check
     BackendAdapter(task.backend).fence()

@@ -70,17 +70,25 @@ class FinalResult:
     """The result that Celery owes the z4 task `task`, whose message has the Celery request `request`."""
 
     def __init__(self, app: Any, task: pb.Task, request: Any) -> None:
-        self._app, self._task, self._request = app, task, request
+        self._app = app
+        self._task = task
+        self._request = request
+
         self._type = app.tasks.get(request.task)
+        """The Celery task object, or None if this worker has not registered it."""
         self._backend = app.backend if self._type is None else self._type.backend
         self._adapter = BackendAdapter(self._backend)
+
+        # A task that is done needs a result only if Celery had to drop its outcome.
         self._state = states.FAILURE if task.state in ("dead", "done") else states.REVOKED
         self._kind, self._reason = read_ending(task)
         self._revocation = read_worker_revocation(task)
-        self._is_revoked_while_queued = any(
-            classify(ReasonKind, event.reason, event.cause) is ReasonKind.CELERY_REVOKE
-            for event in task.events[-1:]
-        )
+
+        self._is_revoked_while_queued = False
+        if task.events:
+            last_event = task.events[-1]
+            cause = classify(ReasonKind, last_event.reason, last_event.cause)
+            self._is_revoked_while_queued = cause is ReasonKind.CELERY_REVOKE
 
     @classmethod
     def read(cls, app: Any, cluster: Cluster, task: pb.Task) -> FinalResult | None:
@@ -89,9 +97,12 @@ class FinalResult:
             envelope = envelopes.decode(task.payload)
         except ValueError:
             envelope = {"headers": {"task": task.metadata["task"], "id": task.metadata.get("task_id")}}
+
         request = Context(envelope["headers"], args=(), kwargs={}, delivery_info={})
-        for name in envelope.get("properties", {}).keys() & {"reply_to", "correlation_id", "delivery_info"}:
-            setattr(request, name, envelope["properties"][name])
+        properties = envelope.get("properties", {})
+        for name in properties.keys() & {"reply_to", "correlation_id", "delivery_info"}:
+            setattr(request, name, properties[name])
+
         try:
             request.update(_decode_body(app, envelopes.from_task(cluster, task)))
         except Z4Error:
@@ -99,6 +110,7 @@ class FinalResult:
         except Exception as error:  # A serializer can raise anything.
             _log.warning("cannot read the chain and the errbacks of the task %s: %r", task.id, error)
             request.is_undecodable = True
+
         return cls(app, task, request) if request.id else None
 
     def store(self, cluster: Cluster, *, calls_errbacks: bool) -> None:
@@ -107,17 +119,22 @@ class FinalResult:
         If the task has a later run, that run decides the result, and the parts of the canvas that both share.
         """
         outcome = self._select_outcome()
-        error, stored = self._build_error(outcome), self._adapter.read_result(self._request.id)
-        if stored.get("status") == states.SUCCESS:
+        error = self._build_error(outcome)
+        stored = self._adapter.read_result(self._request.id)
+        stored_state = stored.get("status")
+
+        if stored_state == states.SUCCESS:
             # Clients may have seen the success, and its chain has continued.
             if outcome is _SUCCESS_DROPPED and self._request.chord:
                 self._count_success(stored["result"], error)
             return
-        later = self._find_later_run(cluster, stored.get("status"))
+
+        later = self._find_later_run(cluster, stored_state)
         if later is None:
-            self._store_error(error, stored.get("status"))
+            self._store_error(error, stored_state)
         if later is None or later.group != self._request.group:
             self._count_failure(error)
+
         if outcome.fails_links:
             self._fail_links(error, later)
         self._announce(outcome, error, is_recent=calls_errbacks)
@@ -138,23 +155,31 @@ class FinalResult:
         return _FAILURES.get(self._kind, _FAILED)
 
     def _build_error(self, outcome: _Outcome) -> Exception:
-        reason = self._reason.removesuffix(DISCARDED)
-        if outcome.error_type is exceptions.TaskRevokedError:
-            reason = self._revocation or f"{self._task.state} in z4"
-        return outcome.error_type(self._request.task if outcome is _UNREGISTERED else reason)
+        if outcome is _UNREGISTERED:
+            text = self._request.task
+        elif outcome.error_type is exceptions.TaskRevokedError:
+            text = self._revocation or f"{self._task.state} in z4"
+        else:
+            text = self._reason.removesuffix(DISCARDED)
+        return outcome.error_type(text)
 
     def _find_later_run(self, cluster: Cluster, stored_state: str | None) -> Any:
         """Return the Celery request of a later run with the same ID, or None."""
         if self._revocation or self._is_revoked_while_queued:
             return None  # Celery has stored the state itself, or the revocation applies to every run.
+
         # A run that is done has stored a success, or a failure that its task lists in `throws`.
         task = find_later_run(cluster, self._task, includes_done=stored_state == states.FAILURE)
-        later = None if task is None else self.read(self._app, cluster, task)
+        if task is None:
+            return None
+
+        later = self.read(self._app, cluster, task)
         return None if later is None else later._request
 
     def _store_error(self, error: Exception, stored_state: str | None) -> None:
         if self._revocation and stored_state == states.REVOKED:
             return
+
         is_ignored = self._request.ignore_result or getattr(self._type, "ignore_result", False)
         if not is_ignored or getattr(self._type, "store_errors_even_if_ignored", True):
             self._backend.store_result(self._request.id, error, self._state, request=self._request)
@@ -173,13 +198,19 @@ class FinalResult:
 
     def _fail_links(self, error: Exception, later: Any) -> None:
         """Fail the tasks that would have followed, except those that follow the `later` request too."""
-        shared = set() if later is None else {options.get("task_id") for options in _list_links(later)}
+        shared_ids: set[str | None] = set()
+        if later is not None:
+            shared_ids = {options.get("task_id") for options in _list_links(later)}
+
         for options in _list_links(self._request):
-            if (task_id := options.get("task_id")) and task_id not in shared:
-                request = Context(options, id=task_id, group=options.get("group_id"))
-                if not options.get("ignore_result"):
-                    self._backend.store_result(task_id, error, self._state, request=request)
-                self._adapter.count_in_chord(request, self._state, error)
+            task_id = options.get("task_id")
+            if not task_id or task_id in shared_ids:
+                continue
+
+            request = Context(options, id=task_id, group=options.get("group_id"))
+            if not options.get("ignore_result"):
+                self._backend.store_result(task_id, error, self._state, request=request)
+            self._adapter.count_in_chord(request, self._state, error)
 
     def _announce(self, outcome: _Outcome, error: Exception, *, is_recent: bool) -> None:
         request = self._request
@@ -187,9 +218,11 @@ class FinalResult:
             # Error trackers learn of a lost worker's task only from this record. Old tasks would flood them.
             level = logging.ERROR if self._state == states.FAILURE and is_recent else logging.INFO
             _log.log(level, "Task %s[%s] has ended in z4: %r", request.task, request.id, error)
+
         if outcome.sends_revoked:
             is_expired = self._task.state == "expired"
             task_revoked.send(self._type, request=request, terminated=False, signum=None, expired=is_expired)
+
         if outcome.calls_errbacks and is_recent:
             self._call_errbacks(error)
 
@@ -206,13 +239,16 @@ class FinalResult:
 
 def _decode_body(app: Any, envelope: envelopes.Envelope) -> dict[str, Any]:
     """Return the attributes of a request that are in the body of its message."""
-    body, headers = envelope["body"], envelope["headers"]
+    body = envelope["body"]
+    headers = envelope["headers"]
     if "compression" in headers:
         body = decompress(body, headers["compression"])
+
     accept = prepare_accept_content(app.conf.accept_content)
     decoded = loads(body, envelope["content-type"], envelope["content-encoding"], accept=accept)
     if isinstance(decoded, dict):  # Protocol 1
         return {"group": decoded.get("taskset")} | decoded
+
     args, kwargs, canvas = decoded
     return {"args": args, "kwargs": kwargs, **(canvas or {})}
 
@@ -229,23 +265,31 @@ def _list_tasks(link: Any, inherited: Mapping[str, Any]) -> Iterator[dict[str, A
     Args:
         inherited: The options that make `link` a member of a chord.
     """
-    options, parts = {**inherited, **link["options"]}, link["kwargs"]
+    options = {**inherited, **link["options"]}
+    parts = link["kwargs"]
     membership = {name: options[name] for name in _MEMBERSHIP if name in options}
+
+    # If `link` is a member of a chord, its last parts report to that chord, and its earlier parts do not.
+    earlier: Any = []
+    last: Any = []
     match link.get("subtask_type"):
         case "group":
-            earlier, last = [], parts["tasks"]
+            last = parts["tasks"]
         case "chain":
-            earlier, last = parts["tasks"][:-1], parts["tasks"][-1:]
+            earlier = parts["tasks"][:-1]
+            last = parts["tasks"][-1:]
         case "chord":
             header = parts["header"]
-            earlier, last = [header] if isinstance(header, dict) else header, [parts["body"]]
+            earlier = [header] if isinstance(header, dict) else header
+            last = [parts["body"]]
         case _:
             yield options
-            earlier, last = [], []
+
     for part in earlier:
-        # Their own chord has not started, so it has nothing to count.
-        yield from (item | {"chord": None} for item in _list_tasks(part, {}))
+        for task_options in _list_tasks(part, {}):
+            # Their own chord has not started, so it has nothing to count.
+            yield task_options | {"chord": None}
     for part in last:
         yield from _list_tasks(part, membership)
-    for part in maybe_list(options.get("link")) or ():
-        yield from _list_tasks(part, {})
+    for callback in maybe_list(options.get("link")) or ():
+        yield from _list_tasks(callback, {})

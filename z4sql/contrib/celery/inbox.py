@@ -23,9 +23,11 @@ class Inbox:
     def wake(self) -> None:
         """Notify the consuming thread that it may have messages to deliver."""
         self._has_news.set()
-        if (sockets := self._sockets) is not None:
+        sockets = self._sockets  # Another thread may call `detach`.
+        if sockets is not None:
+            _, writer = sockets
             with suppress(OSError):
-                sockets[1].send(b".")
+                writer.send(b".")
 
     def wait(self, timeout_s: float | None) -> bool:
         """Block until another thread calls `wake`. Return True if it did, or False on timeout."""
@@ -35,24 +37,31 @@ class Inbox:
         """Clear the notifications from earlier `wake` calls. Call this before reading `queues`."""
         self._has_news.clear()
         if self._sockets is not None:
+            reader, _ = self._sockets
             with suppress(BlockingIOError):
-                self._sockets[0].recv(4096)
+                reader.recv(4096)
 
     def attach(self, hub: Any) -> socket.socket:
-        """Return a socket for kombu's event loop `hub` to poll. Each `wake` call makes the socket
-        readable.
-        """
+        """Return a socket for kombu's event loop `hub` to poll. Each `wake` call makes it readable."""
         self.detach()
-        self._hub, self._sockets = hub, socket.socketpair()
-        for end in self._sockets:
-            end.setblocking(False)
+
+        reader, writer = socket.socketpair()
+        self._hub = hub
+        self._sockets = reader, writer
+        reader.setblocking(False)
+        writer.setblocking(False)
+
         self.wake()
-        return self._sockets[0]
+        return reader
 
     def detach(self) -> None:
         """Close the socket that `attach` created, after removing it from the event loop."""
-        sockets, self._sockets = self._sockets, None
-        if sockets is not None:
-            self._hub.remove(sockets[0])
-            for end in sockets:
-                end.close()
+        sockets = self._sockets
+        self._sockets = None
+        if sockets is None:
+            return
+
+        reader, writer = sockets
+        self._hub.remove(reader)
+        reader.close()
+        writer.close()

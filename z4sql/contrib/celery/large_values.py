@@ -18,10 +18,14 @@ _PREFIX: Final = "kombu/chunks/"
 
 def write_chunks(cluster: Cluster, owner: str, value: bytes, ttl_ms: int = 0, lease: str = "") -> str:
     """Store `value` in chunks, and return a name for `read_chunks` that starts with `owner`."""
-    name, data = f"{owner}/{new_request_id()}", zlib.compress(value, 1)
+    name = f"{owner}/{new_request_id()}"
+    data = zlib.compress(value, level=1)
+
     try:
         for start in range(0, len(data), MAX_BYTES):
-            cluster.set_key(f"{_PREFIX}{name}/{start:012}", data[start : start + MAX_BYTES], ttl_ms, lease)
+            # The offset is padded, so that the keys sort in the order of the chunks.
+            key = f"{_PREFIX}{name}/{start:012}"
+            cluster.set_key(key, data[start : start + MAX_BYTES], ttl_ms, lease)
     except QuotaExceeded:
         delete_chunks(cluster, name)  # They would keep the store full until they expire.
         raise
@@ -55,6 +59,7 @@ def pack(cluster: Cluster, key: str, value: bytes, ttl_ms: int = 0, lease: str =
     if len(value) <= MAX_BYTES:
         yield value
         return
+
     name = write_chunks(cluster, key, value, ttl_ms, lease)
     try:
         yield _REFERENCE + name.encode()

@@ -32,22 +32,34 @@ def is_late(task: Any, has_failed: Callable[[], bool], *, is_final: bool = True)
         is_final: False if the attempt reports only progress, which a final result can still replace.
     """
     request = task.request
-    if (delivery := Delivery.find(request)) is None or request.get(IS_LATE):
-        return delivery is not None
-    has_ended = None
+    delivery = Delivery.find(request)
+    if delivery is None:
+        return False
+    if request.get(IS_LATE):
+        return True
+
     # Only a process that holds the lease knows about its extensions.
     lease = HELD.get(delivery.lease_token)
-    if is_final and (lease.is_lost if lease else time.monotonic() >= delivery.expires_s):
+    may_be_lost = lease.is_lost if lease else time.monotonic() >= delivery.expires_s
+
+    # If the lease may have ended, check once. `has_ended` remains None until z4 has responded.
+    has_ended: bool | None = None
+    if is_final and may_be_lost:
         with suppress(AccessDenied, NotFound, *TRANSIENT_ERRORS):
             has_ended = _has_ended(task.app, delivery, is_final=True)
+
+    # Only the attempt after a redrive may replace a stored failure, so check until z4 responds.
     while has_ended is None and has_failed():
         try:
             has_ended = _has_ended(task.app, delivery, is_final=is_final)
-        except (AccessDenied, NotFound) as error:
-            has_ended = isinstance(error, NotFound)
+        except NotFound:
+            has_ended = True
+        except AccessDenied:
+            has_ended = False
         except TRANSIENT_ERRORS as error:
             _log.warning("cannot check whether the task %s was redriven: %s", request.id, error)
             time.sleep(RETRY_DELAY_S)
+
     if has_ended:
         _log.warning("Discarding the outcome of %s[%s], because z4 has ended it", task.name, request.id)
         setattr(request, IS_LATE, True)
@@ -58,8 +70,11 @@ def _has_ended(app: Any, delivery: Delivery, *, is_final: bool) -> bool:
     cluster = app.connection_for_read().transport.connect_to_cluster()
     with closing(cluster):
         task = cluster.get_task(delivery.namespace, delivery.task_id)
+    if task.state not in ("scheduled", "leased"):
+        return True
+
     # A retry ends its own attempt before it stores the state RETRY.
     endings = ("redriven", "lease_expired", "nacked", "released") if is_final else ("redriven",)
-    return task.state not in ("scheduled", "leased") or any(
+    return any(
         event.kind in endings and event.at.ToMicroseconds() > delivery.leased_at_us for event in task.events
     )

@@ -22,11 +22,17 @@ def find_later_run(cluster: Cluster, task: pb.Task, *, includes_done: bool) -> p
     """
     if "task_id" not in task.metadata:
         return None
-    for states in (_NOT_DONE, ("done",)) if includes_done else (_NOT_DONE,):
+
+    searches: list[Sequence[str]] = [_NOT_DONE]
+    if includes_done:
+        searches.append(("done",))
+
+    for states in searches:
         newest = task
         for run in _list_runs(cluster, task, states):
             if _is_later(run, newest):
                 newest = run
+
         if newest is not task:
             with suppress(NotFound):
                 return cluster.get_task(newest.namespace, newest.id)

@@ -71,8 +71,11 @@ class Lease:
     @property
     def can_linger(self) -> bool:
         """True if the task has started with ``acks_late``, and no task of its group or key waits for it."""
+        if self.started_s is None or self.is_last_run or self.revocation:
+            return False
+
         is_awaited = self.task is not None and (self.task.group or self.task.limit_key)
-        return self.started_s is not None and not (self.is_last_run or self.revocation or is_awaited)
+        return not is_awaited
 
 
 HELD: Final = WeakValueDictionary[int, Lease]()
@@ -126,10 +129,12 @@ class Leases:
         The lease counts from `requested_s`, because a paused process may read a response long after it came.
         """
         task = delivery.task
-        lease = Lease(delivery.lease_token, task.namespace, task.id, requested_s + self._duration_s)
-        lease.task = task
+        expires_s = requested_s + self._duration_s
+        lease = Lease(delivery.lease_token, task.namespace, task.id, expires_s, task=task)
+
         with self._changed:
-            self._leases[lease.token] = HELD[lease.token] = lease
+            self._leases[lease.token] = lease
+            HELD[lease.token] = lease
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="z4 leases", daemon=True)
                 self._thread.start()
@@ -137,8 +142,12 @@ class Leases:
 
     def start(self, lease: Lease, *, is_last_run: bool = False) -> None:
         """Report that the task starts now. Its timeout and its duration count from here."""
-        lease.started_s, lease.is_last_run = time.monotonic(), is_last_run
-        self.settle(pb.Extension(lease_token=lease.token, progress=CELERY_STARTED if is_last_run else None))
+        lease.started_s = time.monotonic()
+        lease.is_last_run = is_last_run
+
+        # The progress keeps another worker from running the task again. See `open_delivery`.
+        progress = CELERY_STARTED if is_last_run else None
+        self.settle(pb.Extension(lease_token=lease.token, progress=progress))
 
     def revoke(self, revocation: pb.Revocation) -> None:
         """Record that z4 has withdrawn a task, and release the task unless it is running."""
@@ -147,10 +156,13 @@ class Leases:
             if lease is None or lease.revocation:
                 return
             lease.revocation = revocation.reason
+
+        # z4 has no copy of a deleted task, so `EndingMonitor` needs this one to store a result.
         kind = classify(ReasonKind, revocation.reason, revocation.kind)
         if kind is ReasonKind.DELETED and lease.task is not None and "task" in lease.task.metadata:
             lease.task.state = "deleted"
             self.deleted.append(lease.task)
+
         if lease.on_revoked is not None:
             lease.on_revoked()
         elif lease.started_s is None:
@@ -163,12 +175,18 @@ class Leases:
         """
         with self._changed:
             token = settlement.lease_token
-            if token in self._leases and isinstance(self._unsent.get(token), pb.Extension | None):
-                is_urgent = isinstance(settlement, pb.Nack | Cancel) or not self._leases[token].can_linger
-                if not self._unsent or (is_urgent and not self._is_urgent):
-                    self._changed.notify()
-                self._is_urgent |= is_urgent
-                self._unsent[token] = settlement
+            if token not in self._leases:
+                return
+            if not isinstance(self._unsent.get(token), pb.Extension | None):
+                return
+
+            # The thread waits either for a first settlement or, while it lingers, for an urgent one.
+            is_urgent = isinstance(settlement, pb.Nack | Cancel) or not self._leases[token].can_linger
+            if not self._unsent or (is_urgent and not self._is_urgent):
+                self._changed.notify()
+            if is_urgent:
+                self._is_urgent = True
+            self._unsent[token] = settlement
 
     def close(self) -> None:
         """Give up all remaining leases, and wait until the cluster has been notified or a request has failed.
@@ -180,15 +198,16 @@ class Leases:
             for token, lease in self._leases.items():
                 lease.expires_s = 0
                 if lease.is_last_run:
-                    self.settle(
-                        pb.Nack(
-                            lease_token=token, error=_INTERRUPTED, dead=True, error_kind=ErrorKind.WORKER_LOST
-                        )
+                    nack = pb.Nack(
+                        lease_token=token, error=_INTERRUPTED, dead=True, error_kind=ErrorKind.WORKER_LOST
                     )
                 else:
-                    self.settle(pb.Nack(lease_token=token, release=True))
+                    nack = pb.Nack(lease_token=token, release=True)
+                self.settle(nack)
+
             self._is_closed = True
             self._changed.notify()
+
         if self._thread is not None:
             self._thread.join()
 
@@ -196,23 +215,15 @@ class Leases:
         extend_at_s = time.monotonic() + self.extension_interval_s
         while self._unsent or not self._is_closed:
             with self._changed:
-                self._changed.wait_for(
-                    lambda: self._unsent or self._is_closed, extend_at_s - time.monotonic()
-                )
+                until_extension_s = extend_at_s - time.monotonic()
+                self._changed.wait_for(lambda: self._unsent or self._is_closed, until_extension_s)
                 if time.monotonic() >= extend_at_s:
                     extend_at_s = time.monotonic() + self.extension_interval_s
-                    for token, lease in self._leases.items():
-                        if not lease.revocation:
-                            self._unsent.setdefault(token, pb.Extension(lease_token=token))
-                if len(self._unsent) < _MAX_BATCH:
-                    self._changed.wait_for(lambda: self._is_closed, _LINGER_S)
-                    self._changed.wait_for(
-                        lambda: self._is_closed or self._is_urgent, _LONG_LINGER_S - _LINGER_S
-                    )
-                batch = dict(islice(self._unsent.items(), _MAX_BATCH))
-                self._is_urgent &= len(batch) < len(self._unsent)
+                    self._queue_extensions()
+                batch = self._collect_batch()
             if not batch:
                 continue
+
             sent_s = time.monotonic()
             try:
                 ended = self._send(batch)
@@ -222,60 +233,107 @@ class Leases:
                     return
                 time.sleep(RETRY_DELAY_S)
                 continue
-            with self._changed:
-                for token, settlement in batch.items():
-                    if token in ended:
-                        self._leases.pop(token).expires_s = 0
-                    elif not self._is_closed:
-                        self._leases[token].expires_s = sent_s + self._duration_s
-                    if token in ended or self._unsent[token] is settlement:
-                        del self._unsent[token]
 
-    def _send(self, batch: dict[int, Settlement]) -> set[int]:
-        """Send the settlements in `batch`, and return the tokens of the leases that have ended."""
+            self._record_sent(batch, ended, sent_s)
+
+    def _queue_extensions(self) -> None:
+        """Extend each lease that is not revoked and has nothing to send. The caller holds the lock."""
+        for token, lease in self._leases.items():
+            if not lease.revocation:
+                self._unsent.setdefault(token, pb.Extension(lease_token=token))
+
+    def _collect_batch(self) -> dict[int, Settlement]:
+        """Wait for more settlements, and return those for the next request. The caller holds the lock.
+
+        The settlements remain in `_unsent`, so that they are sent again if the request fails.
+        """
+        if len(self._unsent) < _MAX_BATCH:
+            self._changed.wait_for(lambda: self._is_closed, _LINGER_S)
+            self._changed.wait_for(lambda: self._is_closed or self._is_urgent, _LONG_LINGER_S - _LINGER_S)
+
+        batch = dict(islice(self._unsent.items(), _MAX_BATCH))
+        if len(batch) == len(self._unsent):
+            self._is_urgent = False
+        return batch
+
+    def _record_sent(self, batch: dict[int, Settlement], ended: set[int], sent_s: float) -> None:
+        """Drop the leases of `batch` that have `ended`, and renew the others as of `sent_s`."""
+        with self._changed:
+            for token, settlement in batch.items():
+                if token in ended:
+                    lease = self._leases.pop(token)
+                    lease.expires_s = 0
+                    del self._unsent[token]
+                    continue
+
+                if not self._is_closed:
+                    self._leases[token].expires_s = sent_s + self._duration_s
+                # Another settlement may have replaced this one while the request was in flight.
+                if self._unsent[token] is settlement:
+                    del self._unsent[token]
+
+    def _build_request(self, batch: dict[int, Settlement]) -> pb.SettleRequest:
         request = pb.SettleRequest(namespaces={self._leases[token].namespace for token in batch})
         for token, settlement in batch.items():
+            item: pb.Ack | pb.Nack | pb.Extension
             if isinstance(settlement, Cancel):
-                item: pb.Ack | pb.Nack | pb.Extension = settlement.failure.build_nack(
-                    token, delay_ms=_CANCEL_WINDOW_MS
-                )
+                item = settlement.failure.build_nack(token, delay_ms=_CANCEL_WINDOW_MS)
             else:
                 item = settlement
-            if (started_s := self._leases[token].started_s) is not None:
-                item.running_ms = max(math.ceil((time.monotonic() - started_s) * 1000), 1)
+
+            started_s = self._leases[token].started_s
+            if started_s is not None:
+                running_s = time.monotonic() - started_s
+                item.running_ms = max(math.ceil(running_s * 1000), 1)
+
             if isinstance(item, pb.Ack):
                 request.acks.append(item)
             elif isinstance(item, pb.Nack):
                 request.nacks.append(item)
             else:
                 request.extensions.append(item)
-        ended = set()
-        for result in self._cluster.call(Rpc.SETTLE, request, pb.SettleResponse).settled:
-            lease, settlement = self._leases[result.lease_token], batch[result.lease_token]
+        return request
+
+    def _send(self, batch: dict[int, Settlement]) -> set[int]:
+        """Send the settlements in `batch`, and return the tokens of the leases that have ended."""
+        response = self._cluster.call(Rpc.SETTLE, self._build_request(batch), pb.SettleResponse)
+
+        ended: set[int] = set()
+        for result in response.settled:
+            lease = self._leases[result.lease_token]
+            settlement = batch[result.lease_token]
+            is_applied = not result.status
+
             if isinstance(settlement, Cancel):
-                self._cancel(lease, settlement, is_nacked=not result.status)
+                self._cancel(lease, settlement, is_nacked=is_applied)
             elif isinstance(settlement, pb.Extension):
                 # The token of a running task is kept, so that the prefetcher learns whether it was revoked.
-                if not result.status or lease.started_s is not None:
+                if is_applied or lease.started_s is not None:
                     continue
-            elif result.status and not lease.revocation:
-                _log.warning("lost the lease of task %s: %s", lease.task_id, result.message)
-            elif isinstance(settlement, pb.Ack) and lease.chunks and not result.status:
+            elif not is_applied:
+                if not lease.revocation:
+                    _log.warning("lost the lease of task %s: %s", lease.task_id, result.message)
+            elif isinstance(settlement, pb.Ack) and lease.chunks:
                 with suppress(Z4Error):  # The chunks also expire.
                     large_values.delete_chunks(self._cluster, lease.chunks)
             ended.add(lease.token)
         return ended
 
     def _cancel(self, lease: Lease, cancel: Cancel, *, is_nacked: bool) -> None:
+        """Cancel the task of `lease`, provided that this channel's nack has taken effect."""
         with suppress(AccessDenied, NotFound, PreconditionFailed):
-            # A nack is also rejected if an earlier request, whose response was lost, has applied it.
-            if (
-                is_nacked
-                or self._cluster.get_task(lease.namespace, lease.task_id).last_error == cancel.failure.error
-            ):
-                reason, kind = RETRY_REASON, ReasonKind.CELERY_RETRY
-                if cancel.revoked_id:
-                    reason = revocations.read_reason(self._cluster, cancel.revoked_id)
-                    kind = ReasonKind.CELERY_REVOKE
-                with set_reason(reason, kind):
-                    self._cluster.change_task(lease.namespace, lease.task_id, cancel={})
+            if not is_nacked:
+                # A nack is also rejected if an earlier request, whose response was lost, has applied it.
+                task = self._cluster.get_task(lease.namespace, lease.task_id)
+                if task.last_error != cancel.failure.error:
+                    return
+
+            if cancel.revoked_id:
+                reason = revocations.read_reason(self._cluster, cancel.revoked_id)
+                kind = ReasonKind.CELERY_REVOKE
+            else:
+                reason = RETRY_REASON
+                kind = ReasonKind.CELERY_RETRY
+
+            with set_reason(reason, kind):
+                self._cluster.change_task(lease.namespace, lease.task_id, cancel={})

@@ -32,10 +32,12 @@ _REVOKED_KINDS: Final = (ErrorKind.CELERY_REVOKED, ErrorKind.CELERY_EXPIRED)
 
 def read_ending(task: pb.Task) -> tuple[ErrorKind, str]:
     """Return the kind and the text of the last error of `task`, or of the note with which it is done."""
-    text, kind = task.last_error, task.error_kind
     if task.state == "done":
         text = task.result.decode(errors="replace")
         kind = next((event.cause for event in task.events if event.kind == "acked"), "")
+    else:
+        text = task.last_error
+        kind = task.error_kind
     return classify(ErrorKind, text, kind), text
 
 
@@ -48,20 +50,29 @@ def needs_result(task: pb.Task) -> bool:
         return kind in DROPPED_KINDS
     if task.state == "dead":
         return kind is not ErrorKind.CELERY_RECORDED
+    if task.state not in ("canceled", "expired"):
+        return False
+
+    # If a retry has replaced the task, that retry gets the result.
     is_retried = kind is ErrorKind.CELERY_RETRIED and _is_canceled_by_worker(task)
     # z4 itself cancels a task if its worker is lost after it has sent the retry.
-    is_replaced = any(event.cause == ReasonKind.REPLACED for event in task.events[-1:])
-    return task.state in ("canceled", "expired") and not (is_retried or is_replaced)
+    is_replaced = bool(task.events) and task.events[-1].cause == ReasonKind.REPLACED
+    return not (is_retried or is_replaced)
 
 
 def read_worker_revocation(task: pb.Task) -> str:
     """Return Celery's reason if a worker has revoked `task`, or else an empty string."""
     kind, text = read_ending(task)
-    is_revoked = kind in _REVOKED_KINDS and _is_canceled_by_worker(task)
-    return text.removeprefix(REVOKED).partition(" ")[0] if is_revoked else ""
+    if kind not in _REVOKED_KINDS or not _is_canceled_by_worker(task):
+        return ""
+
+    # The reason is the first word, as in "TaskRevokedError: expired at ...".
+    reason, _, _ = text.removeprefix(REVOKED).partition(" ")
+    return reason
 
 
 def _is_canceled_by_worker(task: pb.Task) -> bool:
+    """Return True if the history of `task` ends with the nack and the cancellation of a `Cancel`."""
     return [event.kind for event in task.events[-2:]] == ["nacked", "canceled"]
 
 
@@ -96,9 +107,13 @@ class DeliveredMessage(virtual.Message):
         self.revocation = ""
         """The reason why Celery has revoked the task."""
         self._leases: Leases = channel.leases
-        self._holds, self._is_finished = 0, False
+        self._holds = 0
+        """The number of `recording` blocks that are postponing `finish`."""
+        self._is_finished = False
+
         if self.errors:
-            self.failure = Failure.describe(self.errors[0][1])
+            _, error, _ = self.errors[0]  # kombu stores the value of `sys.exc_info`.
+            self.failure = Failure.describe(error)
 
     def decode(self) -> Any:
         try:
@@ -123,13 +138,17 @@ class DeliveredMessage(virtual.Message):
             failure = _mark_as_discarded(self.failure or Failure("requeued"))
             self._leases.settle(failure.build_nack(self.lease.token, delay_ms=0))
             return
-        failure = Failure("the consumer rejected the message; see its log")
+
         if "task" in self.headers and not self.is_received:
             error = (
                 f"the worker has not registered the task {self.headers['task']!r}, or the message is invalid"
             )
             failure = Failure(error).mark(ErrorKind.CELERY_UNREGISTERED)
-        self.failure = self.failure or failure
+        else:
+            failure = Failure("the consumer rejected the message; see its log")
+
+        if self.failure is None:
+            self.failure = failure
         self.finish()
 
     def release(self) -> None:
@@ -163,35 +182,49 @@ class DeliveredMessage(virtual.Message):
         self._is_finished = True
         if self._holds:
             return
-        token, headers, revocation = self.lease.token, self.headers, self.revocation
+
+        revocation = self.revocation
         # Celery discards a task before it announces the request if the task is already revoked.
-        if not self.is_received and "task" in headers and headers.get("id") in revoked:
+        if not self.is_received and "task" in self.headers and self.headers.get("id") in revoked:
             revocation = "revoked"
-        kind = ErrorKind.CELERY_REVOKED
-        if revocation and has_expired(headers, datetime.now(UTC)) and self.lease.started_s is None:
-            revocation, kind = f"expired at {headers['expires']}", ErrorKind.CELERY_EXPIRED
-        settlement: Settlement = pb.Ack(lease_token=token)
+
         if revocation:
-            failure = Failure(REVOKED + revocation).mark(kind)
-            settlement = Cancel(token, failure, revoked_id=str(headers.get("id")))
+            self._leases.settle(self._build_cancel(revocation))
         elif self.failure is not None:
-            failure = self.failure
-            if self.is_retried:
-                failure = failure.mark(ErrorKind.CELERY_RETRIED, CELERY_RETRIED)
-            elif self.is_dropped and self.is_recorded:
-                is_lost = failure.report.error_kind == ErrorKind.WORKER_LOST
-                kind = ErrorKind.CELERY_LOST_DROPPED if is_lost else ErrorKind.CELERY_DROPPED
-                failure = failure.mark(kind, DROPPED)
-            elif self.is_recorded:
-                failure = failure.mark(ErrorKind.CELERY_RECORDED)
-            if self.is_expected and self.is_recorded:
-                note = failure.error.encode() if self.is_dropped else b""
-                settlement = pb.Ack(
-                    lease_token=token, error=failure.error, result=note, error_kind=failure.report.error_kind
-                )
-            elif self.is_retried:
-                settlement = Cancel(token, failure)
-            else:
-                failure = failure if self.is_recorded else _mark_as_discarded(failure)
-                settlement = failure.build_nack(token, dead=True)
-        self._leases.settle(settlement)
+            self._leases.settle(self._build_failure_settlement(self.failure))
+        else:
+            self._leases.settle(pb.Ack(lease_token=self.lease.token))
+
+    def _build_cancel(self, revocation: str) -> Cancel:
+        """Return the cancellation of a task that Celery has revoked, possibly because it has expired."""
+        headers = self.headers
+        if has_expired(headers, datetime.now(UTC)) and self.lease.started_s is None:
+            failure = Failure(f"{REVOKED}expired at {headers['expires']}").mark(ErrorKind.CELERY_EXPIRED)
+        else:
+            failure = Failure(REVOKED + revocation).mark(ErrorKind.CELERY_REVOKED)
+        return Cancel(self.lease.token, failure, revoked_id=str(headers.get("id")))
+
+    def _build_failure_settlement(self, failure: Failure) -> Settlement:
+        """Return an ack for an expected failure, a cancellation for a retried one, and otherwise a nack."""
+        # The kind tells `EndingMonitor` what Celery has already done about the failure.
+        if self.is_retried:
+            failure = failure.mark(ErrorKind.CELERY_RETRIED, CELERY_RETRIED)
+        elif self.is_dropped and self.is_recorded:
+            is_lost = failure.report.error_kind == ErrorKind.WORKER_LOST
+            kind = ErrorKind.CELERY_LOST_DROPPED if is_lost else ErrorKind.CELERY_DROPPED
+            failure = failure.mark(kind, DROPPED)
+        elif self.is_recorded:
+            failure = failure.mark(ErrorKind.CELERY_RECORDED)
+
+        token = self.lease.token
+        if self.is_expected and self.is_recorded:
+            note = failure.error.encode() if self.is_dropped else b""
+            return pb.Ack(
+                lease_token=token, error=failure.error, result=note, error_kind=failure.report.error_kind
+            )
+        if self.is_retried:
+            return Cancel(token, failure)
+
+        if not self.is_recorded:
+            failure = _mark_as_discarded(failure)
+        return failure.build_nack(token, dead=True)

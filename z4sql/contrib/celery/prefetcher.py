@@ -88,11 +88,16 @@ class Prefetcher:
                     lambda: self._stopped.is_set() or receiver.needs_tasks(), _REVOCATION_POLL_S
                 )
                 has_free_slot = receiver.count_free_slots() > 0
+
             try:
                 if not has_free_slot:
-                    self._lease(self._namespaces, 0.0, max_tasks=0)
-                elif not (self._is_ordered and self._lease_in_order()):
-                    self._lease(self._namespaces, min(_WAIT_S, receiver.leases.extension_interval_s))
+                    self._lease(self._namespaces, 0.0, max_tasks=0)  # This only collects the revocations.
+                    continue
+                if self._is_ordered and self._lease_in_order():
+                    continue
+
+                wait_s = min(_WAIT_S, receiver.leases.extension_interval_s)
+                self._lease(self._namespaces, wait_s)
             except Z4Error as error:
                 if not self._stopped.wait(RETRY_DELAY_S):
                     _log.warning("cannot lease tasks from %s: %s", ", ".join(self._namespaces), error)
@@ -101,15 +106,17 @@ class Prefetcher:
         """Lease tasks from the first namespace that has any. Return False if none has."""
         for namespace in self._namespaces:
             # A Lease call waits for a while even if the namespace is empty, so the count is read first.
-            with suppress(AccessDenied):
-                try:
-                    if not self._receiver.cluster.get_namespace(namespace).HasField("due_since"):
-                        continue
-                except NotFound:
-                    continue
-            if self._lease([namespace], 0.0):
+            if self._may_have_due_tasks(namespace) and self._lease([namespace], 0.0):
                 return True
         return False
+
+    def _may_have_due_tasks(self, namespace: str) -> bool:
+        try:
+            return self._receiver.cluster.get_namespace(namespace).HasField("due_since")
+        except NotFound:
+            return False
+        except AccessDenied:
+            return True  # Only a Lease call can find out.
 
     def _lease(self, namespaces: Sequence[str], wait_s: float, max_tasks: int = MAX_TASKS) -> bool:
         """Fill the free slots, and collect the revocations. Return True if a task was leased."""
@@ -117,9 +124,14 @@ class Prefetcher:
         with receiver.slots_changed:
             if self._stopped.is_set():
                 return False
-            request = self._build_request(namespaces, min(max(receiver.count_free_slots(), 0), max_tasks))
+            free_slots = max(receiver.count_free_slots(), 0)
+            request = self._build_request(namespaces, min(free_slots, max_tasks))
+
+        if not request.max_tasks:
+            wait_s = 0.0
         requested_s = time.monotonic()
-        response = self._call(request, wait_s if request.max_tasks else 0.0)
+        response = self._call(request, wait_s)
+
         for revocation in response.revoked:
             receiver.leases.revoke(revocation)
         with receiver.slots_changed:

@@ -34,40 +34,52 @@ def open_delivery(cluster: Cluster, task: pb.Task) -> Envelope:
         Z4Error: The task's history or the chunks of its body cannot be read.
     """
     envelope = envelopes.from_task(cluster, task)
-    headers, is_redelivered = envelope.get("headers") or {}, retries.is_redelivered(task, envelope)
+    headers = envelope.get("headers") or {}
+    is_redelivered = retries.is_redelivered(task, envelope)
     envelope["properties"]["delivery_info"]["redelivered"] = is_redelivered
+
+    now = datetime.now(UTC)
+    eta = envelopes.read_time(headers, "eta")
     was_started = task.progress == CELERY_STARTED and is_redelivered
     is_revoked = "task" in headers and headers.get("id") in revoked
-    now, eta = datetime.now(UTC), envelopes.read_time(headers, "eta")
     is_early = eta is not None and eta > now + _CLOCK_TOLERANCE
     if not (was_started or is_revoked or is_early or envelopes.has_expired(headers, now)):
         return envelope
+
     events = cluster.get_task(task.namespace, task.id).events
+    kinds = [event.kind for event in events]
+
     # A lost worker does not always use up an attempt, so only the history shows what happened.
-    endings = [event.kind for event in events if event.kind in _ENDINGS]
-    if was_started and endings[-1:] != ["redriven"]:
+    last_ending = next((kind for kind in reversed(kinds) if kind in _ENDINGS), None)
+    if was_started and last_ending != "redriven":
         raise InterruptedRun(
             f"the task was interrupted while it was running ({task.last_error}); "
             "set acks_late to run such tasks again"
         )
-    if is_early and _is_hastened([event.kind for event in events]):
+
+    if is_early and _is_hastened(kinds):
         headers["eta"] = None
-    if redrives := [event.at.ToDatetime(UTC) for event in events if event.kind == "redriven"]:
-        if envelopes.has_expired(headers, redrives[-1]):
-            headers["expires"] = None
-        was_canceled = any(event.kind == "canceled" for event in events)
-        if (
-            is_revoked
-            and was_canceled
-            and not revocations.is_revoked_after(cluster, headers["id"], redrives[-1])
-        ):
+
+    redrive_times = [event.at.ToDatetime(UTC) for event in events if event.kind == "redriven"]
+    if not redrive_times:
+        return envelope
+
+    # The last redrive overrides an expiry or a revocation that came before it.
+    redriven_at = redrive_times[-1]
+    if envelopes.has_expired(headers, redriven_at):
+        headers["expires"] = None
+    if is_revoked and "canceled" in kinds:
+        is_revoked_again = revocations.is_revoked_after(cluster, headers["id"], redriven_at)
+        if not is_revoked_again:
             revoked.discard(headers["id"])
     return envelope
 
 
 def _is_hastened(kinds: list[str]) -> bool:
     """Return True if the kinds of a task's events show that an operator has set the time of its message."""
-    for previous, kind in reversed(list(pairwise(["", *kinds]))):
+    # The latest event that has set the due time decides.
+    pairs = list(pairwise(["", *kinds]))
+    for previous, kind in reversed(pairs):
         if (previous, kind) == ("updated", "rescheduled"):
             return False  # A retry has stored a new message, with a new ETA.
         if (previous, kind) == ("canceled", "redriven"):

@@ -50,7 +50,11 @@ the unique key with which a client of z4 0.8.0 cancels it.
 def find_parent() -> Parent | None:
     """Return the z4 task whose Celery task the calling thread or greenlet is running, if any."""
     task = get_current_worker_task()
-    if task is None or (delivery := Delivery.find(task.request)) is None:
+    if task is None:
+        return None
+
+    delivery = Delivery.find(task.request)
+    if delivery is None:
         return None
     return Parent(delivery.namespace, delivery.task_id, delivery.origin)
 
@@ -72,22 +76,32 @@ def observe_retries(task: Any) -> None:
 
     @wraps(retry)
     def retry_with_error(*args: Any, **kwargs: Any) -> Any:
-        given = dict(zip(list(signature(Task.retry).parameters)[1:], args, strict=False)) | kwargs
+        parameter_names = list(signature(Task.retry).parameters)[1:]  # Without `self`
+        given = dict(zip(parameter_names, args, strict=False)) | kwargs
+
+        # Celery would generate a new repr, which shows the values that the application has hidden.
         for name in ("args", "kwargs"):
-            # Celery would generate a new repr, which shows the values that the application has hidden.
-            if given.get(name) is None and (shown := task.request.get(f"{name}repr")) is not None:
+            shown = task.request.get(f"{name}repr")
+            if given.get(name) is None and shown is not None:
                 kwargs.setdefault(f"{name}repr", shown)
+
         if not given.get("throw", True):
             return retry(*args, **kwargs)  # The task continues, so it needs its lease.
+
         error = given.get("exc") or sys.exception()
         if not isinstance(error, BaseException):
             error = Retry(error or "the task requested a retry")
+
         # The stored traceback must show where the task has called `retry`, which no exception records.
-        callers = traceback.extract_stack()[:-1]  # noqa: TID251
-        stack = takewhile(lambda frame: frame.name != "trace_task", reversed(callers))
-        failure = Failure.capture(error, task.request, list(stack)[::-1])
+        # It has the frames between Celery's `trace_task` and this function.
+        stack = traceback.extract_stack()[:-1]  # noqa: TID251
+        callers = list(takewhile(lambda frame: frame.name != "trace_task", reversed(stack)))
+        callers.reverse()
+
+        failure = Failure.capture(error, task.request, callers)
         setattr(task.request, FAILURE, failure)
         setattr(task.request, IS_EXPECTED, is_expected(task, error))
+
         previous = _retrying.set((task.request, failure))
         try:
             return retry(*args, **kwargs)
@@ -114,27 +128,37 @@ def reuse_task(cluster: Cluster, envelope: Envelope, namespace: str, priority: i
     Raises:
         Z4Error: The task cannot be changed. The call may be repeated.
     """
-    if (retrying := _retrying.get()) is None:
+    retrying = _retrying.get()
+    if retrying is None:
         return False
+
     request, failure = retrying
     delivery = Delivery.find(request)
+    if delivery is None or envelope["headers"].get("id") != request.id:
+        return False
     # z4 would count a task that waits after an expected error as failing, and raise an alert.
-    if delivery is None or envelope["headers"].get("id") != request.id or request.get(IS_EXPECTED):
+    if request.get(IS_EXPECTED):
         return False
+
     previous = {_PREVIOUS_ATTEMPT: (delivery.attempts, failure.error)}
-    retry, now = envelopes.to_task(envelope | previous, namespace, priority), datetime.now(UTC)
+    retry = envelopes.to_task(envelope | previous, namespace, priority)
+    now = datetime.now(UTC)
     due_at = max(retry.deliver_at.ToDatetime(UTC), now)
-    if (
-        (namespace, priority) != (delivery.namespace, delivery.priority)
-        or due_at - now > _MAX_DELAY
-        or len(retry.payload) > large_values.MAX_BYTES
-        or not _has_spare_attempts(cluster, delivery)
-    ):
+    delay = due_at - now
+
+    if namespace != delivery.namespace or priority != delivery.priority:
         return False
+    if delay > _MAX_DELAY or len(retry.payload) > large_values.MAX_BYTES:
+        return False
+    if not _has_spare_attempts(cluster, delivery):
+        return False
+
     # An operator who cancels or deletes the task also stops its retry.
     with suppress(NotFound, PreconditionFailed), set_reason(RETRY_REASON, ReasonKind.CELERY_RETRY):
-        if not _fail_attempt(cluster, delivery, failure, due_at - now + _UPDATE_WINDOW):
+        # The task must not become due with its old payload, so it gets its real due time last.
+        if not _fail_attempt(cluster, delivery, failure, delay + _UPDATE_WINDOW):
             return False
+
         metadata = pb.TaskMetadata(pairs={**delivery.origin, **retry.metadata})
         update = pb.TaskUpdate(payload=retry.payload, metadata=metadata)
         cluster.change_task(namespace, delivery.task_id, update=update)
@@ -158,12 +182,14 @@ def _fail_attempt(cluster: Cluster, delivery: Delivery, failure: Failure, delay:
     request.extensions.add(lease_token=token, progress="")
     delay_ms = delay // timedelta(milliseconds=1)
     request.nacks.append(failure.build_nack(token, delay_ms=delay_ms))
-    if not any(result.status for result in cluster.call(Rpc.SETTLE, request, pb.SettleResponse).settled):
+
+    response = cluster.call(Rpc.SETTLE, request, pb.SettleResponse)
+    if not any(result.status for result in response.settled):
         return True
+
+    # The nack is also rejected if an earlier request has applied it, or if the task has ended.
     task = cluster.get_task(delivery.namespace, delivery.task_id)
-    is_nacked = (task.state, task.attempts, task.last_error) == (
-        "scheduled",
-        delivery.attempts,
-        failure.error,
+    is_nacked = (
+        task.state == "scheduled" and task.attempts == delivery.attempts and task.last_error == failure.error
     )
     return is_nacked or task.state in ("canceled", "dead")

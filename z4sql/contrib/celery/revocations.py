@@ -35,30 +35,37 @@ def read_revoked_ids(exchange: str, envelope: Envelope) -> list[str]:
     """Return the IDs of the tasks that an outgoing message revokes or terminates, or an empty list."""
     if not exchange.endswith(".pidbox") or exchange.startswith("reply."):
         return []
+
     content_type = envelope["content-type"]
     command = loads(envelope["body"], content_type, envelope["content-encoding"], accept=[content_type])
     if command.get("method") not in ("revoke", "terminate"):
         return []
+
     task_ids = command["arguments"].get("task_id") or []
-    return [str(task_id) for task_id in (task_ids if isinstance(task_ids, list) else [task_ids])]
+    if not isinstance(task_ids, list):
+        task_ids = [task_ids]
+    return [str(task_id) for task_id in task_ids]
 
 
 def revoke(cluster: Cluster, task_id: str, namespaces: Collection[str]) -> None:
     """Store the revocation, and cancel every task with that ID that is waiting in one of `namespaces`."""
-    reason = ": ".join(filter(None, (f"{_REASON} by {build_worker_name()}", current_reason.get()[0])))
+    reason = f"{_REASON} by {build_worker_name()}"
+    given_reason = current_reason.get()[0]
+    if given_reason:
+        reason += f": {given_reason}"
     reason = reason.encode()[:MAX_REASON_BYTES].decode(errors="ignore")
+
     for namespace in namespaces:
         with (
             suppress(InvalidArgument, NotFound),
             set_reason(reason, ReasonKind.CELERY_REVOKE),
         ):
             _cancel_waiting(cluster, namespace, task_id)
+
     # This comes last because it fails if the key-value store is full.
     request = pb.WriteKeysRequest(request_id=new_request_id())
-    for prefix, value in (
-        (_KEY_PREFIX, task_id),
-        (_TIME_PREFIX, f"{datetime.now(UTC).isoformat()} {reason}"),
-    ):
+    values = {_KEY_PREFIX: task_id, _TIME_PREFIX: f"{datetime.now(UTC).isoformat()} {reason}"}
+    for prefix, value in values.items():
         key = cluster.prefix + prefix + task_id
         request.operations.add(set=pb.KeySet(key=key, value=value.encode(), ttl_ms=_TTL_MS))
     cluster.call(Rpc.WRITE_KEYS, request, pb.WriteKeysResponse)
@@ -78,6 +85,7 @@ def _cancel_waiting(cluster: Cluster, namespace: str, task_id: str) -> None:
                     cluster.change_task(namespace, task.id, etag=task.etag, cancel={})
         except (NotFound, PreconditionFailed):
             continue  # The task has changed, so the page is read again.
+
         request.page_token = page.next_page_token
         if not request.page_token:
             return
@@ -89,13 +97,18 @@ def list_revoked_ids(cluster: Cluster) -> list[str]:
 
 def is_revoked_after(cluster: Cluster, task_id: str, at: datetime) -> bool:
     key = cluster.read_key(_TIME_PREFIX + task_id)
-    return key is not None and datetime.fromisoformat(key.value.decode().partition(" ")[0]) > at
+    if key is None:
+        return False
+
+    revoked_at, _, _ = key.value.decode().partition(" ")
+    return datetime.fromisoformat(revoked_at) > at
 
 
 def read_reason(cluster: Cluster, task_id: str) -> str:
     """Return the reason that `revoke` has stored for a task, or a general one if there is none."""
     with suppress(AccessDenied, InvalidArgument):
-        if (key := cluster.read_key(_TIME_PREFIX + task_id)) is not None:
-            reason = key.value.partition(b" ")[2]
+        key = cluster.read_key(_TIME_PREFIX + task_id)
+        if key is not None:
+            _, _, reason = key.value.partition(b" ")
             return reason[:MAX_REASON_BYTES].decode(errors="ignore")
     return "revoked or expired in Celery"

@@ -14,7 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
-from urllib.parse import quote, unquote, urlsplit
+from urllib.parse import SplitResult, quote, unquote, urlsplit
 
 from celery.worker.state import active_requests, reserved_requests
 from kombu.transport import virtual
@@ -64,6 +64,21 @@ def _flush(batch: PublishBatch | None) -> None:
     """Send the messages that wait in `batch`, if there is one, so that the next one cannot overtake them."""
     if batch is not None:
         batch.flush()
+
+
+def _read_address(url: SplitResult) -> str:
+    """Return the host and the port of `url`, without its credentials."""
+    _, _, address = url.netloc.rpartition("@")
+    return address
+
+
+def _classify_open_error(task: pb.Task, error: Exception) -> ErrorKind:
+    """Return the kind of error with which `task` becomes dead if `open_delivery` raises `error`."""
+    if not isinstance(error, InterruptedRun):
+        return ErrorKind.FAILED
+    if classify(ErrorKind, task.last_error, task.error_kind) is ErrorKind.TIMED_OUT:
+        return ErrorKind.TIMED_OUT
+    return ErrorKind.WORKER_LOST
 
 
 class Channel(virtual.Channel):
@@ -121,13 +136,17 @@ class Channel(virtual.Channel):
             warn_about_ignored(f"the queue {queue!r}", arguments, _HARMLESS_QUEUE_ARGUMENTS)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
-        transport, router = self.connection, self.typeof(exchange)
+        transport = self.connection
+        router = self.typeof(exchange)
         binding = Binding(routing_key or "", pattern, queue)
+
         # `kombu.common.Broadcast` declares its queues as durable, although each belongs to one consumer.
         # A queue that is never bound, such as that of the rpc backend, remains a namespace.
-        is_durable = transport.auto_delete_queues.get(queue)
-        if is_durable is not None and (router.type == "fanout" or not is_durable):
-            transport.transient_queues.add(queue)
+        if queue in transport.auto_delete_queues:
+            is_durable = transport.auto_delete_queues[queue]
+            if router.type == "fanout" or not is_durable:
+                transport.transient_queues.add(queue)
+
         try:
             if queue in transport.transient_queues:
                 subscription = Subscription(self.cluster, self._inbox, exchange, router)
@@ -149,6 +168,7 @@ class Channel(virtual.Channel):
             # A worker must start in order to drain its queues, and stores its bindings later.
             if not (is_optional or self.cluster.is_in_daemon):
                 raise
+
             if key not in self.connection.unstored_bindings:
                 warn_once(f"cannot store the binding of the queue {binding.queue!r}: {error}")
             self.connection.unstored_bindings[key] = exchange, kind, binding
@@ -174,10 +194,12 @@ class Channel(virtual.Channel):
             }
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        if not (if_empty and self._size(queue)):
-            for exchange, routing_key, _arguments in list(self.state.queue_bindings(queue)):
-                self.queue_unbind(queue, exchange, routing_key)
-            self._purge(queue)
+        if if_empty and self._size(queue):
+            return
+
+        for exchange, routing_key, _arguments in list(self.state.queue_bindings(queue)):
+            self.queue_unbind(queue, exchange, routing_key)
+        self._purge(queue)
 
     def get_table(self, exchange: str) -> list[Binding]:
         return [binding for _, binding in self._list_bindings(exchange)]
@@ -190,6 +212,7 @@ class Channel(virtual.Channel):
     def _size(self, queue: str) -> int:
         if queue in self.connection.transient_queues:
             return len(self._get_waiting(queue))
+
         # Every declaration reports the size, and a producer need not have the `read` role.
         with suppress(AccessDenied, InvalidArgument, NotFound):
             return self.cluster.get_namespace(self.cluster.prefix + queue).due_tasks
@@ -198,6 +221,7 @@ class Channel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         if queue in self.connection.transient_queues:
             return len(self._inbox.queues.pop(queue, ()))
+
         # A worker could not report a deleted task, so its result and its chord would wait forever.
         request = pb.ChangeTasksRequest(
             namespace=self.cluster.prefix + queue, change="cancel", states=["scheduled"], all_tasks=True
@@ -233,17 +257,24 @@ class Channel(virtual.Channel):
         requests: Requests,
         batch: PublishBatch | None,
     ) -> None:
+        # The default exchange delivers to the queue that the routing key names.
         if not exchange:
             self._put(routing_key, message, requests, batch)
-        elif is_event(message) and self._pid == os.getpid():
+            return
+
+        # A forked child does not have the thread that sends events.
+        if is_event(message) and self._pid == os.getpid():
             self._events.add(exchange, message)
-        else:
-            if task_ids := revocations.read_revoked_ids(exchange, message):
-                _flush(batch)
-                namespaces = {self.cluster.prefix + binding.queue for _, binding in self._list_bindings()}
-                for task_id in task_ids:
-                    revocations.revoke(self.cluster, task_id, namespaces)
-            self.route(exchange, [message], requests, batch)
+            return
+
+        # A revocation is stored in z4 before the running workers receive it.
+        if revoked_ids := revocations.read_revoked_ids(exchange, message):
+            _flush(batch)
+            namespaces = {self.cluster.prefix + binding.queue for _, binding in self._list_bindings()}
+            for task_id in revoked_ids:
+                revocations.revoke(self.cluster, task_id, namespaces)
+
+        self.route(exchange, [message], requests, batch)
 
     def route(
         self,
@@ -256,10 +287,16 @@ class Channel(virtual.Channel):
 
         If no queue matches, or the exchange type is fanout, broadcast the message to in-memory queues.
         """
-        # The type comes from the bindings, because a publisher need not have declared the exchange.
-        bindings, broadcasts = self._list_bindings(exchange), []
+        bindings = self._list_bindings(exchange)
         unstored = list(self.connection.unstored_bindings.values())
         bindings += [(kind, binding) for name, kind, binding in unstored if name == exchange]
+
+        # The type comes from the bindings, because a publisher need not have declared the exchange.
+        exchange_type = None
+        if bindings:
+            exchange_type, _ = bindings[0]
+
+        broadcasts: list[Envelope] = []
         for message in messages:
             routing_key = message["properties"]["delivery_info"]["routing_key"] or ""
             queues = {
@@ -269,8 +306,9 @@ class Channel(virtual.Channel):
             }
             for queue in queues:
                 self._put(queue, message, requests, batch)
-            if not queues or bindings[0][0] == "fanout":
+            if not queues or exchange_type == "fanout":
                 broadcasts.append(message)
+
         if broadcasts:
             _flush(batch)
             broadcast(self.cluster, exchange, broadcasts)
@@ -285,10 +323,14 @@ class Channel(virtual.Channel):
     ) -> None:
         if queue in self.connection.transient_queues:
             _flush(batch)
-            self._get_waiting(queue).append(envelopes.decode(envelopes.encode(message)))
+            copy = envelopes.decode(envelopes.encode(message))
+            self._get_waiting(queue).append(copy)
             self._inbox.wake()
             return
-        namespace, requests = self.cluster.prefix + queue, {} if requests is None else requests
+
+        if requests is None:
+            requests = {}
+        namespace = self.cluster.prefix + queue
         priority = self._get_message_priority(message, reverse=self.zero_is_highest)
         if priority and "zero_is_highest" not in self.connection.client.transport_options:
             warn_once(
@@ -300,9 +342,11 @@ class Channel(virtual.Channel):
             batch.flush()
             batch = None
 
+        # If kombu repeats a failed publication, the request exists already.
         if queue not in requests:
             if retries.reuse_task(self.cluster, message, namespace, priority):
                 return
+
             task = add_origin(envelopes.to_task(message, namespace, priority))
             is_large = len(task.payload) > large_values.MAX_BYTES
 
@@ -321,8 +365,9 @@ class Channel(virtual.Channel):
             self.cluster.create_task(*requests[queue])
         except Conflict:
             # Celery runs both tasks if an application reuses the ID of one that is still waiting.
-            task = requests[queue][0]
-            task.unique_key = task.on_existing = ""
+            task, _request_id = requests[queue]
+            task.unique_key = ""
+            task.on_existing = ""
             requests[queue] = task, new_request_id()
             self.cluster.create_task(*requests[queue])
 
@@ -342,6 +387,7 @@ class Channel(virtual.Channel):
         super().basic_cancel(consumer_tag)
         if queue is None or queue in self._active_queues or self._pid != os.getpid():
             return
+
         del self._consumer_callbacks[queue]
         if queue not in self.connection.transient_queues:
             self._stop_prefetcher()
@@ -359,12 +405,21 @@ class Channel(virtual.Channel):
                 namespaces=[self.cluster.prefix + queue], lease_ms=self.leases.duration_ms
             )
             requested_s = time.monotonic()
-            self.receive(self.cluster.call(Rpc.LEASE, request, pb.LeaseResponse).deliveries, requested_s)
-        return self._take(queue, no_ack) if self._get_waiting(queue) else None
+            response = self.cluster.call(Rpc.LEASE, request, pb.LeaseResponse)
+            self.receive(response.deliveries, requested_s)
+
+        if not self._get_waiting(queue):
+            return None
+        return self._take(queue, no_ack)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        tags = list(self._unacked) if multiple and delivery_tag in self._unacked else [delivery_tag]
-        for tag in tags[: tags.index(delivery_tag) + 1]:
+        tags = [delivery_tag]
+        if multiple and delivery_tag in self._unacked:
+            # Also ack every message that was delivered earlier.
+            unacked_tags = list(self._unacked)
+            tags = unacked_tags[: unacked_tags.index(delivery_tag) + 1]
+
+        for tag in tags:
             if message := self._free_slot(tag):
                 message.on_ack()
 
@@ -380,16 +435,21 @@ class Channel(virtual.Channel):
         """Return the number of tasks that the prefetch limit allows the channel to lease."""
         waiting = sum(len(self._get_waiting(queue)) for queue in list(self._consumer_callbacks))
         limit: int = self.qos.prefetch_count
-        return (limit - len(self._unacked) if limit else MAX_TASKS) - waiting
+        if not limit:  # The prefetch count 0 means that unacknowledged messages are not limited.
+            return MAX_TASKS - waiting
+        return limit - len(self._unacked) - waiting
 
     def needs_tasks(self) -> bool:
         """Return True if slots are free, unless more tasks than that are still waiting to start.
 
         Each Lease call costs a commit, so a busy worker refills its reserve when half of it is used.
         """
-        waiting = min(len(reserved_requests) - len(active_requests), len(self._unacked))
-        waiting += sum(map(len, list(self._prefetched.values())))
-        return self.count_free_slots() >= max(min(waiting, MAX_TASKS), 1)
+        # Celery's sets cover the whole worker, so the count is limited to this channel's messages.
+        waiting_in_worker = min(len(reserved_requests) - len(active_requests), len(self._unacked))
+        waiting_in_channel = sum(map(len, list(self._prefetched.values())))
+
+        waiting = min(waiting_in_worker + waiting_in_channel, MAX_TASKS)
+        return self.count_free_slots() >= max(waiting, 1)
 
     def wake_prefetcher(self) -> None:
         """Let the prefetcher lease more tasks if the channel needs them."""
@@ -398,54 +458,57 @@ class Channel(virtual.Channel):
                 self.slots_changed.notify_all()
 
     def receive(self, deliveries: Sequence[pb.Delivery], requested_s: float) -> None:
-        """Start renewing the leases of newly leased tasks, and buffer their messages until `deliver` is
-        called.
-        """
+        """Start renewing the leases of newly leased tasks, and buffer their messages for `deliver`."""
         for delivery in deliveries:
-            task, token = delivery.task, delivery.lease_token
+            task = delivery.task
+            token = delivery.lease_token
             lease = self.leases.hold(delivery, requested_s)
+
             try:
                 envelope = open_delivery(self.cluster, task)
             except TRANSIENT_ERRORS:
                 self.leases.settle(pb.Nack(lease_token=token, release=True))
                 continue
             except (ValueError, Z4Error) as error:
-                kind = ErrorKind.FAILED
-                if isinstance(error, InterruptedRun):
-                    kind = classify(ErrorKind, task.last_error, task.error_kind)
-                    kind = kind if kind is ErrorKind.TIMED_OUT else ErrorKind.WORKER_LOST
+                kind = _classify_open_error(task, error)
                 self.leases.settle(pb.Nack(lease_token=token, error=str(error), dead=True, error_kind=kind))
                 continue
+
             if task.progress:
                 # The task must not look started if this worker is lost while the task is only prefetched.
                 self.leases.settle(pb.Extension(lease_token=token, progress=""))
-            envelope[LEASE], lease.chunks = lease, envelope.get(envelopes.CHUNKS, "")
+
+            lease.chunks = envelope.get(envelopes.CHUNKS, "")
+            envelope[LEASE] = lease
             envelope["properties"]["delivery_tag"] = str(token)
-            origin = {key: task.metadata[key] for key in ORIGIN_KEYS if key in task.metadata}
-            envelope["properties"][DELIVERY] = list(
-                Delivery(
-                    task.namespace,
-                    task.id,
-                    token,
-                    task.attempts,
-                    task.priority,
-                    origin,
-                    task.last_retry.ToMicroseconds(),
-                    lease.expires_s,
-                )
+
+            source = Delivery(
+                namespace=task.namespace,
+                task_id=task.id,
+                lease_token=token,
+                attempts=task.attempts,
+                priority=task.priority,
+                origin={key: task.metadata[key] for key in ORIGIN_KEYS if key in task.metadata},
+                leased_at_us=task.last_retry.ToMicroseconds(),
+                expires_s=lease.expires_s,
             )
-            self._prefetched[task.namespace.removeprefix(self.cluster.prefix)].append(envelope)
+            envelope["properties"][DELIVERY] = list(source)
+
+            queue = task.namespace.removeprefix(self.cluster.prefix)
+            self._prefetched[queue].append(envelope)
+
         if deliveries:
             self._inbox.wake()
 
     def deliver(self, max_per_queue: int) -> int:
         """Pass buffered messages to the consumers' callbacks, and return the number of messages passed."""
-        if self._prefetcher is None and not self.closed and (namespaces := self.list_namespaces()):
-            is_ordered = self.queue_order_strategy in ("priority", "sorted")
-            self._prefetcher = Prefetcher(self, namespaces, is_ordered=is_ordered)
+        if self._prefetcher is None and not self.closed:
+            self._start_prefetcher()
+
         count = 0
         for queue in list(self._consumer_callbacks):
-            for _ in range(min(len(self._get_waiting(queue)), max_per_queue)):
+            available = min(len(self._get_waiting(queue)), max_per_queue)
+            for _ in range(available):
                 # A callback may cancel a consumer or drain events itself.
                 if queue in self._consumer_callbacks and self._get_waiting(queue):
                     callback, no_ack = self._consumer_callbacks[queue]
@@ -459,7 +522,9 @@ class Channel(virtual.Channel):
         All channels of a connection share the buffer of an in-memory queue. For a durable queue, each channel
         has a separate buffer.
         """
-        return (self._inbox.queues if queue in self.connection.transient_queues else self._prefetched)[queue]
+        if queue in self.connection.transient_queues:
+            return self._inbox.queues[queue]
+        return self._prefetched[queue]
 
     def _take(self, queue: str, no_ack: bool) -> DeliveredMessage:
         # Without the lock, the prefetcher could miss the message while it moves to `_unacked`, and lease too
@@ -470,6 +535,8 @@ class Channel(virtual.Channel):
                 message.on_ack()
             else:
                 self._unacked[message.delivery_tag] = message
+
+            # In these cases the message no longer occupies a slot. See `count_free_slots`.
             if no_ack or not self.qos.prefetch_count:
                 self.slots_changed.notify_all()
         return message
@@ -488,6 +555,12 @@ class Channel(virtual.Channel):
         if self.queue_order_strategy != "priority":
             queues.sort()
         return [self.cluster.prefix + queue for queue in queues]
+
+    def _start_prefetcher(self) -> None:
+        """Start leasing tasks, unless the channel consumes no durable queue."""
+        if namespaces := self.list_namespaces():
+            is_ordered = self.queue_order_strategy in ("priority", "sorted")
+            self._prefetcher = Prefetcher(self, namespaces, is_ordered=is_ordered)
 
     def _stop_prefetcher(self) -> None:
         """Stop leasing until the next call of `deliver`, by which time the consumer has all its queues."""
@@ -523,20 +596,26 @@ class Transport(virtual.Transport):
         self.unstored_bindings: dict[str, tuple[str, str, Binding]] = {}
         """The exchange, its type and the binding, by each key that did not fit into the key-value store."""
         self._pid = os.getpid()
+
         # kombu would lose the path and the parameters of a failover URL, and z4 finds the leader by itself.
-        others = [urlsplit(url) for url in client.alt]
-        self._peers = [
-            f"{url.netloc.rpartition('@')[2]}{'' if url.port else f':{DEFAULT_PORT}'}" for url in others
-        ]
-        if all(url.scheme == "z4" for url in others):
+        failover_urls = [urlsplit(url) for url in client.alt]
+        self._peers: list[str] = []
+        for failover_url in failover_urls:
+            address = _read_address(failover_url)
+            if not failover_url.port:
+                address += f":{DEFAULT_PORT}"
+            self._peers.append(address)
+
+        if all(url.scheme == "z4" for url in failover_urls):
             client.cycle = None
         else:
-            self._peers = []
+            self._peers = []  # Only kombu can fail over to another kind of broker.
+
         # Workers publish the host name in `inspect stats`, so the token must not remain part of it.
         url = urlsplit(client.hostname or "")
         if url.password:
             client.password = unquote(url.password)
-            client.hostname = url._replace(netloc=url.netloc.rpartition("@")[2]).geturl()
+            client.hostname = url._replace(netloc=_read_address(url)).geturl()
 
     def driver_version(self) -> str:
         return RELEASE
@@ -546,20 +625,24 @@ class Transport(virtual.Transport):
         return Cluster(self.client.hostname or "", self.client.password or "", self._peers)
 
     def establish_connection(self) -> Any:
-        client, self.cluster = self.client, self.connect_to_cluster()
+        self.cluster = self.connect_to_cluster()
         self._warn_about_settings()
-        self.cluster.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, client.connect_timeout or 0)
+
+        # `Cluster` connects lazily, so a call has to show that the cluster is reachable.
+        self.cluster.call(Rpc.GET_CLUSTER_ID, b"", pb.ClusterId, self.client.connect_timeout or 0)
         return super().establish_connection()
 
     def _warn_about_settings(self) -> None:
         options = self.client.transport_options
-        warn_about_ignored(
-            "broker_transport_options", options, (*Channel.from_transport_options, *KOMBU_OPTIONS)
-        )
-        if (order := options.get("queue_order_strategy", "round_robin")) not in _QUEUE_ORDERS:
+        honored = (*Channel.from_transport_options, *KOMBU_OPTIONS)
+        warn_about_ignored("broker_transport_options", options, honored)
+
+        order = options.get("queue_order_strategy", "round_robin")
+        if order not in _QUEUE_ORDERS:
             warn_once(
                 f"z4 ignores the queue_order_strategy {order!r}. Use one of {', '.join(_QUEUE_ORDERS)}."
             )
+
         if self.client.ssl:
             state = "uses the TLS settings of the URL" if self.cluster.has_tls else "is NOT encrypted"
             warn_once(
@@ -581,7 +664,8 @@ class Transport(virtual.Transport):
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         deadline_s = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_waiting(MAX_TASKS):
-            if not self.inbox.wait(None if deadline_s is None else deadline_s - time.monotonic()):
+            remaining_s = None if deadline_s is None else deadline_s - time.monotonic()
+            if not self.inbox.wait(remaining_s):
                 raise TimeoutError
 
     def _on_readable(self) -> None:

@@ -47,7 +47,8 @@ class LoadRevocations(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer.control:Control",)
 
     def start(self, parent: Any) -> None:
-        if isinstance(transport := parent.connection.transport, Transport):
+        transport = parent.connection.transport
+        if isinstance(transport, Transport):
             state.revoked.update(list_revoked_ids(transport.cluster))
 
 
@@ -87,7 +88,8 @@ def _extend_tasks(app: Any) -> None:
 
 def _on_task_failure(sender: Any, einfo: Any, **_: Any) -> None:
     # Only the process that runs the task has the original of an exception that cannot be pickled.
-    setattr(einfo, IS_EXPECTED, sender.request.id is not None and is_expected(sender, sys.exception()))
+    is_listed = sender.request.id is not None and is_expected(sender, sys.exception())
+    setattr(einfo, IS_EXPECTED, is_listed)
     setattr(einfo, IS_DROPPED, sender.request.get(IS_DROPPED, False))
 
 
@@ -112,23 +114,31 @@ class Monitors:
         app = self._consumer.app
         endings = EndingMonitor(app)
         chords = ChordMonitor(app.backend) if isinstance(app.backend, Backend) else None
+
         last_error = ""
         while not self._stopped.wait(_CHECK_INTERVAL_S):
             try:
                 if chords is not None:
                     chords.check()
-                # The channel is replaced when the worker reconnects.
-                channel = getattr(self._consumer.task_consumer, "channel", None)
-                if channel is not None and isinstance(channel, Channel):
-                    channel.store_missing_bindings()
-                    endings.report_deleted(channel.cluster, channel.leases)
-                    for namespace in channel.list_namespaces():
-                        endings.check(channel.cluster, namespace)
+                self._check_channel(endings)
                 last_error = ""
             except Exception as error:  # The result backend can be of any kind.
+                # An error that persists is logged only once.
                 if repr(error) != last_error:
                     _log.warning("cannot check for ended tasks and finished chords: %r", error)
                 last_error = repr(error)
+
+    def _check_channel(self, endings: EndingMonitor) -> None:
+        """Store the missing bindings of the worker's channel, and report the ended tasks of its queues."""
+        # The channel is replaced when the worker reconnects.
+        channel = getattr(self._consumer.task_consumer, "channel", None)
+        if channel is None or not isinstance(channel, Channel):
+            return
+
+        channel.store_missing_bindings()
+        endings.report_deleted(channel.cluster, channel.leases)
+        for namespace in channel.list_namespaces():
+            endings.check(channel.cluster, namespace)
 
 
 def _on_task_received(request: Any, **_: Any) -> None:
@@ -155,7 +165,8 @@ class ReportingRequest(Request):
     """The task's log at the time of that revocation."""
 
     def execute_using_pool(self, pool: Any, **kwargs: Any) -> Any:
-        self._z4_pool, self._z4_lock = pool, threading.Lock()
+        self._z4_pool = pool
+        self._z4_lock = threading.Lock()
         self._discard_if_lost(TaskRevokedError)
         return super().execute_using_pool(pool, **kwargs)
 
@@ -167,15 +178,23 @@ class ReportingRequest(Request):
             self._discard_if_lost(GreenletExit)
         elif not self._z4_pool.uses_semaphore:
             self._discard_if_lost(TaskRevokedError)
+
         self.message.on_start(is_acked_early=not self.task.acks_late)
         super().on_accepted(*args, **kwargs)
+
+        # The lease may have been revoked before the callback was set.
         self.message.lease.on_revoked = self._stop
         if self.message.lease.revocation:
             self._stop()
 
     def on_success(self, outcome: Any, **kwargs: Any) -> None:
         # Celery also calls this for failures, and it raises an error for those that are not exceptions.
-        failed, value, _ = outcome if isinstance(outcome, tuple) else (True, outcome, None)
+        if isinstance(outcome, tuple):
+            failed, value, _ = outcome
+        else:
+            failed = True
+            value = outcome
+
         with self._end():
             if failed:
                 self._record_failure(value)
@@ -228,20 +247,26 @@ class ReportingRequest(Request):
         if isinstance(error, Retry):
             self.message.is_retried = True
             error = error.exc or error
-        if not isinstance(error, Ignore) and self.message.failure is None:
-            text, report = getattr(exc_info, FAILURE, None) or Failure.describe(
-                error, FailureReport(exc_info.traceback or "")
-            )
+        if isinstance(error, Ignore) or self.message.failure is not None:
+            return
+
+        # The process that ran the task attaches a failure. Otherwise, only the exception is known.
+        failure = getattr(exc_info, FAILURE, None)
+        if failure is None:
+            failure = Failure.describe(error, FailureReport(exc_info.traceback or ""))
+
+        self.message.is_expected = getattr(exc_info, IS_EXPECTED, False)
+        if hasattr(exc_info, IS_EXPECTED):
             # The attribute shows that the process that ran the task has sent its signal, after the result.
-            self.message.is_expected = getattr(exc_info, IS_EXPECTED, False)
-            self.message.is_recorded = hasattr(exc_info, IS_EXPECTED) or (
-                self._can_record() and not isinstance(error, Reject)
-            )
-            self.message.is_dropped = getattr(exc_info, IS_DROPPED, False)
-            trace, log = report.traceback + self._warn_about_chord(), report.log
-            if not hasattr(exc_info, FAILURE):
-                log = self._read_log()
-            self.message.failure = Failure(text, report._replace(traceback=trace, log=log))
+            self.message.is_recorded = True
+        else:
+            self.message.is_recorded = self._can_record() and not isinstance(error, Reject)
+        self.message.is_dropped = getattr(exc_info, IS_DROPPED, False)
+
+        text, report = failure
+        trace = report.traceback + self._warn_about_chord()
+        log = report.log if hasattr(exc_info, FAILURE) else self._read_log()
+        self.message.failure = Failure(text, report._replace(traceback=trace, log=log))
 
     def _read_log(self) -> str:
         return self._z4_log or read_log(self.message.lease.token)
@@ -250,17 +275,23 @@ class ReportingRequest(Request):
         """Return a note for an operator who is about to redrive the task, if that cannot resume its chord."""
         context = self._context
         is_member = context.chord or any("chord" in link.get("options", ()) for link in context.chain or ())
-        return _CHORD_STAYS_FAILED if is_member and not isinstance(self.task.backend, Backend) else ""
+        if is_member and not isinstance(self.task.backend, Backend):
+            return _CHORD_STAYS_FAILED
+        return ""
 
     def _discard_if_lost(self, error_type: type[BaseException]) -> None:
         """Raise `error_type` instead of starting a task that another worker may have received."""
-        if (lease := self.message.lease).is_lost:
-            reason = lease.revocation or "its lease was lost"
-            _log.warning("Discarding prefetched task %s[%s]: %s", self.name, self.id, reason)
-            self.message.release()
-            state.task_ready(self)
-            self.acknowledge()
-            raise error_type(self.id)
+        lease = self.message.lease
+        if not lease.is_lost:
+            return
+
+        reason = lease.revocation or "its lease was lost"
+        _log.warning("Discarding prefetched task %s[%s]: %s", self.name, self.id, reason)
+
+        self.message.release()
+        state.task_ready(self)
+        self.acknowledge()
+        raise error_type(self.id)
 
     def _stop(self) -> None:
         """Terminate the running task, whose lease z4 has revoked. Any thread may call this."""
@@ -268,18 +299,21 @@ class ReportingRequest(Request):
         with self._z4_lock:
             lease = self.message.lease
             if lease.on_revoked is None or self._z4_is_stopped:
-                return
+                return  # The task has ended, or has already been terminated.
+
             if log := self._read_log():
                 self._z4_log = log
                 self.message.report_log(log)
+
             try:
                 self._z4_pool.terminate_job(self.worker_pid)
             except NotImplementedError:
                 _log.warning("This pool cannot stop %s[%s]: %s", self.name, self.id, lease.revocation)
             else:
                 _log.warning("Terminating %s[%s]: %s", self.name, self.id, lease.revocation)
+                self._z4_is_stopped = True
                 # This keeps Celery from marking the task as revoked, although z4 may retry it.
-                self._z4_is_stopped = self._already_cancelled = True
+                self._already_cancelled = True
 
     def _fence(self) -> None:
         """Keep Celery from storing an outcome if z4 may have ended the task. `EndingMonitor` reports that."""
@@ -292,9 +326,12 @@ class ReportingRequest(Request):
 
     @contextmanager
     def _end(self) -> Iterator[None]:
+        """Surround Celery's handling of an outcome, and report the outcome to z4 afterwards."""
+        # From here on, a revocation must not terminate the process, which may run another task.
         with self._z4_lock:
             self.message.lease.on_revoked = None
         self._fence()
+
         with self.message.recording():
             try:
                 yield
@@ -306,5 +343,7 @@ class ReportingRequest(Request):
         if self._z4_is_stopped:
             self._z4_is_stopped = False
             self.acknowledge()
+
+        # A task that Celery acked before it ran still has its lease.
         if self.message.lease.is_last_run:
             self.message.finish()

@@ -21,10 +21,9 @@ assertion would stop every replica. Instead, tests check them with ``tests/tasks
   while it is leased, except that a done task keeps its token. Only a leased task has a lease owner. A task
   has a finish time if it is finished, and a due time otherwise.
 - **Indexes.** A finished task has one entry in the finish-time index. Any other task has one entry in the
-  due-time index, unless it waits in a lane. The entry of a scheduled task with a priority is in the section
-  of that priority. The other entries of unfinished tasks repeat the lease token and the expiry time. A
-  scheduled task with a priority or a lane also has an entry for its expiry time, if it has one. Every entry
-  refers to an existing task.
+  due-time index, unless it waits in a lane. The entry of a scheduled task with a priority or a lane is in a
+  separate level, and such a task also has an entry for its expiry time, if it has one. The entries of other
+  unfinished tasks repeat the lease token and the expiry time. Every entry refers to an existing task.
 - **Lanes.** Each scheduled task of a lane is in one of its queues. A lane knows the first task of each queue,
   and only such a task can be in the due-time index. It counts its waiting and running tasks, and a revoked
   lease counts as running.

@@ -49,7 +49,7 @@ class EncodedTasks:
         requested: The records without the origins of their tasks, because a retry may have another origin.
         ns_prefixes: The key prefix of each namespace that has passed validation, by name.
         any_by_clock: True if a task waits for a wall-clock time.
-        any_ordered: True if a task has a priority or a lane.
+        any_ordered: True if a task has a priority or a lane, or belongs to a batch.
     """
 
     def __init__(self, envelope: pb.Command, offset_us: int, *, needs_delays: bool) -> None:

@@ -117,7 +117,7 @@ def set_limit(tables: Tables, limit: pb.SetLimit) -> None:
     ns_prefix = namespace_prefix(limit.namespace.encode())
     lane_name = limit_key_lane(limit.limit_key)
 
-    # None leaves a limit unchanged. A negative concurrency, or a rate or burst of 0, removes the limit.
+    # None leaves a limit unchanged. A negative concurrency, or a rate or burst of 0, restores the default.
     max_concurrency = limit.max_concurrency if limit.HasField("max_concurrency") else None
     rate_limit = limit.rate_limit if limit.HasField("rate_limit") else None
     burst = limit.burst if limit.HasField("burst") else None

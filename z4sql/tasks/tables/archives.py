@@ -107,26 +107,32 @@ class ArchiveTable:
             `SET` if the change took effect, or empty bytes if the revision did not match.
         """
         previous = self._archives.get(ns_prefix)
-        if command.revision != (0 if previous is None else previous.revision):
+        current_revision = 0 if previous is None else previous.revision
+        if command.revision != current_revision:
             return b""
-        if command.HasField("archive"):
-            after = command.archive.after
-            if ns_prefix in self._last_retained:
-                self._delete_copies(ns_prefix, key_after(after))
-                if after >= self._last_retained[ns_prefix]:
-                    del self._last_retained[ns_prefix]
-            archive = self._archives[ns_prefix] = pb.Archive()
-            archive.CopyFrom(command.archive)
-            archive.revision = revision
-            if previous is not None:
-                remaining = self._release_copies(ns_prefix, previous, after)
-                for generation, usage in zip(
-                    (archive.older_copies, archive.newer_copies), remaining, strict=False
-                ):
-                    generation.CopyFrom(usage)
-            self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
-        else:
+        if not command.HasField("archive"):
             self.delete_namespace(ns_prefix)
+            return SET
+
+        # The copies up to the new position have been archived.
+        after = command.archive.after
+        if ns_prefix in self._last_retained:
+            self._delete_copies(ns_prefix, key_after(after))
+            if after >= self._last_retained[ns_prefix]:
+                del self._last_retained[ns_prefix]
+
+        archive = self._archives[ns_prefix] = pb.Archive()
+        archive.CopyFrom(command.archive)
+        archive.revision = revision
+
+        if previous is not None:
+            # If only one total remains, it becomes the older one.
+            remaining = self._release_copies(ns_prefix, previous, after)
+            totals = (archive.older_copies, archive.newer_copies)
+            for total, usage in zip(totals, remaining, strict=False):
+                total.CopyFrom(usage)
+
+        self._batch.put(ARCHIVE + ns_prefix, archive.SerializeToString())
         return SET
 
     def get_location(self, ns_prefix: bytes) -> str | None:
@@ -135,9 +141,11 @@ class ArchiveTable:
 
     def delete_namespace(self, ns_prefix: bytes) -> None:
         """Delete a namespace's archiving progress, and the task copies that were waiting to be archived."""
-        if (archive := self._archives.pop(ns_prefix, None)) is not None:
+        archive = self._archives.pop(ns_prefix, None)
+        if archive is not None:
             self._release_copies(ns_prefix, archive, AFTER_ALL_TAILS)
             self._batch.delete(ARCHIVE + ns_prefix)
+
         if self._last_retained.pop(ns_prefix, None) is not None:
             self._delete_copies(ns_prefix, AFTER_ALL_TAILS)
 
@@ -147,10 +155,11 @@ class ArchiveTable:
         Such a task must be copied before it is redriven, or the archive would miss its earlier outcome.
         """
         archive = self._archives.get(namespace_of_task(task_key))
-        return (
-            archive is not None
-            and tail_of_entry(index_key(RETAINED, task_key, record.finished_at_us)) > archive.after
-        )
+        if archive is None:
+            return False
+
+        position = tail_of_entry(index_key(RETAINED, task_key, record.finished_at_us))
+        return position > archive.after
 
     def retain(self, task_key: bytes, record: Record, payload: bytes | None) -> None:
         """Save a copy of a finished task that is about to be redriven, so that it can still be archived.
@@ -162,12 +171,15 @@ class ArchiveTable:
             record: The record before the redrive.
             payload: The payload if it is stored separately, or None to copy only the record.
         """
-        ns_prefix, key = namespace_of_task(task_key), index_key(RETAINED, task_key, record.finished_at_us)
+        ns_prefix = namespace_of_task(task_key)
+        key = index_key(RETAINED, task_key, record.finished_at_us)
         position = tail_of_entry(key)
+
         self._last_retained[ns_prefix] = max(self._last_retained.get(ns_prefix, b""), position)
         self._batch.put(key, record.encode())
         if payload is not None:
             self._batch.put(RETAINED_PAYLOAD + ns_prefix + position, payload)
+
         archive = self._archives[ns_prefix]
         usage = archive.newer_copies
         usage.tasks += 1
@@ -180,7 +192,8 @@ class ArchiveTable:
         """Add the task copies that await archiving to the usage of a newly created quota."""
         for ns_prefix in self._last_retained:
             if quota.covers(namespace_name(ns_prefix)):
-                for usage in (self._archives[ns_prefix].older_copies, self._archives[ns_prefix].newer_copies):
+                archive = self._archives[ns_prefix]
+                for usage in (archive.older_copies, archive.newer_copies):
                     quota.used_tasks += usage.tasks
                     quota.used_bytes += usage.size_bytes
 
@@ -236,6 +249,8 @@ def check_archive(archive: pb.Archive, now_us: int) -> None:
         size = len(getattr(archive, name).encode())
         if size > _MAX_TEXT_BYTES:
             raise InvalidTask(name, f"has {size} bytes; the limit is {_MAX_TEXT_BYTES}")
+
+    # A position is either a finish time alone, or a finish time followed by the suffix of a task key.
     after = archive.after
     if after and (len(after) not in (TIME_BYTES, TAIL_BYTES) or position_us(after) < 0):
         raise InvalidTask("after", "must be empty or a position returned by ReadFinished or GetArchive")
@@ -273,6 +288,8 @@ def _try_read_finished(
 
     Return None if a task was deleted or redriven during the read, in which case the caller must retry.
     """
+    # The finished tasks and the retained copies of redriven tasks form one sequence. An index entry has no
+    # record, so it is paired with empty bytes.
     retained = store.scan(key_after(RETAINED + ns_prefix + after), RETAINED + ns_prefix + until)
     keys = store.keys(key_after(FINISH + ns_prefix + after), FINISH + ns_prefix + until)
     try:
@@ -282,12 +299,13 @@ def _try_read_finished(
     finally:
         retained.close()
         keys.close()
+
     task_keys = [ns_prefix + suffix_of(position) for position, _ in rows]
+    current_records = store.get_many([TASK + task_key for task_key in task_keys])
+
     found = []
-    for (position, retained_record), task_key, data in zip(
-        rows, task_keys, store.get_many([TASK + task_key for task_key in task_keys]), strict=True
-    ):
-        record = retained_record or data
+    for (position, copy), task_key, current in zip(rows, task_keys, current_records, strict=True):
+        record = copy or current
         if record is None or Record(record).finished_at_us != position_us(position):
             return None
         found.append(Finish(position, task_key, record))

@@ -7,15 +7,8 @@ from collections.abc import Mapping
 from typing import Final
 
 from raftcore import Batch, Store, require
-from z4sql.tasks.formats.keys import (
-    COUNTER,
-    namespace_name,
-    prefix_end,
-    strip_kind,
-)
-from z4sql.tasks.formats.record import (
-    State,
-)
+from z4sql.tasks.formats.keys import COUNTER, namespace_name, prefix_end, strip_kind
+from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.effects import Effects
 from z4sql.tasks.tables.quotas import Quota
 
@@ -59,9 +52,9 @@ class CounterTable:
 
     def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the counters of a namespace, which must have no tasks."""
-        require(
-            not any(self._counts.pop(name, ())), "cannot delete the counters of a namespace that has tasks"
-        )
+        counts = self._counts.pop(name, ())
+        require(not any(counts), "cannot delete the counters of a namespace that has tasks")
+
         self._changed.discard(name)
         batch.delete(COUNTER + name)
 
@@ -100,7 +93,8 @@ class CounterTable:
 
 def decoded_counts(value: bytes | None) -> Mapping[State, int]:
     """Decode a stored counter value into task counts by state. None decodes to all zeros."""
-    return dict(zip(_STATES, _VALUE.unpack(value) if value else [0] * len(_STATES), strict=True))
+    counts = _VALUE.unpack(value) if value else (0,) * len(_STATES)
+    return dict(zip(_STATES, counts, strict=True))
 
 
 _STATES: Final = tuple(State)

@@ -36,7 +36,8 @@ class Insertion(NamedTuple):
     def cursor(self) -> bytes:
         """An index position before all of the new entries."""
         first = self.index_keys[0]
-        return position_before(self.level + self._to_monotonic(encoded_time_of(first)) + suffix_of(first))
+        due_time = self._to_monotonic(encoded_time_of(first))
+        return position_before(self.level + due_time + suffix_of(first))
 
     @property
     def times(self) -> set[bytes]:
@@ -81,11 +82,13 @@ class Effects:
 
     def group_insertions(self, offset_us: int) -> Iterator[Insertion]:
         """Yield the new index entries by index and level. ``offset_us`` is the current clock offset."""
-        keys, start = sorted(self.index_keys), 0
+        keys = sorted(self.index_keys)
+        start = 0
         while start < len(keys):
+            # Sorting has made the entries of one level adjacent.
             prefix = prefix_of_entry(keys[start])
             end = bisect_left(keys, prefix + AFTER_ALL_TAILS, start)
-            yield Insertion(
-                strip_kind(prefix), keys[start:end], offset_us if prefix.startswith(AT_TIME) else None
-            )
+
+            level_offset_us = offset_us if prefix.startswith(AT_TIME) else None
+            yield Insertion(strip_kind(prefix), keys[start:end], level_offset_us)
             start = end

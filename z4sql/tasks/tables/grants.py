@@ -69,8 +69,9 @@ class LeaseGrant:
         return self.message.ns_prefix + self.message.suffixes[at : at + SUFFIX_BYTES]
 
     def list_open_tokens(self) -> list[int]:
-        first, mask = self.first_token, self.open_mask
-        return [first + position for position in range(mask.bit_length()) if mask >> position & 1]
+        first = self.first_token
+        mask = self.open_mask
+        return [first + position for position in range(mask.bit_length()) if (mask >> position) & 1]
 
 
 def grants_in(store: Store) -> Iterator[LeaseGrant]:
@@ -80,14 +81,17 @@ def grants_in(store: Store) -> Iterator[LeaseGrant]:
 
 def decode_grants(rows: Iterable[Item]) -> Iterator[LeaseGrant]:
     """Yield the grants in ``rows``, which are all rows of the kind `GRANT` in key order."""
+    # A mask directly follows its grant, so a grant is complete only when the next one starts.
     grant = None
     for key, value in rows:
         if grant is not None and key == GRANT + grant.key + _MASK:
             grant.open_mask = int.from_bytes(value, "little")
             continue
+
         if grant is not None:
             yield grant
         grant = LeaseGrant(pb.Grant.FromString(value))
+
     if grant is not None:
         yield grant
 
@@ -124,65 +128,84 @@ class GrantTable:
         """
         if not any(tokens):
             return
+
         ns_prefix = namespace_of_task(min(task_keys))
         if not max(task_keys).startswith(ns_prefix):
+            # A grant has one namespace, so tasks of several namespaces get one grant each.
             for task_key, token in zip(task_keys, tokens, strict=True):
                 self.add(terms, [task_key], [token])
             return
-        message = pb.Grant(
-            terms=terms,
-            first_token=tokens[0] or max(tokens) - tokens.index(max(tokens)),
-            ns_prefix=ns_prefix,
-            suffixes=b"".join(map(suffix_of, task_keys)),
-        )
+
+        first_token = tokens[0]
+        if not first_token:
+            # The first task was not leased. Count back to the token that it would have had.
+            highest = max(tokens)
+            first_token = highest - tokens.index(highest)
+
+        suffixes = b"".join(map(suffix_of, task_keys))
+        message = pb.Grant(terms=terms, first_token=first_token, ns_prefix=ns_prefix, suffixes=suffixes)
         grant = LeaseGrant(message)
+
         self.by_token.update(zip(tokens, repeat(grant)))
         if self.by_token.pop(0, None):
+            # Some tasks were not leased, so their bits are clear from the start.
             grant.open_mask = sum(1 << position for position, token in enumerate(tokens) if token)
             self._put_mask(grant)
         self._batch.put(GRANT + grant.key, message.SerializeToString())
 
     def end(self, leases: Mapping[int, bytes], now_us: int) -> None:
         """Record that leases have ended. ``leases`` maps the token of each to the key of its task."""
-        ended: dict[LeaseGrant | None, list[int]] = defaultdict(list)
+        tokens_by_grant: dict[LeaseGrant | None, list[int]] = defaultdict(list)
         for token in leases:
-            ended[self.by_token.pop(token, None)].append(token)
-        for grant, tokens in ended.items():
+            tokens_by_grant[self.by_token.pop(token, None)].append(token)
+
+        for grant, tokens in tokens_by_grant.items():
             if grant is None:
+                # These leases have no grant. Each gets one now, so that a repeated ack is recognized.
                 for token in tokens:
                     ns_prefix, suffix = split_task_key(leases[token])
                     message = pb.Grant(first_token=token, ns_prefix=ns_prefix, suffixes=suffix)
                     self._retain(LeaseGrant(message), now_us)
-                continue
-            has_mask = grant.open_mask != grant.full_mask
-            if len(tokens) < grant.open_mask.bit_count():
-                grant.open_mask -= sum([1 << token - grant.first_token for token in tokens])
+            elif len(tokens) < grant.open_mask.bit_count():
+                # Other leases of the grant remain open.
+                grant.open_mask -= sum([1 << (token - grant.first_token) for token in tokens])
                 self._put_mask(grant)
-                continue
-            self._batch.delete(GRANT + grant.key)
-            if has_mask:
-                self._batch.delete(GRANT + grant.key + _MASK)
-            self._retain(grant, now_us)
+            else:
+                # The last leases have ended. A mask is stored only if some leases were closed before.
+                self._batch.delete(GRANT + grant.key)
+                if grant.open_mask != grant.full_mask:
+                    self._batch.delete(GRANT + grant.key + _MASK)
+                self._retain(grant, now_us)
 
     def find_task_key(self, token: int) -> bytes | None:
         """Return the key of the task for which ``token`` was reserved, or None if that is not known anymore.
 
         This method is for leases that have ended. It reads only changes that have been written.
         """
-        # A grant does not span log entries.
-        lo, hi = token.to_bytes(8), key_after((token | (1 << SEQUENCE_BITS) - 1).to_bytes(8))
+        # A grant is stored under its last token, and does not span log entries. The scan therefore runs from
+        # this token to the last possible token of its log entry.
+        last_token = token | ((1 << SEQUENCE_BITS) - 1)
+        lo = token.to_bytes(8)
+        hi = key_after(last_token.to_bytes(8))
+
         for kind in (ENDED_GRANT, GRANT):
             with closing(self._store.scan(kind + lo, kind + hi)) as scan:
                 item = next(scan, None)
-            if item is not None:
-                grant = LeaseGrant(pb.Grant.FromString(item[1] if kind is GRANT else decode_result(item[1])))
-                if grant.first_token <= token:
-                    return grant.get_task_key(token)
+            if item is None:
+                continue
+
+            # An ended grant is stored like the result of a request.
+            _, value = item
+            encoded = value if kind is GRANT else decode_result(value)
+            grant = LeaseGrant(pb.Grant.FromString(encoded))
+            if grant.first_token <= token:
+                return grant.get_task_key(token)
         return None
 
     def _put_mask(self, grant: LeaseGrant) -> None:
         mask = grant.open_mask
-        self._batch.put(GRANT + grant.key + _MASK, mask.to_bytes(mask.bit_length() // 8 + 1, "little"))
+        size_bytes = mask.bit_length() // 8 + 1
+        self._batch.put(GRANT + grant.key + _MASK, mask.to_bytes(size_bytes, "little"))
 
     def _retain(self, grant: LeaseGrant, now_us: int) -> None:
         """Store a grant whose leases have all ended, until the window of request IDs is over."""

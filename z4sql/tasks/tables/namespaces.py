@@ -132,8 +132,10 @@ def check_change(change: SettingsChange) -> None:
         raise out_of_range("paused_until", until_us)
     if until_us and change.get("paused") is False:
         raise InvalidTask("paused_until", "cannot be combined with paused = false")
+
     for setting in SETTINGS:
-        if (value := change.get(setting.name)) is None:
+        value = change.get(setting.name)
+        if value is None:
             continue
         if not setting.minimum <= value <= setting.maximum:
             raise InvalidTask(
@@ -155,22 +157,29 @@ def merge_settings(
         InvalidTask: If the minimum backoff would exceed the maximum backoff.
     """
     change = dict(change)
+
+    # An end time implies a pause. An end time of 0 is stored as None.
     if "paused_until_us" in change:
         change["paused_until_us"] = change["paused_until_us"] or None
         if change["paused_until_us"]:
             change.setdefault("paused", True)
+
+    # Resuming clears the end time. Pausing clears one that has passed, which would end the new pause.
     until_us = settings.paused_until_us
     if change.get("paused") is False:
         change["paused_until_us"] = None
     elif change.get("paused") and until_us is not None and until_us <= now_us:
         change.setdefault("paused_until_us", None)
-    for name, none in _NO_LIMIT.items():
-        if change.get(name) == none:
+
+    for name, unset in _NO_LIMIT.items():
+        if change.get(name) == unset:
             change[name] = None
+
     after = replace(settings, **change)  # type: ignore[arg-type]  # names and types are the command's
     if after.min_backoff_ms > after.max_backoff_ms:
+        field = "min_backoff_ms" if "min_backoff_ms" in change else "max_backoff_ms"
         raise InvalidTask(
-            "min_backoff_ms" if "min_backoff_ms" in change else "max_backoff_ms",
+            field,
             f"the least backoff, {after.min_backoff_ms} ms, exceeds the greatest, {after.max_backoff_ms} ms",
         )
     return after
@@ -202,11 +211,13 @@ FIELD_NAMES: Final[Mapping[str, str]] = {stored: name for name, stored in STORED
 def encode_settings(settings: NamespaceSettings) -> bytes:
     """Encode settings in their stored form, which is compact JSON without unset optional settings."""
     # `asdict` takes four times as long, and a change to a pattern can affect thousands of namespaces.
-    fields = {
-        STORED_NAMES.get(name, name): value
-        for name in settings.__slots__
-        if (value := getattr(settings, name)) != _OMITTED_DEFAULTS.get(name) or name == "paused_until_us"
-    }
+    fields = {}
+    for name in settings.__slots__:
+        value = getattr(settings, name)
+        # For a name that is not in `_OMITTED_DEFAULTS`, this omits None. The end of a pause is always stored.
+        if value != _OMITTED_DEFAULTS.get(name) or name == "paused_until_us":
+            fields[STORED_NAMES.get(name, name)] = value
+
     return json.dumps(fields, separators=(",", ":")).encode()
 
 
@@ -234,12 +245,16 @@ def backoff_ms(settings: NamespaceSettings, attempts: int, random: float) -> int
     """
     minimum, maximum = settings.min_backoff_ms, settings.max_backoff_ms
     try:
-        nominal = min(float(maximum), minimum * settings.backoff_multiplier ** max(attempts - 1, 0))
+        growth = settings.backoff_multiplier ** max(attempts - 1, 0)
+        nominal = min(float(maximum), minimum * growth)
     except OverflowError:
         nominal = float(maximum) if minimum else 0.0
+
+    # Limiting the range before choosing from it preserves some jitter at the minimum and the maximum.
     lo = max(float(minimum), nominal * (1 - _JITTER))
     hi = min(float(maximum), nominal * (1 + _JITTER))
-    return min(round(lo + random * max(hi - lo, 0.0)), maximum)
+    delay_ms = round(lo + random * max(hi - lo, 0.0))
+    return min(delay_ms, maximum)
 
 
 _END: Final = prefix_end(NAMESPACE)
@@ -259,7 +274,9 @@ def _can_have_hook(name: bytes) -> bool:
 
 def _restrict(name: bytes, settings: NamespaceSettings) -> NamespaceSettings:
     """Turn ``on_dead`` off if a pattern has set it for a namespace that cannot have a hook."""
-    return replace(settings, on_dead=False) if settings.on_dead and not _can_have_hook(name) else settings
+    if settings.on_dead and not _can_have_hook(name):
+        return replace(settings, on_dead=False)
+    return settings
 
 
 class NamespaceTable:
@@ -308,10 +325,14 @@ class NamespaceTable:
         # Building and encoding the settings is most of the work, and a batch can create 1,000 namespaces.
         by_pattern: dict[tuple[bytes | None, bool], tuple[NamespaceSettings, bytes]] = {}
         for name in sorted(names - self._known):
-            if (kind := (self._find_pattern(name), _can_have_hook(name))) not in by_pattern:
+            # These two properties determine the initial settings.
+            kind = (self._find_pattern(name), _can_have_hook(name))
+            if kind not in by_pattern:
                 settings = self._new(name, stamp_us)
                 by_pattern[kind] = settings, encode_settings(settings)
-            self._put(batch, name, *by_pattern[kind])
+
+            settings, encoded = by_pattern[kind]
+            self._put(batch, name, settings, encoded)
 
     def _new(self, name: bytes, stamp_us: int) -> NamespaceSettings:
         """Return the initial settings of a new namespace.
@@ -319,10 +340,13 @@ class NamespaceTable:
         The settings are copied from the longest matching wildcard pattern. If none matches, the defaults
         apply.
         """
-        settings = self.get_settings(pattern) if (pattern := self._find_pattern(name)) else None
-        return _restrict(name, replace(settings or NamespaceSettings(), created_at_us=stamp_us))
+        pattern = self._find_pattern(name)
+        inherited = self.get_settings(pattern) if pattern else None
+        settings = replace(inherited or NamespaceSettings(), created_at_us=stamp_us)
+        return _restrict(name, settings)
 
     def _find_pattern(self, name: bytes) -> bytes | None:
+        """Return the longest known pattern that matches ``name``, other than ``name`` itself, or None."""
         for size in sorted(self._pattern_sizes, reverse=True):
             pattern = namespace_prefix(namespace_name(name)[: size - 1] + WILDCARD_BYTES)
             if pattern in self._known and pattern != name:
@@ -352,11 +376,14 @@ class NamespaceTable:
             names = [namespace for namespace in targets if namespace == name or namespace in self._known]
         else:
             names = [name, *match_namespaces(name, self._known)]
+
+        # Merging can fail, so compute all new settings before the first write.
         before = {one: self.get_settings(one) or self._new(one, now.monotonic_us) for one in names}
         changed = {
             one: _restrict(one, merge_settings(settings, change, now.clock_us))
             for one, settings in before.items()
         }
+
         for namespace, settings in changed.items():
             self._put(batch, namespace, settings)
             self._record_change(namespace, before[namespace], settings, change)
@@ -368,17 +395,26 @@ class NamespaceTable:
         """Add a pause, changed limits and other changed settings to the history, as separate rows."""
         until_us = after.paused_until_us
         if (before.paused, before.paused_until_us) != (after.paused, until_us):
-            detail = {"until": until_us and format_time_us(until_us)} if after.paused else {}
-            self._history.record(name, "paused" if after.paused else "resumed", detail)
-        for kind, is_limit in (("limit_changed", True), ("settings_changed", False)):
-            if names := [one for one in fields if (one in _NO_LIMIT) == is_limit and "paused" not in one]:
-                old, new = ({one: getattr(settings, one) for one in names} for settings in (before, after))
+            if after.paused:
+                self._history.record(name, "paused", {"until": until_us and format_time_us(until_us)})
+            else:
+                self._history.record(name, "resumed", {})
+
+        values = [field for field in fields if "paused" not in field]
+        limits = [field for field in values if field in _NO_LIMIT]
+        others = [field for field in values if field not in _NO_LIMIT]
+        for kind, names in (("limit_changed", limits), ("settings_changed", others)):
+            if names:
+                old = {field: getattr(before, field) for field in names}
+                new = {field: getattr(after, field) for field in names}
                 self._history.record_values(name, kind, old, new)
 
     def delete_namespace(self, batch: Batch, name: bytes) -> None:
         """Delete the settings of a namespace."""
         batch.delete(NAMESPACE + name)
-        self._quotas.count_records(NAMESPACE + name, -(name in self._known))
+        added_records = -1 if name in self._known else 0
+        self._quotas.count_records(NAMESPACE + name, added_records)
+
         self._known.discard(name)
         self._unwritten[name] = None
         self._effects.namespaces[name] = False
@@ -397,6 +433,7 @@ class NamespaceTable:
         batch.put(NAMESPACE + name, encoded or encode_settings(settings))
         if name not in self._known:
             self._quotas.count_records(NAMESPACE + name, 1)
+
         self._add_name(name)
         self._unwritten[name] = settings
         self._effects.namespaces[name] = True

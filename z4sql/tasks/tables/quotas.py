@@ -112,8 +112,12 @@ class Quota:
 
     def limit_records(self, max_records: int) -> None:
         """Set or remove the limit on records. A new limit starts the scan of the existing records."""
-        if NO_LIMIT in (max_records, self.max_records):
-            self.used_records, self.records_cursor = 0, b"" if max_records == NO_LIMIT else b"\0"
+        if max_records == NO_LIMIT:
+            self.used_records = 0
+            self.records_cursor = b""
+        elif self.max_records == NO_LIMIT:
+            self.used_records = 0
+            self.records_cursor = b"\0"
         self.max_records = max_records
 
     def covers(self, namespace: bytes) -> bool:
@@ -144,6 +148,7 @@ class Quota:
         """Return the prefixes of the encoded namespaces that the quota covers, in key order."""
         if self.covers_hook:
             return [namespace_prefix(self.name), namespace_prefix(self.name + _HOOK_SUFFIX)]
+
         # Keys start with the length of the namespace, so a pattern has one prefix for each length.
         prefix = self.name.removesuffix(WILDCARD_BYTES)
         longest = MAX_NAMESPACE_BYTES if self.name.endswith(WILDCARD_BYTES) else len(prefix)
@@ -197,19 +202,24 @@ def quotas_covering(store: Store, namespace: bytes) -> list[Quota]:
 
 
 def _covering_names(namespace: bytes) -> list[bytes]:
-    patterns = [
-        namespace[:end] + WILDCARD_BYTES for end in range(len(namespace.removesuffix(WILDCARD_BYTES)) + 1)
-    ]
-    return list(dict.fromkeys((*patterns, namespace.removesuffix(_HOOK_SUFFIX), namespace)))
+    """Return each name that a quota that covers ``namespace`` can have, the most general one first."""
+    length = len(namespace.removesuffix(WILDCARD_BYTES))
+    patterns = [namespace[:end] + WILDCARD_BYTES for end in range(length + 1)]
+    hook_parent = namespace.removesuffix(_HOOK_SUFFIX)
+    return list(dict.fromkeys((*patterns, hook_parent, namespace)))
 
 
 def _decode(name: bytes, value: bytes) -> Quota:
+    """Decode the result of `_encode`."""
     quota = Quota(name, covers_hook=value.startswith(_HOOK_MARKER))
     value = value.removeprefix(_HOOK_MARKER)
+
     if value.startswith(_RECORDS_MARKER):
-        _, quota.max_records, quota.used_records, length = _RECORDS.unpack_from(value)
-        end = _RECORDS.size + length
-        quota.records_cursor, value = value[_RECORDS.size : end], value[end:]
+        _, quota.max_records, quota.used_records, cursor_bytes = _RECORDS.unpack_from(value)
+        end = _RECORDS.size + cursor_bytes
+        quota.records_cursor = value[_RECORDS.size : end]
+        value = value[end:]
+
     quota.max_tasks, quota.max_bytes, *usage = _VALUE.unpack_from(value)
     quota.used_tasks, quota.used_bytes, quota.first_sequence = usage
     quota.cursor = value[_VALUE.size :]
@@ -217,14 +227,17 @@ def _decode(name: bytes, value: bytes) -> Quota:
 
 
 def _encode(quota: Quota) -> bytes:
+    """Encode a quota as ``[_HOOK_MARKER] [_RECORDS | records_cursor] _VALUE | cursor``."""
     usage = (quota.used_tasks, quota.used_bytes, quota.first_sequence)
     value = _VALUE.pack(quota.max_tasks, quota.max_bytes, *usage) + quota.cursor
+
     if quota.max_records != NO_LIMIT:
-        header = _RECORDS.pack(
-            _RECORDS_MARKER, quota.max_records, quota.used_records, len(quota.records_cursor)
-        )
-        value = header + quota.records_cursor + value
-    return _HOOK_MARKER + value if quota.covers_hook else value
+        cursor = quota.records_cursor
+        header = _RECORDS.pack(_RECORDS_MARKER, quota.max_records, quota.used_records, len(cursor))
+        value = header + cursor + value
+    if quota.covers_hook:
+        value = _HOOK_MARKER + value
+    return value
 
 
 class QuotaTable:
@@ -250,19 +263,25 @@ class QuotaTable:
         """Return the quotas that apply to a namespace, which is given with its length prefix."""
         if not self.by_name:
             return ()
+
         found = self._covering.get(ns_prefix)
         if found is None:
             if len(self._covering) >= _MAX_CACHED_NAMESPACES:
                 self._covering.clear()
-            name = namespace_name(ns_prefix)
-            patterns = (
-                name[: length - 1] + WILDCARD_BYTES
-                for length in self._pattern_lengths
-                if length <= len(ns_prefix)
-            )
-            quotas = map(self.by_name.get, dict.fromkeys((*patterns, name.removesuffix(_HOOK_SUFFIX), name)))
-            found = self._covering[ns_prefix] = [quota for quota in quotas if quota and quota.covers(name)]
+            found = self._covering[ns_prefix] = self._find_covering(namespace_name(ns_prefix))
         return found
+
+    def _find_covering(self, name: bytes) -> list[Quota]:
+        """Return the quotas that apply to a namespace, the most general one first."""
+        # Only the lengths of existing patterns are tried. A length includes the wildcard.
+        patterns = [
+            name[: length - 1] + WILDCARD_BYTES for length in self._pattern_lengths if length <= len(name) + 1
+        ]
+        hook_parent = name.removesuffix(_HOOK_SUFFIX)
+        candidates = dict.fromkeys((*patterns, hook_parent, name))
+
+        quotas = map(self.by_name.get, candidates)
+        return [quota for quota in quotas if quota and quota.covers(name)]
 
     def count(self, task_key: bytes, tasks: int, size_bytes: int) -> None:
         """Add to the usage of every quota that covers the task with this key. Negative values subtract."""
@@ -290,7 +309,10 @@ class QuotaTable:
     def count_records(self, key: bytes, records: int) -> None:
         """Add to the usage of the quotas that limit the record with this storage key. Negatives subtract."""
         for quota in self.covering(namespace_of_key(key)):
-            if quota.max_records != NO_LIMIT and (not quota.records_cursor or key < quota.records_cursor):
+            if quota.max_records == NO_LIMIT:
+                continue
+            # The scan of a new limit counts the records from its cursor on when it reaches them.
+            if not quota.records_cursor or key < quota.records_cursor:
                 quota.used_records += records
                 self._changed.add(quota.name)
 
@@ -302,6 +324,8 @@ class QuotaTable:
             self.by_name.pop(quota.name, None)
         else:
             self.by_name[quota.name] = quota
+
+        # The index and the cache refer to the objects, so they stay valid if a quota was changed in place.
         if self.by_name.get(quota.name) is not previous:
             self._reindex()
 

@@ -40,6 +40,7 @@ Under a steady load, every log entry would otherwise scan the store to delete a 
 """
 _COMMAND_PREFIX = REQUEST + b"\0\xff"
 _VALUE = struct.Struct("<qB")
+"""The header of a value: its timestamp and the length of the fingerprint. Fingerprint and result follow."""
 
 
 class KnownRequest(NamedTuple):
@@ -65,7 +66,14 @@ def task_request_key(ns_prefix: bytes, request_id: str) -> bytes:
 
 def decode_result(value: bytes) -> bytes:
     """Return the result in a value that `RequestTable.remember` stored."""
-    return value[_VALUE.size + _VALUE.unpack_from(value)[1] :]
+    _, fingerprint_bytes = _VALUE.unpack_from(value)
+    return value[_VALUE.size + fingerprint_bytes :]
+
+
+def _expiry_key(key: bytes, value: bytes) -> bytes:
+    """Return the entry of the expiry index that belongs to a stored value."""
+    stamp_us, _ = _VALUE.unpack_from(value)
+    return EXPIRY + time_bytes(stamp_us) + key
 
 
 class RequestTable:
@@ -93,11 +101,13 @@ class RequestTable:
         value = self.read(key)
         if value is None:
             return None
-        stamp_us, length = _VALUE.unpack_from(value)
+
+        stamp_us, fingerprint_bytes = _VALUE.unpack_from(value)
         if stamp_us + WINDOW_US <= clock_us:
             return None
-        at = _VALUE.size
-        return KnownRequest(value[at : at + length], value[at + length :])
+
+        result_at = _VALUE.size + fingerprint_bytes
+        return KnownRequest(value[_VALUE.size : result_at], value[result_at:])
 
     def remember(self, batch: Batch, key: bytes, clock_us: int, fingerprint: bytes, result: bytes) -> None:
         """Store a request's content hash and result, so that retries within `WINDOW_US` are recognized.
@@ -130,9 +140,12 @@ class RequestTable:
     def put(self, batch: Batch, key: bytes, value: bytes | None) -> None:
         """Set the value of a key without scheduling its expiry. None deletes the key."""
         if self._quotas.by_name and self._is_limited(key):
-            self._quotas.count_records(key, (value is not None) - (self.read(key) is not None))
+            new_records = 0 if value is None else 1
+            old_records = 0 if self.read(key) is None else 1
+            self._quotas.count_records(key, new_records - old_records)
             # The entry of a reserved key could otherwise remain for years without being counted.
             self.cancel_expiry(batch, key)
+
         if value is None:
             batch.delete(key)
         else:
@@ -147,6 +160,7 @@ class RequestTable:
         unwritten = self._unwritten
         stored = (key for key in self._store.keys(prefix, prefix + b"\xff") if key not in unwritten)
         changed = [key for key, value in unwritten.items() if value is not None and key.startswith(prefix)]
+
         # Merge in key order, so that the result does not depend on how entries were batched.
         found = list(islice(merge(sorted(changed), stored), max_count))
         for key in found:
@@ -159,16 +173,20 @@ class RequestTable:
         The deletion is skipped if the key has been overwritten with a different timestamp by then.
         """
         batch.put(EXPIRY + time_bytes(stamp_us) + key, b"")
-        since_us, oldest_us = self._unwritten_since_us, self._oldest_us
+
+        since_us = self._unwritten_since_us
         if since_us is None or stamp_us < since_us:
             self._unwritten_since_us = stamp_us
+
+        oldest_us = self._oldest_us
         if oldest_us is None or stamp_us < oldest_us:
             self._oldest_us = stamp_us
 
     def cancel_expiry(self, batch: Batch, key: bytes) -> None:
         """Cancel the deletion of a key's current value, if `schedule_expiry` has scheduled one."""
-        if (value := self.read(key)) is not None:
-            batch.delete(EXPIRY + time_bytes(_VALUE.unpack_from(value)[0]) + key)
+        value = self.read(key)
+        if value is not None:
+            batch.delete(_expiry_key(key, value))
 
     def due(self, clock_us: int) -> bool:
         """Return True if any stored request ID may have expired by ``clock_us``, so `expire` should run."""
@@ -181,12 +199,15 @@ class RequestTable:
         Each call resumes where the previous call stopped, so it does not revisit deletions that are still
         unwritten.
         """
+        # Rounding the time down makes IDs expire in groups. See `EXPIRY_STEP_US`.
         end_us = clock_us - clock_us % EXPIRY_STEP_US - WINDOW_US
         end = EXPIRY + time_bytes(max(end_us, 0)) + b"\xff"
         expired = list(islice(self._store.keys(self._expired_to, end), max_count))
+
         for expiry in expired:
             self._expired_to = key_after(expiry)
             batch.delete(expiry)
+
             _, key = split_time(expiry, EXPIRY)
             if not self._matches_expiry(key, expiry):
                 continue
@@ -195,8 +216,10 @@ class RequestTable:
                 self.put(batch, key, None)
             else:
                 batch.delete(key)
-        known = [us for us in (self._next_expiry(), self._unwritten_since_us) if us is not None]
-        self._oldest_us = min(known, default=None)
+
+        # The oldest remaining entry is either the next stored one or one that is not written yet.
+        stamps_us = [us for us in (self._next_expiry(), self._unwritten_since_us) if us is not None]
+        self._oldest_us = min(stamps_us, default=None)
         return bool(expired)
 
     def written(self) -> None:
@@ -219,7 +242,7 @@ class RequestTable:
         if key in self._unwritten:
             return False
         value = self._store.get(key)
-        return value is not None and EXPIRY + time_bytes(_VALUE.unpack_from(value)[0]) + key == expiry
+        return value is not None and _expiry_key(key, value) == expiry
 
     def _next_expiry(self) -> int | None:
         first = next(self._store.keys(self._expired_to, EXPIRY + AFTER_ALL_TIMES), None)

@@ -108,21 +108,34 @@ def select_schedules(
         allows: Whether a namespace is selected.
         names: The selected names in ascending order, or None for all.
     """
-    cursor, snapshot = store.cursor(prefix_end(SCHEDULE)), store.snapshot()
+    cursor = store.cursor(prefix_end(SCHEDULE))
+    snapshot = store.snapshot()
 
     def walk() -> Iterator[Schedule]:
         row = cursor.seek(SCHEDULE)
         while row is not None:
-            namespace, name = schedule_names(row[0])
-            if not allows(namespace) or (names is not None and (not names or name > names[-1])):
+            key, value = row
+            namespace, name = schedule_names(key)
+
+            wanted = _find_next_name(names, name) if allows(namespace) else None
+            if wanted is None:
+                # No further schedule of this namespace is selected.
                 row = cursor.seek(schedule_key(namespace, "") + b"\xff")
-            elif names is not None and (wanted := names[bisect_left(names, name)]) != name:
+            elif wanted != name:
                 row = cursor.seek(schedule_key(namespace, wanted))
             else:
-                yield _decode(snapshot, *row)
+                yield _decode(snapshot, key, value)
                 row = cursor.next()
 
     return walk()
+
+
+def _find_next_name(names: Sequence[str] | None, name: str) -> str | None:
+    """Return the first selected name that is not less than ``name``, or None. ``names=None`` selects all."""
+    if names is None:
+        return name
+    at = bisect_left(names, name)
+    return names[at] if at < len(names) else None
 
 
 def load_schedule(store: Store, key: bytes) -> Schedule | None:
@@ -146,7 +159,11 @@ def scan_occurrences(store: Store, after: tuple[int, bytes] | None = None) -> It
 
     To resume an earlier scan, pass the last yielded pair as ``after``.
     """
-    lo = OCCURRENCE if after is None else key_after(OCCURRENCE + time_bytes(after[0]) + strip_kind(after[1]))
+    lo = OCCURRENCE
+    if after is not None:
+        after_us, after_key = after
+        lo = key_after(_occurrence_key(after_key, after_us))
+
     for key in store.keys(lo, OCCURRENCE + AFTER_ALL_TIMES):
         run_at_us, names = split_time(key, OCCURRENCE)
         yield run_at_us, SCHEDULE + names
@@ -162,11 +179,29 @@ def _history_key(key: bytes) -> bytes:
     return SCHEDULE_HISTORY + strip_kind(key)
 
 
+def _occurrence_key(key: bytes, run_at_us: int) -> bytes:
+    """Return the entry of a schedule in the index by next run time."""
+    return OCCURRENCE + time_bytes(run_at_us) + strip_kind(key)
+
+
+def _read_next_us(value: bytes) -> int:
+    """Return the next run time of a stored schedule, or `NO_RUN`."""
+    next_us: int = _STATE.unpack_from(value)[0]
+    return next_us
+
+
 def _decode(store: Store | StoreSnapshot, key: bytes, value: bytes) -> Schedule:
     next_us, last_us, count = _STATE.unpack_from(value)
     plan = pb.Schedule.FromString(value[_STATE.size :])
     history = pb.ScheduleHistory.FromString(store.get(_history_key(key)) or b"")
-    return Schedule(*schedule_names(key), plan, next_us or None, last_us or None, count, history)
+    namespace, name = schedule_names(key)
+    return Schedule(namespace, name, plan, next_us or None, last_us or None, count, history)
+
+
+def _list_plan_fields(encoded: bytes) -> dict[str, object]:
+    """Return the fields of an encoded definition by name, except those that are not set."""
+    plan = pb.Schedule.FromString(encoded)
+    return {descriptor.name: value for descriptor, value in plan.ListFields()}
 
 
 def count_schedule_records(value: bytes | None) -> int:
@@ -209,30 +244,44 @@ class ScheduleTable:
         if not command.HasField("plan"):
             self._put(key, previous, None)
             return
-        next_us, last_us, count = _STATE.unpack_from(previous) if previous is not None else (0, 0, 0)
-        if previous is None or not command.keep_next:
-            next_us = command.next_us
+
+        # An update keeps the schedule's progress.
+        if previous is None:
+            next_us, last_us, count = command.next_us, 0, 0
+        else:
+            next_us, last_us, count = _STATE.unpack_from(previous)
+            if not command.keep_next:
+                next_us = command.next_us
         self._put(key, previous, _STATE.pack(next_us, last_us, count) + command.plan)
 
     def _record_change(self, command: pb.SetSchedule, previous: bytes | None) -> None:
         """Add the difference between a stored schedule and ``command`` to the history."""
-        old, new = (
-            {field.name: value for field, value in pb.Schedule.FromString(plan).ListFields()}
-            for plan in ((previous or b"")[_STATE.size :], command.plan)
-        )
+        old = _list_plan_fields((previous or b"")[_STATE.size :])
+        new = _list_plan_fields(command.plan)
+
+        # A field that is no longer set has changed to None.
         changed = compare(old, dict.fromkeys(old) | new)
         for name in ("anchor_us", "created_at_us"):
             changed.pop(name, None)
-        changed |= {name: "changed" for name in ("metadata", "payload") if name in changed}
-        if previous is None or not command.HasField("plan"):
-            kind = "schedule_created" if previous is None else "schedule_deleted"
+        if not changed:
+            return
+
+        # The history never contains payloads or metadata.
+        for name in ("metadata", "payload"):
+            if name in changed:
+                changed[name] = "changed"
+
+        if previous is None:
+            kind = "schedule_created"
+        elif not command.HasField("plan"):
+            kind = "schedule_deleted"
         elif changed.keys() == {"paused"}:
             kind = "schedule_paused" if "paused" in new else "schedule_resumed"
         else:
             kind = "schedule_changed"
-        if changed:
-            ns_prefix = namespace_prefix(command.namespace.encode())
-            self._history.record(ns_prefix, kind, {"schedule": command.name, **changed})
+
+        ns_prefix = namespace_prefix(command.namespace.encode())
+        self._history.record(ns_prefix, kind, {"schedule": command.name, **changed})
 
     def count_added_records(self, command: pb.SetSchedule) -> int:
         """Return the number of records by which `set` would increase the usage of a quota."""
@@ -241,11 +290,13 @@ class ScheduleTable:
         return records - count_schedule_records(previous)
 
     def is_next(self, occurrence: pb.Occurrence) -> bool:
-        """Return True if ``occurrence`` still matches its schedule's next run time. Otherwise, it is
-        stale.
-        """
+        """Return True if ``occurrence`` is its schedule's next run. Otherwise, it is stale."""
         value = self._read(schedule_key(occurrence.namespace, occurrence.name))
-        return value is not None and _STATE.unpack_from(value)[0] == occurrence.due_us != NO_RUN
+        if value is None:
+            return False
+
+        next_us = _read_next_us(value)
+        return next_us != NO_RUN and next_us == occurrence.due_us
 
     def advance(self, occurrence: pb.Occurrence, created: int) -> None:
         """Move a schedule to its next run time, and add ``created`` to its count of created tasks."""
@@ -253,6 +304,7 @@ class ScheduleTable:
         previous = self._read(key)
         require(previous is not None, "the schedule to advance must exist")
         assert previous is not None
+
         _, last_us, count = _STATE.unpack_from(previous)
         state = _STATE.pack(occurrence.next_us, occurrence.last_us or last_us, count + created)
         self._put(key, previous, state + previous[_STATE.size :])
@@ -264,15 +316,21 @@ class ScheduleTable:
         """
         key = _history_key(schedule_key(occurrence.namespace, occurrence.name))
         history = pb.ScheduleHistory.FromString(self._read(key) or b"")
+
         for outcome in outcomes:
             if outcome.kind in SKIP_CAUSES:
-                setattr(history, outcome.kind, getattr(history, outcome.kind) + outcome.count)
+                skipped = getattr(history, outcome.kind)
+                setattr(history, outcome.kind, skipped + outcome.count)
+
+            # The newest entry is first. Consecutive outcomes of the same kind and task share an entry.
             latest = history.recent[0] if history.recent else None
             if latest is not None and (latest.kind, latest.task_id) == (outcome.kind, outcome.task_id):
-                latest.at_us, latest.count = outcome.at_us, latest.count + outcome.count
+                latest.at_us = outcome.at_us
+                latest.count += outcome.count
             else:
                 history.recent.insert(0, outcome)
         del history.recent[_MAX_OUTCOMES:]
+
         self._unwritten[key] = value = history.SerializeToString()
         self._batch.put(key, value)
 
@@ -284,8 +342,11 @@ class ScheduleTable:
         """
         prefix = SCHEDULE + ns_prefix
         unwritten = {key: value for key, value in self._unwritten.items() if key.startswith(prefix)}
-        stored = (row for row in self._store.scan(prefix, prefix + b"\xff") if row[0] not in unwritten)
+        rows = self._store.scan(prefix, prefix + b"\xff")
+        stored = ((key, value) for key, value in rows if key not in unwritten)
         changed = sorted((key, value) for key, value in unwritten.items() if value is not None)
+
+        # Merge in key order, so that the result does not depend on how entries were batched.
         size_bytes = 0
         for count, (key, value) in enumerate(merge(changed, stored)):
             if count == _MAX_CLEARED_SCHEDULES or size_bytes >= _MAX_CLEARED_BYTES:
@@ -298,17 +359,26 @@ class ScheduleTable:
         return self._unwritten[key] if key in self._unwritten else self._store.get(key)
 
     def _put(self, key: bytes, previous: bytes | None, value: bytes | None) -> None:
+        """Replace a schedule's value ``previous``, and update its quotas and its index entry.
+
+        A ``value`` of None deletes the schedule and its run history.
+        """
         if self._quotas.limits_records(namespace_of_key(key)):
-            self._quotas.count_records(key, count_schedule_records(value) - count_schedule_records(previous))
-        if previous is not None and (suspended_us := _STATE.unpack_from(previous)[0]) != NO_RUN:
-            self._batch.delete(OCCURRENCE + time_bytes(suspended_us) + strip_kind(key))
+            added_records = count_schedule_records(value) - count_schedule_records(previous)
+            self._quotas.count_records(key, added_records)
+
+        previous_us = NO_RUN if previous is None else _read_next_us(previous)
+        if previous_us != NO_RUN:
+            self._batch.delete(_occurrence_key(key, previous_us))
+
         if value is None:
             self._batch.delete(key)
             self._batch.delete(_history_key(key))
             self._unwritten[_history_key(key)] = None
         else:
             self._batch.put(key, value)
-            if (index_time_us := _STATE.unpack_from(value)[0]) != NO_RUN:
-                self._batch.put(OCCURRENCE + time_bytes(index_time_us) + strip_kind(key), b"")
-                self._effects.run_times_us.append(index_time_us)
+            next_us = _read_next_us(value)
+            if next_us != NO_RUN:
+                self._batch.put(_occurrence_key(key, next_us), b"")
+                self._effects.run_times_us.append(next_us)
         self._unwritten[key] = value

@@ -90,19 +90,26 @@ class UniqueKeys:
 
         The function ``find`` looks up a task's record by the task's original storage key.
         """
-        self._batch, self._find = batch, find
+        self._batch = batch
+        self._find = find
 
     def holder(self, ns_prefix: bytes, name: bytes, now_us: int) -> KeyHolder | None:
         """Return the task that holds the unique key ``name``, or None if the key is free."""
         value = self._requests.read(UNIQUE + ns_prefix + name)
         if value is None:
             return None
+
         stamp_us, suffix = _VALUE.unpack(value)
-        holder = KeyHolder(ns_prefix + suffix, self._find(ns_prefix + suffix))
+        id_key = ns_prefix + suffix
+        holder = KeyHolder(id_key, self._find(id_key))
         if holder.is_unfinished:
             return holder
+
+        # A canceled or expired task releases its key immediately.
         if holder.record is not None and holder.record[STATE_AT] not in _HELD_FOR_PERIOD:
             return None
+
+        # A task that is done, dead or deleted holds it until the reservation ends.
         return holder if stamp_us + WINDOW_US > now_us else None
 
     def find_latest(self, ns_prefix: bytes, name: bytes) -> bytes | None:
@@ -134,6 +141,7 @@ class UniqueKeys:
         }
         if len(values) < len(claims) or self._requests.has_any(values):
             return False
+
         for key, value in values.items():
             self._requests.put(self._batch, key, value)
         return True
@@ -141,8 +149,11 @@ class UniqueKeys:
     def reassign(self, ns_prefix: bytes, name: bytes, suffix: bytes) -> None:
         """Assign a unique key to a redriven task, without changing how long the key stays reserved."""
         value = self._requests.read(UNIQUE + ns_prefix + name)
-        stamp_us = -WINDOW_US if value is None else _VALUE.unpack(value)[0]
-        self.take(ns_prefix, name, suffix, stamp_us + WINDOW_US)
+        until_us = 0
+        if value is not None:
+            stamp_us, _ = _VALUE.unpack(value)
+            until_us = stamp_us + WINDOW_US
+        self.take(ns_prefix, name, suffix, until_us)
 
     def deleted(self, id_key: bytes, name: bytes, now_us: int, *, keeps_period: bool) -> None:
         """Release the unique key of a deleted task, if that task still holds it.
@@ -154,9 +165,11 @@ class UniqueKeys:
         value = self._requests.read(key)
         if value is None:
             return
-        stamp_us, holder = _VALUE.unpack(value)
-        if holder != suffix:
+
+        stamp_us, holder_suffix = _VALUE.unpack(value)
+        if holder_suffix != suffix:
             return
+
         if keeps_period and stamp_us + WINDOW_US > now_us:
             self._requests.schedule_expiry(self._batch, key, stamp_us)
         else:

@@ -167,8 +167,13 @@ class FailureReport(NamedTuple):
 
     def truncate(self) -> FailureReport:
         """Return the report with its texts cut to the sizes that are stored."""
-        limits = MAX_TRACEBACK_BYTES, MAX_LOG_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES, MAX_NAME_BYTES
-        return FailureReport(*map(_keep_end, (_shorten_traceback(self.traceback), *self[1:]), limits))
+        return FailureReport(
+            traceback=_keep_end(_shorten_traceback(self.traceback), MAX_TRACEBACK_BYTES),
+            log=_keep_end(self.log, MAX_LOG_BYTES),
+            error_type=_keep_end(self.error_type, MAX_NAME_BYTES),
+            fingerprint=_keep_end(self.fingerprint, MAX_NAME_BYTES),
+            error_kind=_keep_end(self.error_kind, MAX_NAME_BYTES),
+        )
 
 
 NO_REPORT: Final = FailureReport()
@@ -179,34 +184,54 @@ def compute_fingerprint(error_type: str, frames: Sequence[Frame], message: str, 
 
     `frames` starts with the outermost call. If the HTTP `status` is 0, the message is searched for one.
     """
-    if status := status or _parse_http_status(error_type, message[:_MAX_MESSAGE_CHARACTERS]):
+    status = status or _parse_http_status(error_type, message[:_MAX_MESSAGE_CHARACTERS])
+    if status:
         error_type = f"{error_type} {status}"
-    if own := _select_application_frames(frames):
-        # Recursion and re-raising repeat frames without changing the cause.
-        calls = dict.fromkeys(f"{frame.path.rpartition('/')[2]} {frame.function}" for frame in own)
-        return _hash(error_type, *calls, "".join(own[-1].source.split()))
-    first_line = message.strip()[:_MAX_MESSAGE_CHARACTERS].partition("\n")[0]
-    return _hash_message(error_type, first_line)
+
+    own = _select_application_frames(frames)
+    if not own:
+        first_line, _, _ = message.strip()[:_MAX_MESSAGE_CHARACTERS].partition("\n")
+        return _hash_message(error_type, first_line)
+
+    # A call is a file name and a function. Recursion and re-raising repeat calls without changing the cause.
+    calls = dict.fromkeys(f"{frame.path.rpartition('/')[2]} {frame.function}" for frame in own)
+    statement = "".join(own[-1].source.split())
+    return _hash(error_type, *calls, statement)
 
 
 @lru_cache(64)  # All leases of a lost worker end with the same message.
 def _hash_message(error_type: str, first_line: str) -> str:
-    return _hash(error_type, _PLACEHOLDERS.sub("\0", _VARIABLE.sub("\0", first_line)))
+    # Replace each variable part with a placeholder, then merge adjacent ones and the punctuation around them.
+    template = _VARIABLE.sub("\0", first_line)
+    template = _PLACEHOLDERS.sub("\0", template)
+    return _hash(error_type, template)
 
 
 def complete_report(error: str, report: FailureReport) -> FailureReport:
     """Return `report` with a valid fingerprint, and with the error's type if the texts reveal it."""
     if report.fingerprint:
-        is_valid = FINGERPRINT.fullmatch(report.fingerprint)
-        return report if is_valid else report._replace(fingerprint=_hash(report.fingerprint))
-    if (kind := classify(ErrorKind, error, report.error_kind)) in INTERRUPTIONS:
+        if FINGERPRINT.fullmatch(report.fingerprint):
+            return report
+        return report._replace(fingerprint=_hash(report.fingerprint))
+
+    kind = classify(ErrorKind, error, report.error_kind)
+    if kind in INTERRUPTIONS:
         return report_interruption(kind, error, report)
+
+    # A text such as "ValueError: message" is the error itself, or else the last line of the traceback.
+    named = _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS])
+    if named:
+        message = error[named.end() :]
+    else:
+        message = error
+        _, _, last_line = report.traceback.rstrip().rpartition("\n")
+        named = _TYPE.match(last_line[:_MAX_MESSAGE_CHARACTERS])
+
     error_type = report.error_type
-    if named := _TYPE.match(error[:_MAX_MESSAGE_CHARACTERS]):
-        error_type, error = error_type or named[1], error[named.end() :]
-    elif named := _TYPE.match(report.traceback.rstrip().rpartition("\n")[2][:_MAX_MESSAGE_CHARACTERS]):
-        error_type = error_type or named[1]
-    fingerprint = compute_fingerprint(error_type, _parse_frames(report.traceback), error)
+    if named and not error_type:
+        error_type = named[1]
+
+    fingerprint = compute_fingerprint(error_type, _parse_frames(report.traceback), message)
     return report._replace(error_type=error_type, fingerprint=fingerprint).truncate()
 
 
@@ -225,24 +250,44 @@ def classify(kinds: type[_Kind], text: str, recorded: str = "") -> _Kind:
     if recorded:
         with suppress(ValueError):
             return kinds(recorded)
-    found = (kind for kind, form in _TEXTS_WITHOUT_KIND[kinds].items() if re.match(form, text, re.DOTALL))
-    return kinds(next(found, next(iter(kinds))))
+
+    for kind, pattern in _TEXTS_WITHOUT_KIND[kinds].items():
+        if re.match(pattern, text, re.DOTALL):
+            return kinds(kind)
+
+    # The first member is the default: `ErrorKind.FAILED` or `ReasonKind.OTHER`.
+    return kinds(next(iter(kinds)))
 
 
 def find_last_call(traceback: str) -> Frame | None:
     """Return the application's innermost frame in a stored traceback, or None if it has none."""
-    return next(reversed(_select_application_frames(_parse_frames(traceback))), None)
+    own = _select_application_frames(_parse_frames(traceback))
+    return own[-1] if own else None
 
 
 def _parse_http_status(error_type: str, message: str) -> int:
-    leading = _HTTP_ERROR_TYPE.search(error_type) and _LEADING_STATUS.match(message)
-    found = leading or _HTTP_STATUS.search(message)
+    """Return the HTTP status that an error message mentions, or 0."""
+    # If the type suggests HTTP, a number at the start of the message needs no words around it.
+    if _HTTP_ERROR_TYPE.search(error_type):
+        if leading := _LEADING_STATUS.match(message):
+            return int(leading[1])
+
+    found = _HTTP_STATUS.search(message)
     return int(found[1] or found[2]) if found else 0
 
 
 def _keep_end(text: str, max_bytes: int) -> str:
     """Return the longest end of `text` that has at most `max_bytes` bytes in UTF-8."""
-    return text[-max_bytes:].encode(errors="replace")[-max_bytes:].decode(errors="ignore")
+    # The first slice bounds the work. The second can cut a character, whose remaining bytes are ignored.
+    encoded = text[-max_bytes:].encode(errors="replace")
+    return encoded[-max_bytes:].decode(errors="ignore")
+
+
+class _Entry(NamedTuple):
+    """A part of a traceback that is kept or omitted as a whole: a frame with its source, or another line."""
+
+    text: str
+    frame: Frame | None
 
 
 def _shorten_traceback(text: str) -> str:
@@ -250,77 +295,156 @@ def _shorten_traceback(text: str) -> str:
     if len(text[: MAX_TRACEBACK_BYTES + 1].encode(errors="replace")) <= MAX_TRACEBACK_BYTES:
         return text
     entries = _split_traceback(text)
-    if not any(frame for _, frame in entries):
+    if not any(entry.frame for entry in entries):
         return text
+
+    # Keep each entry that still fits, in order of importance. Omitted entries are replaced with a gap, and
+    # at first there is one gap for the whole text.
     kept: set[int] = set()
-    space = MAX_TRACEBACK_BYTES - len(_GAP)
-    for at in dict.fromkeys(_rank_entries([frame for _, frame in entries], [line for line, _ in entries])):
-        if 0 <= at < len(entries):
-            new_gaps = 1 - (at - 1 in kept) - (at + 1 in kept)
-            if (size := len(entries[at][0].encode(errors="replace")) + new_gaps * len(_GAP)) <= space:
-                kept.add(at)
-                space -= size
-    return "".join((_GAP if at and at - 1 not in kept else "") + entries[at][0] for at in sorted(kept))
+    free_bytes = MAX_TRACEBACK_BYTES - len(_GAP)
+    for at in dict.fromkeys(_rank_entries(entries)):
+        if not 0 <= at < len(entries):
+            continue
+
+        # An entry splits a gap if it has no kept neighbor, and closes one if it has two.
+        new_gaps = 1 - len(kept & {at - 1, at + 1})
+        size_bytes = len(entries[at].text.encode(errors="replace")) + new_gaps * len(_GAP)
+        if size_bytes <= free_bytes:
+            kept.add(at)
+            free_bytes -= size_bytes
+
+    parts = []
+    for at in sorted(kept):
+        if at > 0 and at - 1 not in kept:
+            parts.append(_GAP)
+        parts.append(entries[at].text)
+    return "".join(parts)
 
 
-def _rank_entries(found: Sequence[Frame | None], lines: Sequence[str]) -> Iterator[int]:
-    """Yield the positions of a traceback's entries by importance. Some are repeated or out of range."""
-    groups = groupby(range(len(found)), lambda at: found[at] is not None)
-    stacks = [list(stack) for has_frames, stack in groups if has_frames]
-    # The outermost exception comes last, or first in a group. It reveals which package is the application.
-    outer = min(stacks, key=lambda stack: (lines[stack[0]].index("File"), -stack[0]))
-    stacks = [outer, *(stack for stack in stacks if stack is not outer)]
-    # A path in angle brackets belongs to generated code.
-    frames = {at: frame for stack in stacks for at in stack if (frame := found[at]) and frame.path[0] != "<"}
-    paths = {frame.path for frame in _select_application_frames(list(frames.values()))}
-    own = [at for at, frame in frames.items() if frame.path.replace("\\", "/") in paths]
-    yield from (len(found) - 1, *own[:1], *(stack[-1] + 1 for stack in stacks[:2]))
-    # Recursion and groups repeat frames. The calls that leave the application come first.
-    seen, is_own = set(), set(own).__contains__
-    for at in (*(at for at in own if not is_own(at + 1)), *reversed(own)):
-        if frames[at] not in seen:
-            seen.add(frames[at])
+def _rank_entries(entries: Sequence[_Entry]) -> Iterator[int]:
+    """Yield the positions of a traceback's entries by importance. Some are repeated or out of range.
+
+    For example, the entries of this traceback first appear in the order 6, 2, 3, 0, 1, 5, 4::
+
+        0  Traceback (most recent call last):
+        1    File "/env/site-packages/celery/app/trace.py", line 453, in trace_task
+        2    File "/srv/shop/tasks.py", line 8, in send_receipt
+        3    File "/srv/shop/mail.py", line 21, in send
+        4    File "/env/site-packages/httpx/_api.py", line 304, in post
+        5    File "/env/site-packages/httpx/_client.py", line 825, in request
+        6  httpx.ConnectError: connection refused
+    """
+    stacks = _list_stacks(entries)
+    own = _find_application_entries(entries, stacks)
+
+    # 1. The last line, the application's first frame, and the messages of the first two exceptions.
+    yield len(entries) - 1
+    yield from list(own)[:1]
+    for stack in stacks[:2]:
+        yield stack[-1] + 1
+
+    # 2. The calls that leave the application, and then its other frames in reverse order. Recursion and
+    # groups repeat frames, so only one of each is ranked here.
+    exits = [at for at in own if at + 1 not in own]
+    seen: set[Frame] = set()
+    for at in (*exits, *reversed(own)):
+        if own[at] not in seen:
+            seen.add(own[at])
             yield at
+
+    # 3. The outline of each exception.
     for stack in stacks:
-        yield from (stack[-1] + 1, stack[0] - 1, stack[0] - 2, *stack[:3], *range(stack[-1], stack[-1] + 6))
-    yield from reversed(range(len(found)))
+        first, last = stack[0], stack[-1]
+        yield last + 1  # Its message.
+        yield from (first - 1, first - 2)  # Its heading, and the line that links it to another exception.
+        yield from stack[:3]  # Its outermost frames.
+        yield from range(last, last + 6)  # Its innermost frame, and the lines that follow.
+
+    # 4. Everything else, from the end.
+    yield from reversed(range(len(entries)))
 
 
-def _split_traceback(text: str) -> list[tuple[str, Frame | None]]:
+def _list_stacks(entries: Sequence[_Entry]) -> list[list[int]]:
+    """Return the positions of each exception's frames. The outermost exception is moved to the front."""
+    groups = groupby(range(len(entries)), lambda at: entries[at].frame is not None)
+    stacks = [list(stack) for has_frames, stack in groups if has_frames]
+
+    # The outermost exception comes last, or first in a group, whose members are indented further. It reveals
+    # which package is the application.
+    def rank(stack: list[int]) -> tuple[int, int]:
+        indent = entries[stack[0]].text.index("File")
+        return indent, -stack[0]
+
+    outermost = min(stacks, key=rank)
+    others = [stack for stack in stacks if stack is not outermost]
+    return [outermost, *others]
+
+
+def _find_application_entries(entries: Sequence[_Entry], stacks: Sequence[list[int]]) -> dict[int, Frame]:
+    """Return the application's frames by their positions, in the order of `stacks`."""
+    frames: dict[int, Frame] = {}
+    for stack in stacks:
+        for at in stack:
+            frame = entries[at].frame
+            # A path in angle brackets belongs to generated code.
+            if frame is not None and not frame.path.startswith("<"):
+                frames[at] = frame
+
+    paths = {frame.path for frame in _select_application_frames(list(frames.values()))}
+    return {at: frame for at, frame in frames.items() if frame.path.replace("\\", "/") in paths}
+
+
+def _split_traceback(text: str) -> list[_Entry]:
     """Return each frame together with its source line, and each other line, at a limited length."""
-    entries: list[tuple[str, Frame | None]] = []
+    entries: list[_Entry] = []
     for whole in text.splitlines():
         line = whole + "\n" if len(whole) <= _MAX_LINE_CHARACTERS else whole[:_MAX_LINE_CHARACTERS] + "...\n"
-        last, frame = entries[-1] if entries else ("", None)
+        # The lines of an exception group have a margin of bars.
         indent = len(line) - len(line.lstrip(" |"))
+        content = line.strip(" |\n")
+        last_text, last_frame = entries[-1] if entries else ("", None)
+
         if found := _PYTHON_FRAME.match(line):
-            entries.append((line, Frame(found[1], found[2])))
-        elif frame is not None and indent >= last.index("File"):
-            # Omit the further lines of a statement, and the markers below them.
-            if not frame.source or "[Previous line" in line:
-                entries[-1] = last + line, frame._replace(source=line.strip(" |\n"))
-        elif line.strip(" |\n"):
-            entries.append((line, None))
+            entries.append(_Entry(line, Frame(path=found[1], function=found[2])))
+        elif last_frame is not None and indent >= last_text.index("File"):
+            # The line belongs to the last frame. Omit the further lines of a statement, and their markers.
+            if not last_frame.source or "[Previous line" in line:
+                entries[-1] = _Entry(last_text + line, last_frame._replace(source=content))
+        elif content:
+            entries.append(_Entry(line, None))
     return entries
 
 
 def _parse_frames(traceback: str) -> list[Frame]:
     """Return the frames in a traceback of Python or JavaScript, followed by those of its explicit causes."""
-    chain = traceback.rpartition("\nDuring handling of the above exception")[2]
-    sections = chain.split("\nThe above exception was the direct cause")[::-1]
-    frames = [Frame(*found) for section in sections for found in _PYTHON_FRAME.findall(section)]
+    # An exception that was only being handled is not a cause. Python prints a cause before its effect.
+    _, _, chain = traceback.rpartition("\nDuring handling of the above exception")
+    sections = chain.split("\nThe above exception was the direct cause")
+    frames = [Frame(*found) for section in reversed(sections) for found in _PYTHON_FRAME.findall(section)]
+    if frames:
+        return frames
+
     # A JavaScript stack starts with the innermost call.
-    return frames or [Frame(path, name) for name, path in _JAVASCRIPT_FRAME.findall(traceback)][::-1]
+    calls = _JAVASCRIPT_FRAME.findall(traceback)
+    return [Frame(path, function) for function, path in reversed(calls)]
 
 
 def _select_application_frames(frames: Sequence[Frame]) -> list[Frame]:
+    """Return the frames of the application's own code, with forward slashes in their paths."""
+    # Files outside all installed packages have an empty package name.
     by_package: dict[str, list[Frame]] = {}
     for frame in frames:
-        if not _FRAMEWORK.search(path := frame.path.replace("\\", "/")):
-            package = _PACKAGE.match(path)
-            by_package.setdefault(package[1] if package else "", []).append(frame._replace(path=path))
+        path = frame.path.replace("\\", "/")
+        if _FRAMEWORK.search(path):
+            continue
+        found = _PACKAGE.match(path)
+        package = found[1] if found else ""
+        by_package.setdefault(package, []).append(frame._replace(path=path))
+
+    if "" in by_package:
+        return by_package[""]
     # If the application is installed like a library, it is the first package that the worker calls.
-    return by_package.get("") or next(iter(by_package.values()), [])
+    return next(iter(by_package.values()), [])
 
 
 def _hash(*parts: str) -> str:

@@ -16,7 +16,9 @@ def find_hook_problem(namespace: str) -> str:
     """Return the reason why a namespace cannot have the setting ``on_dead``, or an empty string."""
     if namespace.endswith(HOOK_SUFFIX):
         return f"cannot be set for {namespace!r}, because the tasks of a hook have no hook themselves"
-    if len(namespace.encode()) > (max_bytes := MAX_NAME_BYTES - len(HOOK_SUFFIX)):
+
+    max_bytes = MAX_NAME_BYTES - len(HOOK_SUFFIX)
+    if len(namespace.encode()) > max_bytes:
         return f"requires a namespace name of at most {max_bytes} bytes, because {HOOK_SUFFIX!r} is appended"
     return ""
 
@@ -36,15 +38,18 @@ def build_hook_metadata(
         "parent_unique_key": unique_key,
         "parent_error": error,
     }
-    free_bytes = MAX_METADATA_BYTES - sum(map(_measure_pair, result, result.values()))
+    free_bytes = MAX_METADATA_BYTES - sum(_measure_pair(name, value) for name, value in result.items())
+    free_pairs = MAX_METADATA_PAIRS - len(result)
+
     inherited = sorted(
         (_measure_pair(name, value), name)
         for name, value in metadata.items()
         if name not in result and name != HOLD_KEY
     )
-    for size_bytes, name in inherited[: MAX_METADATA_PAIRS - len(result)]:
-        if (free_bytes := free_bytes - size_bytes) < 0:
+    for size_bytes, name in inherited[:free_pairs]:
+        if size_bytes > free_bytes:
             break
+        free_bytes -= size_bytes
         result[name] = metadata[name]
     return result
 

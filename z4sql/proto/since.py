@@ -53,33 +53,44 @@ def find_unsupported(path: str, request: Message | bytes, cluster_version: int) 
     """
     if DECLARATIONS[path].since > cluster_version:
         return path
+
     kind: type[Message] = get_request_type(path) if isinstance(request, bytes) else type(request)
-    if not (checks := _compile_checks(kind.DESCRIPTOR, cluster_version)):
+    checks = _compile_checks(kind.DESCRIPTOR, cluster_version)
+    if not checks:
         return ""
-    return _find_set_field(kind.FromString(request) if isinstance(request, bytes) else request, checks)
+
+    message = kind.FromString(request) if isinstance(request, bytes) else request
+    return _find_set_field(message, checks)
 
 
 @cache
 def _compile_checks(kind: Descriptor, cluster_version: int) -> tuple[_Check, ...]:
     """Return the checks for the fields of message type `kind` that are, or can contain, newer fields."""
-    since, checks = FIELDS_SINCE.get(kind.name, {}), []
+    since = FIELDS_SINCE.get(kind.name, {})
+    checks = []
     for field in kind.fields:
-        is_new = since.get(field.name, 0) > cluster_version
-        inner = None if is_new else field.message_type
-        nested = () if inner is None else _compile_checks(inner, cluster_version)
-        if is_new or nested:
-            checks.append(_Check(field.name, field.has_presence, nested))
+        if since.get(field.name, 0) > cluster_version:
+            checks.append(_Check(field.name, field.has_presence, nested=()))
+        elif field.message_type is not None:
+            nested = _compile_checks(field.message_type, cluster_version)
+            if nested:
+                checks.append(_Check(field.name, field.has_presence, nested))
     return tuple(checks)
 
 
 def _find_set_field(message: Message, checks: tuple[_Check, ...]) -> str:
+    """Return the name of the first field that is set although `checks` forbid it, or an empty string."""
     for name, has_presence, nested in checks:
-        if not (message.HasField(name) if has_presence else getattr(message, name)):
+        is_set = message.HasField(name) if has_presence else getattr(message, name)
+        if not is_set:
             continue
         if not nested:
             return name
+
+        # A message field without presence is repeated.
         value = getattr(message, name)
-        for inner in (value,) if has_presence else value:
-            if found := _find_set_field(inner, nested):
+        children = (value,) if has_presence else value
+        for child in children:
+            if found := _find_set_field(child, nested):
                 return found
     return ""

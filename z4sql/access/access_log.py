@@ -89,6 +89,8 @@ class AccessLog:
         if event not in self._counts and len(self._counts) >= max_events:
             event = _Event(event.action)
         self._counts[event] += 1
+
+        # The first event since the last flush schedules the next one.
         if is_first:
             try:
                 asyncio.get_running_loop().call_later(_FLUSH_S, self.flush)
@@ -104,5 +106,10 @@ def _sanitize(text: str | None) -> str | None:
     """
     if text is None:
         return None
-    text = re.sub(TOKEN_PATTERN, "<token>", text[: 2 * _MAX_TEXT_CHARS])[:_MAX_TEXT_CHARS]
+
+    # Tokens are replaced before the final truncation, because a truncated token would not match.
+    text = re.sub(TOKEN_PATTERN, "<token>", text[: 2 * _MAX_TEXT_CHARS])
+    text = text[:_MAX_TEXT_CHARS]
+
+    # `ascii` returns an escape sequence in quotes.
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -39,34 +39,44 @@ def create_certificates(
         OSError: If the existing CA cannot be used for signing, or a file cannot be written.
     """
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    stem, purposes = "client-ca", [ExtendedKeyUsageOID.CLIENT_AUTH]
-    if not for_clients:
-        stem, purposes = "ca", [ExtendedKeyUsageOID.SERVER_AUTH, *purposes]
-    ca_files = directory / f"{stem}.crt", directory / f"{stem}.key"
-    is_new = not all(file.exists() for file in ca_files)
-    own = [directory / f"{name}.{kind}" for name in names for kind in ("crt", "key")]
-    for file in (*own, *(ca_files if is_new else ())):
+    if for_clients:
+        ca_stem = "client-ca"
+        ca_name = "z4 development client CA"
+        purposes = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    else:
+        ca_stem = "ca"
+        ca_name = "z4 development authority"
+        purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    ca_files = directory / f"{ca_stem}.crt", directory / f"{ca_stem}.key"
+    is_new_ca = not all(file.exists() for file in ca_files)
+
+    # Check every file before writing the first one.
+    new_files = [directory / f"{name}.{kind}" for name in names for kind in ("crt", "key")]
+    if is_new_ca:
+        new_files += ca_files
+    for file in new_files:
         if file.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(file))
-    ca_name = "z4 development client CA" if for_clients else "z4 development authority"
-    written = _create_ca(*ca_files, ca_name) if is_new else []
-    subject, ca_key = _load_ca(*ca_files)
+
+    written = _create_ca(*ca_files, ca_name) if is_new_ca else []
+    issuer, ca_key = _load_ca(*ca_files)
+
     for name in names:
         key = ec.generate_private_key(ec.SECP256R1())
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        ca_identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key())
         certificate = (
-            _builder(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]), subject, key.public_key())
+            _builder(subject, issuer, key.public_key())
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(x509.SubjectAlternativeName([_name(host) for host in hosts]), critical=False)
             .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False
-            )
+            .add_extension(ca_identifier, critical=False)
             .sign(ca_key, hashes.SHA256())
         )
-        written.append(
-            _write(directory / f"{name}.crt", certificate.public_bytes(serialization.Encoding.PEM), 0o644)
-        )
+
+        certificate_pem = certificate.public_bytes(serialization.Encoding.PEM)
+        written.append(_write(directory / f"{name}.crt", certificate_pem, 0o644))
         written.append(_write(directory / f"{name}.key", _key_bytes(key), 0o600))
     return written
 
@@ -99,9 +109,11 @@ def _load_ca(
     with suppress(TypeError, ValueError):
         certificate = x509.load_pem_x509_certificate(certificate_file.read_bytes())
         key = serialization.load_pem_private_key(key_file.read_bytes(), password=None)
-        own, kinds = certificate.public_key(), ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
-        if isinstance(key, kinds) and key.public_key() == own:
-            return certificate.subject, key
+        certified_key = certificate.public_key()
+        if isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
+            if key.public_key() == certified_key:
+                return certificate.subject, key
+
     raise OSError(
         errno.EINVAL,
         f"not an unencrypted RSA or EC private key that matches {certificate_file.name}",

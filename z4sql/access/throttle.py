@@ -66,13 +66,18 @@ class LoginThrottle:
         Raises:
             Throttled: If other attempts keep failing for longer than `MAX_WAIT_S`, or too many are waiting.
         """
-        key, deadline_s = _key(name, host), monotonic() + MAX_WAIT_S
+        key = _key(name, host)
+        deadline_s = monotonic() + MAX_WAIT_S
+
+        # Another attempt can fail during the sleep and extend the delay, so check again after each sleep.
         while (failures := self._get(key)) is not None:
-            allowed_s = failures.last_s + self._first_delay_s * 2 ** min(failures.total - 1, _MAX_DOUBLINGS)
+            doublings = min(failures.total - 1, _MAX_DOUBLINGS)
+            allowed_s = failures.last_s + self._first_delay_s * 2**doublings
             if allowed_s <= monotonic():
                 return
             if allowed_s > deadline_s or self._waiting[key] >= MAX_WAITING:
                 raise Throttled
+
             self._waiting[key] += 1
             try:
                 await asyncio.sleep(allowed_s - monotonic())
@@ -86,10 +91,17 @@ class LoginThrottle:
 
         `is_known` is True if a user with that name exists.
         """
-        key, table = _key(name, host), self._known if is_known else self._unknown
+        key = _key(name, host)
+        if is_known:
+            table, other_table = self._known, self._unknown
+        else:
+            table, other_table = self._unknown, self._known
+
         table[key] = _Failures(self.count_failures(name, host) + 1, monotonic())
         table.move_to_end(key)
-        (self._unknown if is_known else self._known).pop(key, None)
+        # The user may have been added or removed since the previous failure.
+        other_table.pop(key, None)
+
         if len(table) > _MAX_ENTRIES:
             table.popitem(last=False)
 
@@ -100,11 +112,14 @@ class LoginThrottle:
 
     def _get(self, key: tuple[str, str]) -> _Failures | None:
         failures = self._known.get(key) or self._unknown.get(key)
-        return failures if failures is not None and monotonic() - failures.last_s < _EXPIRY_S else None
+        if failures is None or monotonic() - failures.last_s >= _EXPIRY_S:
+            return None
+        return failures
 
 
 def _key(name: str, host: str) -> tuple[str, str]:
     if ":" in host:
         # One machine usually controls a whole /64 network.
-        host = str(IPv6Network((host.partition("%")[0], 64), strict=False))
+        address, _, _zone = host.partition("%")
+        host = str(IPv6Network((address, 64), strict=False))
     return name[:_MAX_NAME_CHARS], host

@@ -54,8 +54,8 @@ class TlsFiles:
             OSError: If a file is missing.
         """
         files = (self.certificate, self.key, self.ca, self.client_ca)
-        found = [path.stat() for path in files if path is not None]
-        return tuple((one.st_ino, one.st_ctime_ns, one.st_size) for one in found)
+        statuses = [path.stat() for path in files if path is not None]
+        return tuple((status.st_ino, status.st_ctime_ns, status.st_size) for status in statuses)
 
     def has_separate_client_ca(self) -> bool:
         """Return True if client certificates come from a CA that is independent of the peers' CA.
@@ -126,6 +126,7 @@ def server_context(files: TlsFiles, *, clients: str = "none", alpn: Sequence[str
         files.load_certificate(context)
         if alpn:
             context.set_alpn_protocols(alpn)
+
         for ca in filter(None, (files.ca, files.client_ca)):
             context.load_verify_locations(ca)
         context.verify_mode = CLIENT_AUTH_MODES[clients]
@@ -197,6 +198,8 @@ class ContextSource:
             if not isinstance(error, ssl.SSLError):
                 # The cause may pass without a change of the files, as a lack of file descriptors does.
                 self._fingerprint = None
+
+            # Every refresh can fail in the same way, so log only a new error.
             if str(error) != self.load_error:
                 _log.error("certificates_load_failed", reason=str(error))
             self.load_error = str(error)
@@ -275,6 +278,8 @@ class _Connection(ssl.SSLObject):
             ConnectionAbortedError: If the client sends a flood of empty or tiny records.
         """
         data = self._run_per_record(partial(super().read, *args, **kwargs), self._count_idle)
+
+        # If the caller passed a buffer, the result is the number of bytes in it.
         size = data if isinstance(data, int) else len(data)
         self._data_bytes += size
         if size < _SMALL_BYTES:
@@ -292,7 +297,11 @@ class _Connection(ssl.SSLObject):
         whenever `step` consumes a whole record and still needs more data.
         """
         while True:
-            is_complete = not self.pending() and self._feed_record()
+            # Decrypted data that OpenSSL still holds is consumed before it gets another record.
+            is_complete = False
+            if not self.pending():
+                is_complete = self._feed_record()
+
             try:
                 return step()
             except ssl.SSLWantReadError:
@@ -308,27 +317,35 @@ class _Connection(ssl.SSLObject):
             True if OpenSSL now has the complete record.
         """
         if not self._left_bytes:
+            # A record starts with a header, which can arrive in parts. Its last two bytes are the length.
             self._head += self.incoming.read(_RECORD_HEAD_BYTES - len(self._head))
             if len(self._head) < _RECORD_HEAD_BYTES:
                 return False
+
             self._left_bytes = int.from_bytes(self._head[-2:], "big")
             self.records.write(self._head)
             self._head = b""
-        self._left_bytes -= self.records.write(self.incoming.read(self._left_bytes))
+
+        body = self.incoming.read(self._left_bytes)
+        self._left_bytes -= self.records.write(body)
         return not self._left_bytes
 
     def _count_idle(self) -> None:
         self._idle_records += 1
-        if self._idle_records > _MAX_IDLE_RECORDS + (self._data_bytes >> 20):
+        data_mib = self._data_bytes >> 20
+        if self._idle_records > _MAX_IDLE_RECORDS + data_mib:
             raise ConnectionAbortedError("too many TLS records without data")
 
     def _count_small(self) -> None:
-        small, now_s = _Connection._small, perf_counter()
+        counts = _Connection._small
+        now_s = perf_counter()
         if now_s - _Connection._since_s > _WINDOW_S:
-            small.clear()
+            counts.clear()
             _Connection._since_s = now_s
-        small[self] += 1
-        if not small[self] % _SMALL_RECORDS_PER_CHECK and small.total() > _MAX_SMALL_RECORDS:
+
+        # The limit is shared, but only a connection that has itself sent many small records is aborted.
+        counts[self] += 1
+        if counts[self] % _SMALL_RECORDS_PER_CHECK == 0 and counts.total() > _MAX_SMALL_RECORDS:
             raise ConnectionAbortedError("too many small TLS records")
 
 
@@ -350,6 +367,7 @@ def channel_credentials(files: TlsFiles, pinned: frozenset[bytes] | None = None)
 
     # Check that the key matches the certificate. gRPC would accept a mismatch and then fail every call.
     files.load_certificate(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
     chain = files.certificate.read_bytes()
     if pinned is None:
         trusted = files.ca.read_bytes()

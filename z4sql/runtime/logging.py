@@ -36,20 +36,30 @@ class _LossyStream:
             if self._lost:
                 notice = json.dumps({"event": "log_lines_lost", "count": self._lost, "level": "warning"})
                 text = f"\n{notice}\n{text}" if self._is_cut else f"{notice}\n{text}"
+
             data = text.encode(errors="backslashreplace")
-            for at in range(0, len(data), PIPE_BUF):
-                try:
-                    # A writable pipe accepts PIPE_BUF bytes without blocking; see pipe(7).
-                    if not select((), (self._descriptor,), (), 0)[1]:
-                        raise BlockingIOError
-                    os.write(self._descriptor, data[at : at + PIPE_BUF])
-                except OSError:
-                    self._lost += 1
-                    self._is_cut |= at > 0
-                    break
+            written_bytes = self._write_available(data)
+            if written_bytes == len(data):
+                self._lost = 0
+                self._is_cut = False
             else:
-                self._lost, self._is_cut = 0, False
+                self._lost += 1
+                if written_bytes > 0:
+                    self._is_cut = True
         return len(text)
+
+    def _write_available(self, data: bytes) -> int:
+        """Write `data` until a write would block or fails, and return the number of bytes before that."""
+        for at in range(0, len(data), PIPE_BUF):
+            try:
+                # A writable pipe accepts PIPE_BUF bytes without blocking; see pipe(7).
+                _, writable, _ = select((), (self._descriptor,), (), 0)
+                if not writable:
+                    return at
+                os.write(self._descriptor, data[at : at + PIPE_BUF])
+            except OSError:
+                return at
+        return len(data)
 
     def flush(self) -> None:
         """Do nothing, because the stream is unbuffered."""
@@ -78,10 +88,13 @@ def configure_logging(*, debug: bool) -> None:
         debug: Whether to write debug events. `set_log_level` can change this later.
     """
     set_log_level(debug=debug)
-    terminal, stream = sys.stderr.isatty(), cast(TextIO, _LossyStream(sys.stderr.fileno()))
+
+    is_terminal = sys.stderr.isatty()
+    stream = cast(TextIO, _LossyStream(sys.stderr.fileno()))
     renderer: structlog.typing.Processor = (
-        structlog.dev.ConsoleRenderer() if terminal else structlog.processors.JSONRenderer()
+        structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )
+
     structlog.configure(
         processors=[
             _filter_debug_events,

@@ -41,6 +41,7 @@ async def release_unused_memory(*, may_pause: bool) -> None:
     STORE_MEMORY.resize_caches()
     if may_pause or sys.getallocatedblocks() < _MAX_COLLECTED_BLOCKS:
         gc.collect()
+
     # Only glibc has this function.
     with suppress(AttributeError):
         await asyncio.to_thread(ctypes.CDLL(None).malloc_trim, 0)
@@ -54,7 +55,7 @@ def measure_memory(cache_bytes: Mapping[str, int]) -> dict[str, int]:
     """
     uses = {**cache_bytes, **STORE_MEMORY.measure()}
     with suppress(OSError):
-        _, resident, mapped, *_ = map(int, Path("/proc/self/statm").read_text().split())
-        uses["code"] = mapped * mmap.PAGESIZE
-        uses["other"] = max(0, resident * mmap.PAGESIZE - sum(uses.values()))
+        _, resident_pages, mapped_pages, *_ = map(int, Path("/proc/self/statm").read_text().split())
+        uses["code"] = mapped_pages * mmap.PAGESIZE
+        uses["other"] = max(0, resident_pages * mmap.PAGESIZE - sum(uses.values()))
     return uses

@@ -71,9 +71,12 @@ class BatchHistogram(Collector):
         REGISTRY.register(self)
 
     def add(self, values: Sequence[float], *labels: str) -> None:
-        bounds, counts = self._bounds, self._counts.get(labels)
+        bounds = self._bounds
+        counts = self._counts.get(labels)
         if counts is None:
+            # The last bucket counts the values above all bounds.
             counts = self._counts[labels] = [0] * (len(bounds) + 1)
+
         for value in values:
             counts[bisect_left(bounds, value)] += 1
         self._sums[labels] = self._sums.get(labels, 0.0) + sum(values)
@@ -96,6 +99,7 @@ class Metrics:
     """
 
     def __init__(self) -> None:
+        # The peer and its Raft log
         self._is_leader = Gauge("z4_is_leader", "1 if this peer is the leader")
         self._peer_state = Gauge(
             "z4_peer_state",
@@ -117,6 +121,8 @@ class Metrics:
             Gauge(name, "Unix time of the last snapshot created or installed, or 0")
             for name in _with_prefix("last_fsm_snapshot")
         ]
+
+        # Tasks and their delivery
         self._created = FastCounter(
             _with_prefix("create_task_request_total"),
             "tasks created through this peer",
@@ -155,6 +161,8 @@ class Metrics:
         )
         self._leases = Gauge("z4_leases", "leases held by this leader's consumers")
         self._consumers = Gauge("z4_consumers", "consumers connected to this leader")
+
+        # Namespaces and schedules
         self._labels = NamespaceLabels()
         self._survey = NamespaceSurvey(self._labels)
         REGISTRY.register(self._survey)
@@ -172,12 +180,16 @@ class Metrics:
             "deliveries by this leader that a worker snoozed because its code cannot run the task",
             ["task_namespace"],
         )
+
+        # Calls
         self._calls = FastCounter(
             ["grpc_server_handled_total"], "completed calls by status code", ["method", "code"]
         )
         self._call_durations = BatchHistogram(
             "grpc_server_handling_seconds", "duration of unary calls", _CALL_S, ["method"]
         )
+
+        # Elections and retention
         self._elections = Counter("z4_raft_elections_total", "elections in which this peer was a candidate")
         self._leader_changes = Counter("z4_raft_leader_changes_total", "leader changes observed by this peer")
         self._last_leader = 0
@@ -186,6 +198,8 @@ class Metrics:
             Gauge(name, "Unix time at which finished tasks were last deleted, or 0")
             for name in _with_prefix("last_db_gc")
         ]
+
+        # SQL
         self._sql_statements = FastCounter(
             ["z4_sql_statements_total"],
             "SQL statements by first keyword and outcome",
@@ -200,6 +214,8 @@ class Metrics:
         self._sql_scanned = FastCounter(["z4_sql_scanned_rows_total"], "rows read by SQL queries", [])
         self._sql_connections = Gauge("z4_sql_connections", "open connections of SQL clients")
         self._sql_idle = Gauge("z4_sql_replica_idle", "1 if the SQL replica is idle until the next query")
+
+        # Memory and background jobs
         self._memory = Gauge(
             "z4_memory_bytes",
             "resident memory of the peer process and the SQL process, by cache or buffer",
@@ -218,6 +234,8 @@ class Metrics:
             "z4_background_job_failures_total",
             "unexpected errors in the background jobs of this peer and its SQL process",
         )
+
+        # Disks, backups and certificates
         self._state_bytes = Gauge("z4_state_bytes", "size of the state on disk, including the data for SQL")
         self._background_errors = Gauge(
             "z4_state_background_errors",
@@ -240,9 +258,11 @@ class Metrics:
             "Unix time from which this peer's loaded certificate or one of its CAs makes new connections "
             "fail, or 0 if it has none",
         )
-        Gauge(
+
+        build_info = Gauge(
             "z4_build_info", "constant 1, labeled with the z4 and Python versions", ["version", "python"]
-        ).labels(RELEASE, platform.python_version()).set(1)
+        )
+        build_info.labels(RELEASE, platform.python_version()).set(1)
 
     def record_created(self, method: str, namespace: str, count: int) -> None:
         """Count tasks that were created through this peer."""
@@ -315,6 +335,7 @@ class Metrics:
                 if reader.settings(namespace) is not None:
                     continue
             missing.add(namespace)
+
         if freed := self._labels.release(missing):
             for counter in (self._created, self._pushed, self._streamed, self._pulled, self._removed):
                 counter.remove(freed)
@@ -362,12 +383,14 @@ class Metrics:
         self._sql_connections.set(counts["connections"])
         self._sql_idle.set(counts.get("idle", 0))
         self.record_memory("sql", counts["memory"])
+
         for verb, outcome, count in counts.get("statements", ()):
             self._sql_statements.add(count, verb, outcome)
         for duration_ms, count in counts.get("took_ms", ()):
             self._sql_durations.add([duration_ms / 1e3] * count)
         self._sql_rows.add(counts.get("rows", 0))
         self._sql_scanned.add(counts.get("scanned_rows", 0))
+
         if "sampled_at_s" in counts:
             self.record_sample_time("sql", counts["sampled_at_s"])
 
@@ -382,6 +405,7 @@ class Metrics:
     def record_memory(self, process: str, uses: Mapping[str, int]) -> None:
         """Record the bytes that the process ``peer`` or ``sql`` uses for each purpose."""
         self._memory_uses[process].update(uses)
+        # A use that is no longer reported is reset to 0.
         for use in self._memory_uses[process]:
             self._memory.labels(process, use).set(uses.get(use, 0))
 
@@ -418,12 +442,14 @@ class Metrics:
         """Update the leadership, term and election metrics after a role change."""
         is_leader = status.role is Role.LEADER
         self._is_leader.set(is_leader)
+
         if status.role is Role.CANDIDATE and status.term != self._last_election:
             self._last_election = status.term
             self._elections.inc()
         if status.leader not in (0, self._last_leader):
             self._last_leader = status.leader
             self._leader_changes.inc()
+
         if not is_leader:
             # Only the leader refreshes these gauges, so they would become stale.
             self._survey.clear()

@@ -28,7 +28,10 @@ _MAX_PREFIX_CHARACTERS: Final = 32
 
 
 def _list_branches(namespace: str) -> Iterator[tuple[str, str]]:
-    """Yield each prefix of a name with its next character, and the longest one with the rest of the name."""
+    """Yield each prefix of a name with its next character, and the longest one with the rest of the name.
+
+    For "ab", the pairs are ("", "a"), ("a", "b") and ("ab", ""). They are a path in a trie of names.
+    """
     length = min(len(namespace), _MAX_PREFIX_CHARACTERS)
     for at in range(length):
         yield namespace[:at], namespace[at]
@@ -60,11 +63,14 @@ class NamespaceLabels:
             return namespace
         if namespace == OTHER:
             return OTHER
+
         if len(self.assigned) >= MAX_LABELS:
-            if (displaced := self._find_excess(namespace)) is None:
+            displaced = self._find_excess(namespace)
+            if displaced is None:
                 return OTHER
             self._remove(displaced)
             self._displaced.add(displaced)
+
         self.assigned.add(namespace)
         for prefix, branch in _list_branches(namespace):
             self._branches[prefix][branch] += 1
@@ -72,15 +78,24 @@ class NamespaceLabels:
 
     def _find_excess(self, namespace: str) -> str | None:
         """Return an assigned name whose prefix has more labels than that of `namespace` would, or None."""
-        for name, branch in _list_branches(namespace):
-            if (counts := self._branches.get(name)) is None:
+        for prefix, branch in _list_branches(namespace):
+            counts = self._branches.get(prefix)
+            if counts is None:
                 break
+            # Moving a label makes the shares more equal only if another branch has at least two more.
             if max(counts.values()) > counts[branch] + 1:
-                excess = name
-                while excess in self._branches and (largest := self._branches[excess].most_common(1)[0][0]):
-                    excess += largest
-                return excess
+                return self._follow_largest_branches(prefix)
         return None
+
+    def _follow_largest_branches(self, prefix: str) -> str:
+        """Return the assigned name that is reached by always taking the branch with the most labels."""
+        name = prefix
+        while name in self._branches:
+            [(largest, _)] = self._branches[name].most_common(1)
+            if not largest:
+                break  # An empty branch ends a name.
+            name += largest
+        return name
 
     def _remove(self, namespace: str) -> None:
         self.assigned.remove(namespace)
@@ -109,12 +124,17 @@ class NamespaceLabels:
         self._missing = missing - freed
         for namespace in freed:
             self._remove(namespace)
-        displaced, self._displaced = self._displaced - self.assigned, set()
+
+        # A displaced namespace may have been assigned again since.
+        displaced = self._displaced - self.assigned
+        self._displaced = set()
         return freed | displaced
 
 
 @dataclass(slots=True)
-class _Round:
+class _Statistics:
+    """The values that one pass over all namespaces collects."""
+
     tasks: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The number of tasks, keyed by namespace label and task state."""
     due_tasks: Counter[str] = field(default_factory=Counter)
@@ -139,8 +159,8 @@ class NamespaceSurvey(Collector):
 
     def __init__(self, labels: NamespaceLabels) -> None:
         self._labels = labels
-        self._pending = _Round()
-        self._published = _Round()
+        self._pending = _Statistics()
+        self._published = _Statistics()
 
     def add(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int = 0
@@ -153,16 +173,22 @@ class NamespaceSurvey(Collector):
             oldest_due_age_s: How long the oldest due task has been waiting, in seconds.
             due_tasks: The number of tasks that are due.
         """
-        pending, label, age_s = self._pending, self._labels.assign(namespace), oldest_due_age_s
+        pending = self._pending
+        label = self._labels.assign(namespace)
+
         pending.due_tasks[label] += due_tasks
-        pending.merged += label == OTHER
+        if label == OTHER:
+            pending.merged += 1
         for state, count in counts.items():
             pending.tasks[label, state] += count
+
+        age_s = oldest_due_age_s
         if label != namespace and age_s >= _OVERDUE_S:
             # The alert names the label, so the namespaces that can trigger it are reported by name.
             if len(pending.overdue) < MAX_OVERDUE_LABELS:
                 heappush(pending.overdue, (age_s, namespace))
                 return
+            # The heap is full, so its least overdue namespace, which may be this one, counts toward `OTHER`.
             age_s, _ = heappushpop(pending.overdue, (age_s, namespace))
         pending.ages_s[label] = max(pending.ages_s.get(label, 0.0), age_s)
 
@@ -171,7 +197,8 @@ class NamespaceSurvey(Collector):
 
         The highest value is exported after the next call of `publish`.
         """
-        label, ages_s = self._labels.assign(namespace), self._pending.attempts_s
+        label = self._labels.assign(namespace)
+        ages_s = self._pending.attempts_s
         ages_s[label] = max(ages_s.get(label, 0.0), age_s)
 
     def publish(self) -> None:
@@ -179,11 +206,13 @@ class NamespaceSurvey(Collector):
 
         They replace all earlier values, so the time series of deleted namespaces disappear.
         """
-        self._published, self._pending = self._pending, _Round()
+        self._published = self._pending
+        self._pending = _Statistics()
 
     def clear(self) -> None:
         """Discard all statistics, so that no per-namespace gauge values are exported."""
-        self._published, self._pending = _Round(), _Round()
+        self._published = _Statistics()
+        self._pending = _Statistics()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
         """Yield the gauges for a Prometheus scrape.
@@ -192,24 +221,29 @@ class NamespaceSurvey(Collector):
         as a whole and never modifies them.
         """
         published = self._published
+
         tasks = GaugeMetricFamily(
             "z4_tasks", "tasks by state, as counted by the leader", labels=["task_namespace", "state"]
         )
         for labels, count in published.tasks.items():
             tasks.add_metric(labels, count)
         yield tasks
+
         due = GaugeMetricFamily(
             "z4_due_tasks", "scheduled tasks whose time has come", labels=["task_namespace"]
         )
         for label, count in published.due_tasks.items():
             due.add_metric([label], count)
         yield due
+
         ages = GaugeMetricFamily(
             "z4_oldest_due_age_seconds", "how long the oldest due task has waited", labels=["task_namespace"]
         )
-        for label, age_s in (published.ages_s | {name: age_s for age_s, name in published.overdue}).items():
+        overdue_ages_s = {namespace: age_s for age_s, namespace in published.overdue}
+        for label, age_s in (published.ages_s | overdue_ages_s).items():
             ages.add_metric([label], age_s)
         yield ages
+
         attempts = GaugeMetricFamily(
             "z4_longest_attempt_seconds",
             "how long the oldest running attempt has run",
@@ -218,6 +252,7 @@ class NamespaceSurvey(Collector):
         for label in published.ages_s | published.attempts_s:
             attempts.add_metric([label], published.attempts_s.get(label, 0.0))
         yield attempts
+
         yield GaugeMetricFamily(
             "z4_unlabeled_namespaces", "namespaces that are reported together as other", published.merged
         )

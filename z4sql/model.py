@@ -91,7 +91,9 @@ class Failure:
     def _from_message(cls, message: pb.Failure) -> Failure:
         """Convert a protobuf message."""
         values = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
-        return cls(**values | {name: to_datetime(values[name]) for name in ("first_at", "last_at")})
+        for name in ("first_at", "last_at"):
+            values[name] = to_datetime(values[name])
+        return cls(**values)
 
 
 @dataclass(slots=True, frozen=True)
@@ -246,21 +248,26 @@ class Task:
     @classmethod
     def _from_message(cls, message: pb.Task) -> Task:
         """Convert a protobuf message."""
+        # Copy the optional fields that are not empty.
         optional = {}
         for name in compress(_FIELD_NAMES, _read_fields(message)):
             optional[name] = getattr(message, name)
         for row in DURATION_FIELDS:
             if row.name in optional:
                 optional[row.attribute] = row.to_attribute(optional.pop(row.name))
+
+        # Each list is read only if the field that summarizes it is set.
         if "error_fingerprint" in optional:
             optional["failures"] = tuple(map(Failure._from_message, message.failures))
         if "last_step" in optional:
             optional["steps"] = tuple(map(Step._from_message, message.steps))
         if message.HasField("batch_result"):
             optional["batch_result"] = BatchResult._from_message(message.batch_result)
+
         # The constructor of a frozen class makes a call for each field. Here, an omitted field falls back to
         # its default, which is a class attribute.
-        task, metadata = object.__new__(cls), message.metadata
+        task = object.__new__(cls)
+        metadata = message.metadata
         vars(task).update(
             id=message.id,
             namespace=message.namespace,
@@ -368,6 +375,7 @@ class Namespace:
             value = getattr(message, row.name)
             is_set = message.HasField(row.name) if row.is_limit else value != row.unset
             settings[row.attribute] = row.to_attribute(value) if is_set else None
+
         return cls(
             name=message.id,
             paused=message.paused,
@@ -416,6 +424,8 @@ def _get_optional_time(message: Message, field_name: str) -> datetime | None:
 def read_unstored_reason(result: bytes) -> str | None:
     """Return the reason why a task's `result` was not stored, or None if it is an ordinary result."""
     with suppress(ValueError, RecursionError):
-        if result.startswith(_NOT_STORED_PREFIX) and len(stored := json.loads(result)) == 1:
-            return str(stored[NOT_STORED_KEY])[:MAX_REASON_CHARACTERS]
+        if result.startswith(_NOT_STORED_PREFIX):
+            members = json.loads(result)
+            if len(members) == 1:
+                return str(members[NOT_STORED_KEY])[:MAX_REASON_CHARACTERS]
     return None

@@ -20,7 +20,9 @@ def is_pattern(name: str) -> bool:
 
 def matches_pattern(name: str, pattern: str) -> bool:
     """Return True if `name` matches `pattern`, which may also be a single name."""
-    return name.startswith(pattern[:-1]) if pattern.endswith(WILDCARD) else name == pattern
+    if pattern.endswith(WILDCARD):
+        return name.startswith(pattern[:-1])
+    return name == pattern
 
 
 def extract_prefixes(names: Collection[str]) -> tuple[str, ...]:
@@ -30,5 +32,6 @@ def extract_prefixes(names: Collection[str]) -> tuple[str, ...]:
 
 def compile_patterns(patterns: Collection[str]) -> Callable[[str], bool]:
     """Return a function that tests whether a name matches any of `patterns`."""
-    names, prefixes = frozenset(patterns), extract_prefixes(patterns)
+    names = frozenset(patterns)
+    prefixes = extract_prefixes(patterns)
     return lambda name: name in names or name.startswith(prefixes)

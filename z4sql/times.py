@@ -36,16 +36,19 @@ def parse_duration(text: str) -> timedelta:
     normalized = text.strip().lower()
     if re.fullmatch(r"\d+(\.\d+)?", normalized):
         normalized += "s"
+
     total_ms = 0.0
     at = 0
     while at < len(normalized):
         part = _PART.match(normalized, at)
         if part is None:
             break
-        total_ms += float(part[1]) * _UNITS_MS[part[2]]
+        amount, unit = part.groups()
+        total_ms += float(amount) * _UNITS_MS[unit]
         at = part.end()
     if not normalized or at < len(normalized):
         raise ValueError(f"invalid duration {text!r} (examples: 500ms, 90s, 1h30m, 2d)")
+
     try:
         return timedelta(milliseconds=total_ms)
     except OverflowError:
@@ -61,9 +64,15 @@ def parse_rate(text: str) -> float:
         ValueError: If `text` is not a positive rate.
     """
     count, *periods = re.split("per|/", text.lower(), maxsplit=1)
-    period = _PERIOD_WORD.sub(lambda word: _PERIOD_ALIASES[word[1]], periods[0].strip() if periods else "s")
+
+    # Turn the period into a duration: "minute" becomes "1min", and "10 seconds" becomes "10 s".
+    period = periods[0].strip() if periods else "s"
+    period = _PERIOD_WORD.sub(lambda word: _PERIOD_ALIASES[word[1]], period)
+    if period.isalpha():
+        period = f"1{period}"
+
     try:
-        rate = float(count) / parse_duration(f"1{period}" if period.isalpha() else period).total_seconds()
+        rate = float(count) / parse_duration(period).total_seconds()
     except (ValueError, ZeroDivisionError):
         rate = 0.0
     if not 0 < rate < math.inf:
@@ -98,19 +107,22 @@ def parse_timestamp(text: str, now: datetime) -> datetime:
     lowered = normalized.lower()
     if lowered == "now":
         return now
+
     try:
-        if lowered[:1] in ("+", "-"):
-            offset = parse_duration(lowered[1:])
-            return now + offset if lowered[0] == "+" else now - offset
+        if lowered.startswith("+"):
+            return now + parse_duration(lowered.removeprefix("+"))
+        if lowered.startswith("-"):
+            return now - parse_duration(lowered.removeprefix("-"))
         if lowered.startswith("in "):
-            return now + parse_duration(lowered[3:])
+            return now + parse_duration(lowered.removeprefix("in "))
         if lowered.endswith(" ago"):
-            return now - parse_duration(lowered[:-4])
+            return now - parse_duration(lowered.removesuffix(" ago"))
         at = datetime.fromisoformat(normalized)
     except OverflowError:
         raise ValueError(f"invalid time {text!r}: the year must be from 1970 to 9999") from None
     except ValueError:
         raise ValueError(f"invalid time {text!r}: expected {_TIME_FORMATS}") from None
+
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)
 
 
@@ -127,25 +139,36 @@ def to_epoch_us(at: datetime) -> int:
 def format_timestamp(at: datetime) -> str:
     """Format `at` as RFC 3339 in UTC, with fractional seconds only if they are not zero."""
     at = at.astimezone(UTC)
+    # Some platforms do not pad a year before 1000.
     text = at.strftime("%Y-%m-%dT%H:%M:%S").rjust(19, "0")
-    return f"{text}.{at.microsecond:06}".rstrip("0") + "Z" if at.microsecond else f"{text}Z"
+    if at.microsecond:
+        text += f".{at.microsecond:06}".rstrip("0")
+    return f"{text}Z"
 
 
 def format_duration(length: timedelta) -> str:
     """Format the absolute value of a duration with at most two units, such as ``2 d 4 h`` or ``40 ms``."""
     seconds = abs(length.total_seconds())
+
+    # These thresholds are the values that would be rounded to "1000 ms" and to "60 s".
     if seconds < 0.9995:
         return f"{round(seconds * 1000)} ms"
     if seconds < 59.95:
         return f"{seconds:.1f}".removesuffix(".0") + " s"
-    for (size, unit), (size_below, unit_below) in pairwise(_STEPS):
+
+    # Use the largest unit that fits. The next smaller unit is shown only for a count below 10.
+    for (major_s, major_unit), (minor_s, minor_unit) in pairwise(_STEPS):
         # Round before splitting into units, so that 59 min 59 s becomes 1 h.
-        step = size_below if seconds < 9.95 * size else size
-        whole = round(seconds / step) * step
-        if whole >= size:
-            count, rest = divmod(whole, size)
-            below = rest // size_below
-            return f"{count} {unit}" + (f" {below} {unit_below}" if below and count < 10 else "")
+        precision_s = minor_s if seconds < 9.95 * major_s else major_s
+        rounded_s = round(seconds / precision_s) * precision_s
+        if rounded_s < major_s:
+            continue
+
+        major_count, rest_s = divmod(rounded_s, major_s)
+        minor_count = rest_s // minor_s
+        if minor_count and major_count < 10:
+            return f"{major_count} {major_unit} {minor_count} {minor_unit}"
+        return f"{major_count} {major_unit}"
     return f"{round(seconds)} s"
 
 

@@ -57,7 +57,11 @@ def strip_credentials(url: str) -> str:
 def strip_to_origin(url: str) -> str:
     """Return only the scheme, host and port of ``url``, because the path of a webhook may be its secret."""
     scheme, separator, rest = strip_credentials(url).partition("://")
-    return f"{scheme}://{re.split(r'[/?]', rest)[0]}" if separator else ""
+    if not separator:
+        return ""
+
+    host_and_port = re.split(r"[/?]", rest)[0]
+    return f"{scheme}://{host_and_port}"
 
 
 def is_ambiguous(url: str) -> bool:
@@ -66,27 +70,39 @@ def is_ambiguous(url: str) -> bool:
 
 
 def _split(url: str) -> _Parts:
+    """Separate the parts of ``url`` that are safe to show from those that may be secret."""
     scheme, separator, rest = url.partition("://")
     if not separator:
         return _Parts(url, "", [], is_ambiguous=False)
+
+    # The credentials end at the last "@". If a password contains "/", "?" or "#", as in "s3://key:a/b@host",
+    # that "@" comes after the apparent authority.
     authority = re.split(r"[/?#]", rest, maxsplit=1)[0]
+    before_at, _, after_at = rest.rpartition("@")
     userinfo = ""
-    if "@" in authority or (authority and ":" in rest.rpartition("@")[0]):
-        userinfo, _, rest = rest.rpartition("@")
+    if "@" in authority or (authority and ":" in before_at):
+        userinfo = before_at
+        rest = after_at
+
     if re.match(r"[^?#]*[?#][^=]*=", userinfo):
         # The last "@" may be inside a query parameter, so the text after it may be secret too.
         return _Parts(f"{scheme}://", userinfo, rest.split("&"), is_ambiguous=True)
+
     is_unclear = re.search(r"[/?#@]", userinfo) is not None
     if scheme.lower() in _CONTAINER_SCHEMES and userinfo and not is_unclear:
         container, _, userinfo = userinfo.partition(":")
         rest = f"{container}@{rest}"
+
     rest, _, fragment = rest.partition("#")
     location, _, query = rest.partition("?")
     parameters = query.split("&")
     public_parameters = [item for item in parameters if _is_public(item)]
     removed = [item for item in (*parameters, fragment) if item and item not in public_parameters]
-    public_query = f"?{'&'.join(public_parameters)}" if public_parameters else ""
-    return _Parts(f"{scheme}://{location}{public_query}", userinfo, removed, is_unclear)
+
+    public = f"{scheme}://{location}"
+    if public_parameters:
+        public += "?" + "&".join(public_parameters)
+    return _Parts(public, userinfo, removed, is_unclear)
 
 
 def _is_public(parameter: str) -> bool:
@@ -106,20 +122,15 @@ class Redactor:
         """
         patterns: set[str] = set()
         for parts in map(_split, urls):
-            pieces = [*re.split(r"[:@]", parts.userinfo), parts.userinfo.partition(":")[2]]
-            pieces += (text for item in parts.parameters for text in (item, item.partition("=")[2]))
-            if hide_paths:
-                path = parts.public.partition("://")[2].partition("?")[0].partition("/")[2]
-                pieces += (
-                    path,
-                    *(item for item in path.split("/") if len(item) >= _MIN_SECRET_SEGMENT_LENGTH),
-                )
-            patterns.update(_build_pattern(piece) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH)
-            patterns.update(
-                _build_pattern(unquote(piece)) for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH
-            )
+            secrets = _list_secrets(parts, hide_paths=hide_paths)
+            patterns.update(_build_pattern(secret) for secret in secrets)
+            patterns.update(_build_pattern(unquote(secret)) for secret in secrets)
+
+            # Credentials of any length are hidden if "@" follows them.
             if userinfo := _build_pattern(parts.userinfo):
                 patterns.add(rf"{userinfo}[\W_]*?(?=@)")
+
+        # The first alternative that matches wins, so a secret must come before its own parts.
         longest_first = sorted(filter(None, patterns), key=len, reverse=True)
         self._secrets = re.compile("|".join(longest_first), re.IGNORECASE) if longest_first else None
 
@@ -141,10 +152,34 @@ class Redactor:
                 raise SystemExit(1) from None
 
 
+def _list_secrets(parts: _Parts, *, hide_paths: bool) -> list[str]:
+    """Return the pieces of a URL that are redacted wherever they appear."""
+    _, _, password = parts.userinfo.partition(":")
+    pieces = [*re.split(r"[:@]", parts.userinfo), password]
+
+    for parameter in parts.parameters:
+        _, _, value = parameter.partition("=")
+        pieces += (parameter, value)
+
+    if hide_paths:
+        _, _, rest = parts.public.partition("://")
+        location, _, _ = rest.partition("?")
+        _, _, path = location.partition("/")
+        pieces.append(path)
+        pieces += [segment for segment in path.split("/") if len(segment) >= _MIN_SECRET_SEGMENT_LENGTH]
+
+    return [piece for piece in pieces if len(piece) >= _MIN_SECRET_LENGTH]
+
+
 def _build_pattern(secret: str) -> str:
     """Return a regex that matches ``secret`` even if `repr` or `pathlib` has changed its punctuation."""
     words = re.findall(r"[^\W_]+", secret)
-    return rf"(?<![^\W_]){'[^a-z0-9]+'.join(words)}(?![^\W_])" if words else ""
+    if not words:
+        return ""
+
+    # Any punctuation may separate the words, and no letter or digit may precede or follow them.
+    body = "[^a-z0-9]+".join(words)
+    return rf"(?<![^\W_]){body}(?![^\W_])"
 
 
 class _RedactedStream:

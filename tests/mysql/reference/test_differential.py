@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from tests.mysql.reference.comparison import MySqlRunner, QueryResult, Z4Runner, rows_of_corpus, same
 from tests.mysql.reference.expressions import queries
 from tests.samples import repeats
-from z4sql.mysql.lowering.functions.numbers import _MARKS_OF
+from z4sql.mysql.lowering.functions.numbers_in_python import _MARKS_OF
 
 pytestmark = pytest.mark.system
 

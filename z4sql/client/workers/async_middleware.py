@@ -37,19 +37,22 @@ class AsyncMiddleware:
         loop = async_handler_loop.get()
         if loop is None or loop is find_running_loop():
             # In `App.capture`, no other thread may have a loop.
-            threading.Thread(target=copy_context().run, args=(asyncio.run, self._run()), daemon=True).start()
+            thread = threading.Thread(target=copy_context().run, args=(asyncio.run, self._run()), daemon=True)
+            thread.start()
         else:
             loop.call_soon_threadsafe(loop.create_task, self._run())
 
         stages: list[Future[Any]] = [self._entered, self._ended]
         wait(stages, return_when="FIRST_COMPLETED")
         if not self._entered.done():
+            # The manager has failed in `__aenter__`.
             raise self._ended.result() or asyncio.CancelledError()
 
         # Copy the variables that the manager has set to this thread. `self` stands for an unset one.
         for variable, value in self._entered.result().items():
             if variable.get(self) is not value:
-                self._variables.callback(variable.reset, variable.set(value))
+                token = variable.set(value)
+                self._variables.callback(variable.reset, token)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         self._outcome.set_result(error)
@@ -68,6 +71,7 @@ class AsyncMiddleware:
             self._outcome.set_result(asyncio.CancelledError())
 
     def _finish(self, error: BaseException | None) -> bool:
+        """Raise the manager's own exception, if any. Otherwise, return False if `error` must propagate."""
         self._variables.close()
 
         # An exception that stayed here would form a cycle with the frames of its traceback.

@@ -53,9 +53,15 @@ class AttemptLog:
 
     def add(self, record: logging.LogRecord, text: str, written: Collection[str]) -> None:
         """Add `text` with the time and level of `record`, and its logger's name if all `written` have it."""
-        name = f" {record.name}" if written and all(record.name in one for one in written) else ""
-        at = f"{time.strftime('%H:%M:%S', time.gmtime(record.created))}.{int(record.created % 1 * 1000):03}"
-        self._lines.append(f"{at} {record.levelname}{name}: {text[:_MAX_LINE_CHARACTERS]}")
+        name = ""
+        if written and all(record.name in line for line in written):
+            name = f" {record.name}"
+
+        clock = time.strftime("%H:%M:%S", time.gmtime(record.created))
+        milliseconds = int(record.created % 1 * 1000)
+        excerpt = text[:_MAX_LINE_CHARACTERS]
+        self._lines.append(f"{clock}.{milliseconds:03} {record.levelname}{name}: {excerpt}")
+
         # A process that the handler has forked may outlive the attempt.
         if self._shared is not None and self._pid == os.getpid():
             self._share(self.format())
@@ -66,12 +72,16 @@ class AttemptLog:
 
     def stop_sharing(self) -> None:
         """Erase the shared memory, and leave it alone from now on."""
-        shared, self._shared = self._shared, None
+        shared = self._shared
+        self._shared = None
         if shared is not None:
             shared[:] = bytes(MAX_LOG_BYTES)
 
     def _share(self, text: str) -> None:
-        data = text.encode(errors="replace")[-MAX_LOG_BYTES:].ljust(MAX_LOG_BYTES, b"\0")
+        tail = text.encode(errors="replace")[-MAX_LOG_BYTES:]
+        data = tail.ljust(MAX_LOG_BYTES, b"\0")
+
+        # Another thread may have called `stop_sharing` since the caller's check.
         if self._shared is not None:
             self._shared[:] = data
 
@@ -86,7 +96,9 @@ class FallbackHandler(logging.StreamHandler):  # type: ignore[type-arg]  # The s
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return True if the application has no handler for `record`."""
-        return self in _list_handlers(logging.getLogger(record.name)) and bool(super().filter(record))
+        if self not in _list_handlers(logging.getLogger(record.name)):
+            return False
+        return bool(super().filter(record))
 
 
 class _ObservedHandler:
@@ -101,9 +113,12 @@ class _ObservedHandler:
 
     def format(self, record: logging.LogRecord) -> str:
         text = self._handler.format(record)
+
         # A stream that is written in Python may mask the text.
-        is_unchanged = inspect.isbuiltin(self.stream.write)
-        self._written[self._handler] = text if is_unchanged else _describe_unseen(self.stream)
+        if inspect.isbuiltin(self.stream.write):
+            self._written[self._handler] = text
+        else:
+            self._written[self._handler] = _describe_unseen(self.stream)
         return text
 
 
@@ -119,7 +134,8 @@ def capture_logs(find_log: Callable[[], AttemptLog | None]) -> None:
 
 
 def _wrap_logging() -> None:
-    call_handlers, emit = logging.Logger.callHandlers, logging.StreamHandler.emit
+    call_handlers = logging.Logger.callHandlers
+    emit = logging.StreamHandler.emit
 
     @wraps(emit)
     def emit_and_observe(handler: Any, record: logging.LogRecord) -> None:
@@ -157,8 +173,11 @@ def _list_handlers(logger: logging.Logger) -> list[logging.Handler]:
     while logger.propagate and logger.parent is not None:
         logger = logger.parent
         handlers += logger.handlers
+
+    # A `FallbackHandler` is responsible only if the application has no handler that writes anything.
     handlers = [handler for handler in handlers if not isinstance(handler, logging.NullHandler)]
-    return [handler for handler in handlers if not isinstance(handler, FallbackHandler)] or handlers
+    application_handlers = [handler for handler in handlers if not isinstance(handler, FallbackHandler)]
+    return application_handlers or handlers
 
 
 def _describe_unseen(writer: object) -> str:
@@ -169,15 +188,32 @@ def _select_text(
     logger: logging.Logger, record: logging.LogRecord, written: Mapping[logging.Handler, str]
 ) -> str:
     """Return a text that every handler of the record's level has written, or an empty string."""
-    silent = [one for one in _list_handlers(logger) if record.levelno >= one.level and one not in written]
-    if silent and not any(isinstance(handler, logging.StreamHandler) for handler in silent):
-        return _describe_unseen(silent[0])
-    if silent or not (texts := set(written.values())):
+    unobserved = [
+        handler
+        for handler in _list_handlers(logger)
+        if record.levelno >= handler.level and handler not in written
+    ]
+    if unobserved:
+        # A stream handler may have filtered the record out. The output of other handlers is never observed.
+        if any(isinstance(handler, logging.StreamHandler) for handler in unobserved):
+            return ""
+        return _describe_unseen(unobserved[0])
+
+    texts = set(written.values())
+    if not texts:
         return ""
+
+    # The bare message may be stored only if no formatter has masked or changed it.
     message: str = getattr(record, "message", "")
-    if not (message and all(message in text for text in texts)):
-        return texts.pop() if len(texts) == 1 else "(omitted because the log handlers write different texts)"
-    if record.exc_info and (error := record.exc_info[1]) is not None:
+    is_message_written = message and all(message in text for text in texts)
+    if not is_message_written:
+        if len(texts) == 1:
+            return texts.pop()
+        return "(omitted because the log handlers write different texts)"
+
+    # The same rule applies to the summary of the record's exception.
+    error = record.exc_info[1] if record.exc_info else None
+    if error is not None:
         summary = f"{type(error).__name__}: {format_error(error)}"
         if all(summary in text for text in texts):
             return f"{message} ({summary})"

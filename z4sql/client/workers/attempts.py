@@ -76,9 +76,13 @@ class AttemptState:
         A handler in a thread that never checked its cancellation flag ran to completion, so it does not count
         as interrupted.
         """
-        has_failed = error is not None and (self.is_stopped or isinstance(error, asyncio.CancelledError))
-        is_overdue = isinstance(self.cancel_reason, TimedOut)
-        return self.has_seen_cancellation or is_overdue or (bool(self.cancel_reason) and has_failed)
+        if self.has_seen_cancellation or isinstance(self.cancel_reason, TimedOut):
+            return True
+        if error is None or not self.cancel_reason:
+            return False
+
+        # The exception counts as an interruption only if the cancellation may have caused it.
+        return self.is_stopped or isinstance(error, asyncio.CancelledError)
 
     def conceal(self, error: BaseException) -> BaseException:
         """Return `error` as z4 may store or export it, which omits its messages if it is confidential."""
@@ -173,6 +177,7 @@ class Attempt:
         """
         timeout_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         state = self._state
+
         if state.canceled.wait(timeout_s) or (state.delivery is not None and state.delivery.lost.is_set()):
             state.has_seen_cancellation = True
         return state.has_seen_cancellation
@@ -308,10 +313,12 @@ def find_asyncio_task() -> asyncio.Task[Any] | None:
 
 def cancel_asyncio_task(task: asyncio.Task[Any] | None) -> bool:
     """Cancel `task` from any thread, and return False if it is None."""
-    if task is not None:
-        with suppress(RuntimeError):  # The loop is closed.
-            task.get_loop().call_soon_threadsafe(task.cancel)
-    return task is not None
+    if task is None:
+        return False
+
+    with suppress(RuntimeError):  # The loop is closed.
+        task.get_loop().call_soon_threadsafe(task.cancel)
+    return True
 
 
 async def await_handler(running: Awaitable[T]) -> T:

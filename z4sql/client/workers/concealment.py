@@ -52,15 +52,20 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
 
     # The new class has the original's name, but none of the application's code.
     base = next((base for base in _BASES if issubclass(kind, base)), Exception)
-    twin = type(kind.__name__, (base,), {"__module__": kind.__module__, "__qualname__": kind.__qualname__})
+    attributes = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    copy_class = type(kind.__name__, (base,), attributes)
 
     copy: BaseException
     if isinstance(error, BaseExceptionGroup):
-        copy = twin(text, [conceal_error(member, copies) for member in error.exceptions])
+        copy = copy_class(text, [conceal_error(member, copies) for member in error.exceptions])
     elif isinstance(error, Sleep):
-        copy = twin(error.delay, error.name)
+        copy = copy_class(error.delay, error.name)
+    elif issubclass(base, Snooze):
+        copy = copy_class(reason=text)
     else:
-        copy = twin(reason=text) if issubclass(base, Snooze) else twin(text)
+        copy = copy_class(text)
+
+    # The copy is registered before its causes are copied, because they may refer back to it.
     copies[id(error)] = copy
 
     with suppress(Exception):
@@ -74,19 +79,26 @@ def conceal_error(error: BaseException, copies: dict[int, BaseException] | None 
         elif error.__context__ is not None and len(copies) < _MAX_LINKED_ERRORS:
             copy.__context__ = conceal_error(error.__context__, copies)
         copy.__suppress_context__ = error.__suppress_context__
+
+        # An exception without notes lacks the attribute, so this must be the last step.
         copy.__notes__ = [note for note in error.__notes__ if type(note) is PublicText]
     return copy
 
 
 def _copy_traceback(original: TracebackType | None) -> TracebackType | None:
     """Return a traceback whose frames are empty, because Sentry and structlog export local variables."""
+    # Each entry refers to the next inner one, so the copy starts with the innermost frame.
     copy = None
     for frame, line in reversed(list(walk_tb(original))):
+        line_number = line or 0
         code = _yield_nothing.__code__.replace(
-            co_filename=frame.f_code.co_filename, co_name=frame.f_code.co_name, co_firstlineno=line or 0
+            co_filename=frame.f_code.co_filename, co_name=frame.f_code.co_name, co_firstlineno=line_number
         )
-        generator = FunctionType(code, {"__name__": frame.f_globals.get("__name__", "")})()
-        copy = TracebackType(copy, generator.gi_frame, -1, line or 0)
+        module = frame.f_globals.get("__name__", "")
+        function = FunctionType(code, {"__name__": module})
+
+        empty_frame = function().gi_frame
+        copy = TracebackType(copy, empty_frame, tb_lasti=-1, tb_lineno=line_number)
     return copy
 
 

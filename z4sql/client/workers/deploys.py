@@ -38,8 +38,12 @@ def postpone_incompatible(task: Task, problem: object) -> Snooze:
     The namespace's ``max_snoozes`` limits how often the task is postponed without using an attempt.
     """
     reason = f"{INCOMPATIBLE_PREFIX}{problem}"
-    waited_s = (datetime.now(UTC) - max(task.deliver_at, task.created_at)).total_seconds()
+
+    # The snooze grows with the time for which the task has been due, which amounts to a backoff.
+    due_at = max(task.deliver_at, task.created_at)
+    waited_s = (datetime.now(UTC) - due_at).total_seconds()
     delay_s = min(max(waited_s * _SNOOZE_SHARE, _MIN_SNOOZE_S), _MAX_SNOOZE_S)
+
     log.warning("task_incompatible namespace=%s task=%s: %s", task.namespace, task.id, reason)
     return Incompatible(delay=delay_s, reason=PublicText(reason))
 
@@ -56,23 +60,35 @@ def report_unserved(client: Client, prefix: str, served: Collection[str]) -> Non
         name = namespace.name
         if not name.startswith(prefix) or name in served or is_pattern(name):
             continue
-        tasks = namespace.tasks.get("scheduled", 0)
-        listed = list(islice(client.schedules.list(name), _MAX_COUNTED_SCHEDULES))
-        schedules = sum(bool(schedule.next_times) for schedule in listed)
-        if (tasks or schedules) and not client.namespaces.consumers(name):
-            log.warning(
-                "namespace_not_served namespace=%s waiting_tasks=%d schedules=%d%s: no worker is connected; "
-                "start one that serves this name, or delete the namespace",
-                *(name, tasks, schedules, "+" if len(listed) == _MAX_COUNTED_SCHEDULES else ""),
-            )
+
+        waiting_count = namespace.tasks.get("scheduled", 0)
+        schedules = list(islice(client.schedules.list(name), _MAX_COUNTED_SCHEDULES))
+        active_count = sum(1 for schedule in schedules if schedule.next_times)
+        if not waiting_count and not active_count:
+            continue
+        if client.namespaces.consumers(name):
+            continue
+
+        # After a full page, the namespace may have more schedules than were counted.
+        more_mark = "+" if len(schedules) == _MAX_COUNTED_SCHEDULES else ""
+        log.warning(
+            "namespace_not_served namespace=%s waiting_tasks=%d schedules=%d%s: no worker is connected; "
+            "start one that serves this name, or delete the namespace",
+            name,
+            waiting_count,
+            active_count,
+            more_mark,
+        )
 
 
 @contextmanager
 def watch_unserved(client: Client, prefix: str, served: Collection[str]) -> Iterator[None]:
     """Call `report_unserved` in a thread at growing intervals while the context is open."""
+    # Without a prefix, the application's namespaces are unknown. The pattern serves all of them.
     if not prefix or f"{prefix}*" in served:
         yield
         return
+
     stopped = threading.Event()
 
     def watch() -> None:

@@ -26,11 +26,15 @@ def manage_connections(attempt: Attempt) -> AbstractContextManager[None] | Abstr
     """Return the middleware that gives each attempt usable connections, as Django does for a request."""
     if not _is_configured():
         return nullcontext()
-    return _manage_in_thread(attempt) if find_running_loop() is None else _manage_on_loop(attempt)
+    if find_running_loop() is None:
+        return _manage_in_thread(attempt)
+    return _manage_on_loop(attempt)
 
 
 def _is_configured() -> bool:
-    return bool(getattr(getattr(sys.modules.get("django.conf"), "settings", None), "configured", False))
+    module = sys.modules.get("django.conf")
+    settings = getattr(module, "settings", None)
+    return bool(getattr(settings, "configured", False))
 
 
 @contextmanager
@@ -43,6 +47,7 @@ def _manage_in_thread(attempt: Attempt) -> Iterator[None]:
             # The server may have closed a persistent connection, which must not cost the task an attempt.
             if database.connection is not None and not database.is_usable():
                 database.close()
+
     try:
         yield
     finally:
@@ -72,7 +77,8 @@ def _clean_up(attempt: Attempt, *, keeps_persistent: bool) -> None:
             if _is_in_transaction(database):
                 log.warning(
                     "transaction_rolled_back task=%s database=%s: the handler left a transaction open",
-                    *(attempt.task.id, database.alias),
+                    attempt.task.id,
+                    database.alias,
                 )
                 _forget_transaction(database)
                 database.rollback()
@@ -85,6 +91,7 @@ def _clean_up(attempt: Attempt, *, keeps_persistent: bool) -> None:
             log.warning("connection_discarded database=%s: %s", database.alias, error)
             with suppress(Exception):
                 database.close()
+
     with suppress(Exception):
         caches.close_all()
 
@@ -92,17 +99,19 @@ def _clean_up(attempt: Attempt, *, keeps_persistent: bool) -> None:
 def _is_in_transaction(database: Any) -> bool:
     """Return True if a transaction is open, including one that the handler started with SQL."""
     driver = database.connection
-    return bool(
-        database.in_atomic_block
-        or getattr(driver, "in_transaction", False)
-        # libpq reports 1 to 3 for an active, open or failed transaction.
-        or getattr(getattr(driver, "info", None), "transaction_status", 0) in (1, 2, 3)
-    )
+    if database.in_atomic_block or getattr(driver, "in_transaction", False):
+        return True
+
+    # libpq reports 1 to 3 for an active, open or failed transaction.
+    libpq_info = getattr(driver, "info", None)
+    return getattr(libpq_info, "transaction_status", 0) in (1, 2, 3)
 
 
 def _forget_transaction(database: Any) -> None:
     """Reset Django's transaction state. After a close inside an atomic block, it would never reconnect."""
-    database.in_atomic_block = database.needs_rollback = database.closed_in_transaction = False
+    database.in_atomic_block = False
+    database.needs_rollback = False
+    database.closed_in_transaction = False
     database.savepoint_ids = []
     database.atomic_blocks = []
     database.run_on_commit = []
@@ -128,8 +137,11 @@ def _list_pool_tables() -> list[dict[object, Any]]:
 @contextmanager
 def enlarge_pools() -> Iterator[None]:
     """Allow one more connection in each PostgreSQL pool, in place of one that an abandoned handler holds."""
-    pools = [pool for table in _list_pool_tables() for pool in list(table.values())]
+    pools: list[Any] = []
+    for table in _list_pool_tables():
+        pools += table.values()
     pools = [pool for pool in pools if hasattr(pool, "resize")]
+
     for pool in pools:
         pool.resize(pool.min_size, pool.max_size + 1)
     try:

@@ -62,12 +62,15 @@ def find_verdict(error: BaseException) -> Dead | Retry | Snooze | None:
 
 def is_failure(error: BaseException, *, is_canceled: bool) -> bool:
     """Return False if `error` is only control flow: `Retry`, `Snooze`, or the reaction to a cancellation."""
-    expected = Retry | Snooze | Suspended | GeneratorExit
-    return not all(
-        (isinstance(item, expected) and not isinstance(item, FailedAttempt))
-        or (is_canceled and isinstance(item, asyncio.CancelledError))
-        for item in flatten_errors(error)
-    )
+    for item in flatten_errors(error):
+        # A `FailedAttempt` is a `Retry`, but it reports a failure.
+        is_control_flow = isinstance(item, Retry | Snooze | Suspended | GeneratorExit)
+        if is_control_flow and not isinstance(item, FailedAttempt):
+            continue
+        if is_canceled and isinstance(item, asyncio.CancelledError):
+            continue
+        return True
+    return False
 
 
 def release_frames(error: BaseException) -> None:
@@ -88,7 +91,9 @@ def _clear_frames(error: BaseException) -> None:
         seen.add(id(link))
 
         pending += [cause for cause in (link.__cause__, link.__context__) if cause is not None]
-        pending += link.exceptions if isinstance(link, BaseExceptionGroup) else ()
+        if isinstance(link, BaseExceptionGroup):
+            pending += link.exceptions
+
         for frame, _ in traceback.walk_tb(link.__traceback__):
             # Only a finished frame is tracked. Before Python 3.13, `clear` closes a suspended coroutine.
             if gc.is_tracked(frame):
@@ -112,15 +117,13 @@ def report_failure(
     report = FailureReport(log="" if log is None else log.format())
     if isinstance(error, FailedAttempt | FailedTask):
         # z4 has raised these itself, so only their cause has frames of the application.
-        return report.truncate() if error.__cause__ is None else report_failure(error.__cause__, log, callers)
+        if error.__cause__ is None:
+            return report.truncate()
+        return report_failure(error.__cause__, log, callers)
 
-    with suppress(BaseException):  # Formatting runs the exception's own code.
-        chain = [error]
-        while len(chain) < _MAX_CAUSES:
-            cause = _find_cause(chain[-1])
-            if cause is None:
-                break
-            chain.append(cause)
+    # Formatting runs the exception's own code. If that fails, the report has the parts that are complete.
+    with suppress(BaseException):
+        chain = _list_causes(error)
 
         stack = list(callers)
         for link in chain:
@@ -136,7 +139,7 @@ def report_failure(
 
         lines = traceback.format_exception(type(error), error, _skip_worker_frames(error.__traceback__))
         if error.__traceback__ is None:
-            lines[:0] = traceback.format_list(list(callers))
+            lines = traceback.format_list(list(callers)) + lines
         report = report._replace(traceback="".join(lines))
     return report.truncate()
 
@@ -146,7 +149,8 @@ def _find_http_status(errors: Sequence[BaseException]) -> int:
     for error in errors:
         for name in _STATUS_ATTRIBUTES:
             with suppress(Exception):  # The attribute may be missing, or run any code.
-                if isinstance(status := attrgetter(name)(error), int) and 300 <= status < 600:
+                status = attrgetter(name)(error)
+                if isinstance(status, int) and 300 <= status < 600:
                     return int(status)
     return 0
 
@@ -154,13 +158,24 @@ def _find_http_status(errors: Sequence[BaseException]) -> int:
 def _skip_worker_frames(first: TracebackType | None) -> TracebackType | None:
     """Return the traceback from the first frame outside z4, or all of it if there is no such frame."""
     trace = first
-    while trace is not None and trace.tb_frame.f_globals.get("__name__", "").startswith(_WORKER_PACKAGES):
+    while trace is not None:
+        module = trace.tb_frame.f_globals.get("__name__", "")
+        if not module.startswith(_WORKER_PACKAGES):
+            return trace
         trace = trace.tb_next
-    return trace or first
+    return first
 
 
-def _find_cause(error: BaseException) -> BaseException | None:
-    return error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__
+def _list_causes(error: BaseException) -> list[BaseException]:
+    """Return `error` and its chain of causes, in which the cause of a group is its first member."""
+    chain = [error]
+    while len(chain) < _MAX_CAUSES:
+        last = chain[-1]
+        cause = last.exceptions[0] if isinstance(last, BaseExceptionGroup) else last.__cause__
+        if cause is None:
+            break
+        chain.append(cause)
+    return chain
 
 
 def get_verdict_delay(verdict: Retry | Snooze) -> timedelta | None:

@@ -43,12 +43,15 @@ class LoopProbe:
 
     def poll(self) -> None:
         """Update `blocked_s`. Call this every `CHECK_INTERVAL_S` seconds."""
-        previous, self._task = self._task, asyncio.current_task(self.loop)
+        previous_task = self._task
+        self._task = asyncio.current_task(self.loop)
+
         if self._responded.is_set():
             self._send()
-        elif self._task is previous:
+        elif self._task is previous_task:
             self._blocked_s += CHECK_INTERVAL_S
         else:
+            # The loop has not reached the probe yet, but it has moved on to another task.
             self._blocked_s = CHECK_INTERVAL_S
 
     def _send(self) -> None:
@@ -66,11 +69,13 @@ class LoopProbe:
         task = asyncio.current_task(self.loop)
         if task is not None and hasattr(task, "get_context"):
             return _find_state(task.get_context())
+
         # A plain callback has no task, and Python 3.11 does not expose the context of a task.
         frame = sys._current_frames().get(self._thread_id)  # noqa: TID251
         while frame is not None:
             if frame.f_code is asyncio.Handle._run.__code__:
-                return _find_state(frame.f_locals["self"]._context)
+                handle = frame.f_locals["self"]
+                return _find_state(handle._context)
             frame = frame.f_back
         return None
 
@@ -118,9 +123,12 @@ class HealthMonitor:
 
     def explain_timeout(self, state: AttemptState, started_s: float) -> None:
         """Add to the timeout of an attempt that another task has blocked the event loop since `started_s`."""
-        task_id, seen_s = self._last_block
-        if isinstance(state.cancel_reason, TimedOut) and seen_s > started_s and task_id != state.task.id:
-            state.cancel_reason = TimedOut(f"{state.cancel_reason}; task {task_id} blocked the event loop")
+        if not isinstance(state.cancel_reason, TimedOut):
+            return
+
+        blocker_id, seen_s = self._last_block
+        if seen_s > started_s and blocker_id != state.task.id:
+            state.cancel_reason = TimedOut(f"{state.cancel_reason}; task {blocker_id} blocked the event loop")
 
     async def watch(self, slots: Sequence[Slots], on_failure: Callable[[], object]) -> None:
         """Check the worker until this is canceled, and call `on_failure` if a problem lasts too long."""
@@ -129,13 +137,8 @@ class HealthMonitor:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self.probe.poll()
 
-            if self.probe.blocked_s >= _BLOCKED_S and (blocker := self.probe.find_blocker()):
-                self._last_block = blocker.task.id, time.monotonic()
-                if self.probe.blocked_s == _BLOCKED_WARNING_S:
-                    log.warning(
-                        "event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id
-                    )
-
+            if self.probe.blocked_s >= _BLOCKED_S:
+                self._record_blocker()
             if self.probe.blocked_s >= self.stall_s and not self.has_loop_failed:
                 self._check_loop(slots)
 
@@ -143,7 +146,11 @@ class HealthMonitor:
             count = max((item.abandoned_count for item in slots), default=0)
             if self.probe.executor is not None:
                 count = max(count, self.probe.executor.abandoned_count)
-            excess_s = excess_s + CHECK_INTERVAL_S if count > self.max_abandoned else 0.0
+
+            if count > self.max_abandoned:
+                excess_s += CHECK_INTERVAL_S
+            else:
+                excess_s = 0.0
             if excess_s >= self.stall_s:
                 self.fail(
                     f"{count} abandoned handlers are still running, and the limit is {self.max_abandoned}; "
@@ -152,6 +159,17 @@ class HealthMonitor:
 
             if self.failure:
                 on_failure()
+
+    def _record_blocker(self) -> None:
+        """Record the task that blocks the event loop, if it is known, for `explain_timeout`."""
+        blocker = self.probe.find_blocker()
+        if blocker is None:
+            return
+        self._last_block = blocker.task.id, time.monotonic()
+
+        # `blocked_s` grows in steps of `CHECK_INTERVAL_S`, so each block causes at most one warning.
+        if self.probe.blocked_s == _BLOCKED_WARNING_S:
+            log.warning("event_loop_blocked task=%s: other async handlers cannot run", blocker.task.id)
 
     def _check_loop(self, slots: Sequence[Slots]) -> None:
         self.blocker = self.probe.find_blocker()
@@ -186,8 +204,12 @@ class HealthMonitor:
             server = await asyncio.start_server(self._respond, port=port)
         except OSError as error:
             raise ValueError(f"health_port: cannot listen on port {port}: {error.strerror}") from error
+
         for listener in server.sockets:
-            log.info("health_check_listening host=%s port=%d", *listener.getsockname()[:2])
+            # An IPv6 address has further fields.
+            host, bound_port = listener.getsockname()[:2]
+            log.info("health_check_listening host=%s port=%d", host, bound_port)
+
         try:
             yield
         finally:
@@ -199,7 +221,9 @@ class HealthMonitor:
             with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
                 async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                     await reader.readuntil(b"\r\n\r\n")
-                status = b"200 OK" if self.has_started and not self.failure else b"503 Service Unavailable"
+
+                is_healthy = self.has_started and not self.failure
+                status = b"200 OK" if is_healthy else b"503 Service Unavailable"
                 writer.write(b"HTTP/1.1 %b\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)
         finally:
             writer.close()

@@ -42,6 +42,7 @@ class LifespanRun:
         for future in (self.entered, self.ended):
             # A waiter that is canceled must not cancel the future.
             future.set_running_or_notify_cancel()
+
         self._stopped = asyncio.Event()
         self._task: asyncio.Task[None]
         loop.call_soon_threadsafe(self._start, lifespan)
@@ -61,10 +62,13 @@ class LifespanRun:
 
                 self.entered.set_result(None)
                 await self._stopped.wait()
+
+            # The manager has suppressed a cancellation that did not come from `stop`.
             if not self._stopped.is_set():
                 raise RuntimeError("it exited while the worker was running")
         except BaseException as error:
-            if not (isinstance(error, asyncio.CancelledError) and self._stopped.is_set()):
+            is_canceled_by_stop = isinstance(error, asyncio.CancelledError) and self._stopped.is_set()
+            if not is_canceled_by_stop:
                 failure = error
 
         self.ended.set_result(failure)
@@ -117,6 +121,8 @@ class WorkerLifespan:
     async def open(self) -> None:
         """Wait until the lifespan is entered, and raise `RuntimeError` if it fails or times out."""
         await asyncio.wait([asyncio.wrap_future(self._run.entered)], timeout=self._startup_s)
+
+        # `entered` also resolves when the lifespan fails, so `ended` is checked first.
         if self._run.ended.done():
             raise RuntimeError(f"cannot start the worker: {self._run.report_end()}")
         if not self._run.entered.done():
@@ -124,6 +130,7 @@ class WorkerLifespan:
                 f"cannot start the worker: the lifespan was not entered within {self._startup_s:g} s; if it "
                 "needs longer, raise --startup-timeout"
             )
+
         self._context.run(lifespan_value.set, self._run.value)
         self._ended.add_done_callback(lambda _: self._report_end())
 

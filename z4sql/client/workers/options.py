@@ -55,14 +55,16 @@ def _parse_seconds(text: str) -> float:
         else:
             seconds = float(text)
     except ValueError:
-        seconds = math.nan
+        seconds = math.nan  # This fails the range check.
+
     if not 0 <= seconds < timedelta.max.total_seconds():
         raise ArgumentTypeError(f"invalid duration {text!r}; use seconds, or a unit as in 90s, 5m or 1h")
     return seconds
 
 
 def _parse_bytes(text: str) -> int:
-    if not (size := re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMG])(i?)B?", text, re.IGNORECASE)):
+    size = re.fullmatch(r"(\d+(?:\.\d+)?) ?([KMG])(i?)B?", text, re.IGNORECASE)
+    if size is None:
         raise ArgumentTypeError(f"invalid size {text!r}; use a unit, as in 500MB or 2GiB")
 
     number, prefix, binary_mark = size.groups()
@@ -91,14 +93,18 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
 
     add("--grace", "grace", "time that running tasks get to finish after SIGTERM or Ctrl-C")
     add("--timeout", "timeout", "time limit of each attempt, unless its namespace has a shorter one", "none")
+
     automatic = "automatic, while tasks are short and many"
     add("--prefetch", "prefetch", "number of tasks to lease in addition to the running ones", automatic)
+
     add("--health-port", "health_port", "port of the HTTP liveness check, on all interfaces", "none")
     add("--name", "name", "name of this worker in SQL and the console", "HOST:PID")
     add("--release", "release", "version of the application, shown after the name", "$Z4_APP_RELEASE")
+
     add("--lease", "lease", "duration of each lease, which the worker renews", "the namespace's ack deadline")
     add("--cleanup", "cleanup", "time that a canceled task gets to exit before it is abandoned")
     add("--max-abandoned", "max_abandoned", "number of abandoned tasks whose slots are replaced")
+
     stall = f"{defaults['stall'].default:g}, or a day with --reload"
     add("--stall", "stall", "time for which hung tasks may impair the worker before it exits", stall)
     add("--rpc-timeout", "rpc_timeout", "time limit of the worker's calls to the cluster")
@@ -107,9 +113,11 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         "startup_timeout",
         "time limit for entering the lifespan and for a child's import",
     )
+
     replaced = "after which a child process is replaced"
     add("--max-tasks-per-process", "max_tasks_per_process", f"number of tasks {replaced}", "no limit")
     add("--max-memory-per-process", "max_memory_per_process", f"memory use {replaced}, as in 2GB", "no limit")
+
     parser.add_argument(
         "--burst",
         action="store_true",
@@ -123,6 +131,7 @@ def add_worker_arguments(parser: ArgumentParser) -> None:
         default=None,
         help="do not store the end of a task's log with its failure",
     )
+
     levels = ("debug", "info", "warning", "error")
     parser.add_argument("--log-level", choices=levels, help="minimum level to log (default: info)")
 
@@ -131,7 +140,9 @@ def read_worker_options(arguments: Mapping[str, Any]) -> WorkerOptions:
     """Return the arguments of `Worker` that were given on the command line."""
     names = WorkerOptions.__optional_keys__
     given = {name: arguments[name] for name in names if arguments.get(name) is not None}
-    return cast(WorkerOptions, {"stall": _RELOAD_STALL_S, **given} if arguments["reload"] else given)
+    if arguments["reload"]:
+        given = {"stall": _RELOAD_STALL_S, **given}
+    return cast(WorkerOptions, given)
 
 
 def read_handler_options(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -159,15 +170,20 @@ def show_worker_log(level: str | None) -> None:
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
-    parent, logger = logging.getLogger("z4"), log.logger
+
+    parent = logging.getLogger("z4")
+    logger = log.logger
     # By default, `logging.config` disables every logger that already exists.
     logger.disabled = False
+
     if level is not None or not (logger.level or parent.level):
         logger.setLevel((level or "info").upper())
+
     if not logger.hasHandlers():
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter(LOG_FORMAT))
-        (parent if logger.propagate else logger).addHandler(handler)
+        owner = parent if logger.propagate else logger
+        owner.addHandler(handler)
 
 
 @contextmanager
@@ -179,12 +195,19 @@ def ensure_exit() -> Iterator[None]:
     if os.getpid() == 1 and threading.current_thread() is threading.main_thread():
         # The first process of a container would ignore SIGTERM until the worker has installed its handler.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+
     status = 1
     try:
         yield
         status = 0
     except SystemExit as request:
-        status = request.code if isinstance(request.code, int) else int(request.code is not None)
+        # These are the rules of `sys.exit`.
+        if isinstance(request.code, int):
+            status = request.code
+        elif request.code is None:
+            status = 0
+        else:
+            status = 1
         raise
     finally:
         threading.Thread(target=_force_exit, args=(status,), name="z4 exit", daemon=True).start()
@@ -192,10 +215,12 @@ def ensure_exit() -> Iterator[None]:
 
 def _force_exit(status: int) -> None:
     time.sleep(_EXIT_TIMEOUT_S)
+
     # A program that called the command as a function must continue. Python has no public way to tell that
     # the main thread is waiting for thread pools, during which it still counts as alive.
     if threading.main_thread().is_alive() and not getattr(threading, "_SHUTTING_DOWN", False):
         return
+
     try:
         log.warning("exit_forced: threads were still running %g s after the worker stopped", _EXIT_TIMEOUT_S)
         log.flush()

@@ -45,21 +45,25 @@ class PrefetchBuffer:
             # The leader's clock applies to both timestamps, so clock skew does not affect the difference.
             expires_s = now_s + (task.expire_at - task.last_attempt_at).total_seconds()
 
-        self._waiting[delivery] = _Entry(LeaseRenewer(delivery, _Waiter(self, delivery)), now_s, expires_s)
+        renewer = LeaseRenewer(delivery, _Waiter(self, delivery))
+        self._waiting[delivery] = _Entry(renewer, now_s, expires_s)
 
     def take(self) -> AsyncDelivery | None:
         """Remove and return the oldest delivery that is known to be leased and has not expired, or None."""
         while self._waiting:
             delivery, (renewer, _, expires_s) = self._waiting.popitem(last=False)
             renewer.stop()
-            if self._leases.has_recent_contact and not delivery.lost.is_set() and lease_clock_s() < expires_s:
+
+            is_leased = self._leases.has_recent_contact and not delivery.lost.is_set()
+            if is_leased and lease_clock_s() < expires_s:
                 return delivery
             self._leases.release(delivery)
         return None
 
     def release(self, delivery: AsyncDelivery) -> None:
         """Return a waiting task to the cluster, without using an attempt."""
-        self._waiting.pop(delivery).renewer.stop()
+        entry = self._waiting.pop(delivery)
+        entry.renewer.stop()
         self._leases.release(delivery)
 
     def release_all(self) -> None:

@@ -82,21 +82,29 @@ class ProcessPool:
     def take(self) -> ProcessCall:
         """Reserve an idle process for one task, until the returned call is passed to `release`."""
         call = ProcessCall(self._template, self._idle.pop())
+
+        # All processes are busy and none is starting, so double the pool, up to its size.
         if not self._idle and not self._starts:
-            for _ in range(min(self._ready_count, self._size - self._ready_count)):
-                self._add_process(None)
+            added_count = min(self._ready_count, self._size - self._ready_count)
+            for _ in range(added_count):
+                self._add_process(stopping=None)
         return call
 
     def release(self, call: ProcessCall) -> None:
         """Make the process of `call` idle, or replace it if it is unusable or has reached a limit."""
-        process, limits = call.process, self._limits
         if not call.is_process_usable:
             call.kill()
-            self._replace(None, "")
-        elif process.task_count >= (limits.max_tasks or math.inf):
+            self._replace(process=None, reason="")
+            return
+
+        process = call.process
+        max_tasks = self._limits.max_tasks or math.inf
+        max_memory_bytes = self._limits.max_memory_bytes or math.inf
+        if process.task_count >= max_tasks:
             self._replace(process, f"it has run {process.task_count} tasks")
-        elif process.memory_bytes > (limits.max_memory_bytes or math.inf):
-            self._replace(process, f"it uses {process.memory_bytes >> 20} MiB of memory")
+        elif process.memory_bytes > max_memory_bytes:
+            memory_mib = process.memory_bytes >> 20
+            self._replace(process, f"it uses {memory_mib} MiB of memory")
         else:
             self._idle.append(process)
 
@@ -107,17 +115,21 @@ class ProcessPool:
             start.cancel()
         for process in self._idle:
             self._stop(process)
+
         await asyncio.gather(*self._starts, return_exceptions=True)
         await asyncio.gather(*self._stops)
 
     def _replace(self, process: Process | None, reason: str) -> None:
+        """Replace a ready process, which is None if it is already killed. An empty `reason` is not logged."""
         self._ready_count -= 1
         if not self._ready_count:
             self._empty_since_s = time.monotonic()
         self.on_resize(-1)
+
         if reason:
             log.info("handler_process_replaced: %s", reason)
-        self._add_process(None if process is None else self._stop(process))
+        stopping = None if process is None else self._stop(process)
+        self._add_process(stopping)
 
     def _add_process(self, stopping: asyncio.Task[None] | None) -> None:
         """Start a process in the background, after its predecessor has finished `stopping`."""
@@ -128,6 +140,7 @@ class ProcessPool:
     async def _keep_starting(self, stopping: asyncio.Task[None] | None) -> None:
         if stopping is not None:
             await asyncio.wait([stopping])
+
         delay_s = _FIRST_RETRY_S
         while not self.is_draining:
             try:
@@ -141,6 +154,7 @@ class ProcessPool:
                 await asyncio.sleep(delay_s)
             else:
                 self._ready_count += 1
+                # `on_resize` may call `take`, which grows the pool only if no start is in progress.
                 self._starts.discard(asyncio.current_task())
                 self.on_resize(1)
                 return
@@ -154,15 +168,18 @@ class ProcessPool:
             async with asyncio.timeout(self._limits.startup_s):
                 await _wait_for_success(process)
                 has_imported = True
+
                 process.close_sent_ends()
-                process.send((self._key, self._limits.max_memory_bytes is not None))
+                measures_memory = self._limits.max_memory_bytes is not None
+                process.send((self._key, measures_memory))
                 await _wait_for_success(process)
         except BaseException as error:
             self._stop(process, may_exit=has_imported)
             if isinstance(error, TimeoutError):
-                activity = (
-                    "the lifespan was not entered" if has_imported else "the application was not imported"
-                )
+                if has_imported:
+                    activity = "the lifespan was not entered"
+                else:
+                    activity = "the application was not imported"
                 raise ProcessStartFailed(
                     f"{activity} within {self._limits.startup_s:g} s; if it needs longer, raise "
                     "--startup-timeout"
@@ -182,6 +199,8 @@ class ProcessPool:
     async def _wait_and_kill(self, process: Process, may_exit: bool) -> None:
         try:
             process.send(None)
+
+            # The reports of the process are discarded, until its exit raises `ProcessExited`.
             with suppress(ProcessExited):
                 async with asyncio.timeout(EXIT_TIMEOUT_S + _FLUSH_TIMEOUT_S):
                     while may_exit:
@@ -202,5 +221,7 @@ async def _wait_for_success(process: Process) -> None:
     # An event loop that watched the descriptor would make it non-blocking.
     while not process.connection.poll():  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
-    if (error := process.receive_outcome().error) is not None:
+
+    error = process.receive_outcome().error
+    if error is not None:
         raise error

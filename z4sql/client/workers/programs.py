@@ -67,7 +67,10 @@ class Program:
         """Start an interpreter that serves the socket `control` as a template, and return its process ID."""
         # No public function returns options such as -O and -X. multiprocessing uses this one too.
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
-        argv = [sys.executable, "-P", *flags, "-c", _BOOTSTRAP, str(control), self._directory, *self._path]
+        # `_BOOTSTRAP` reads these from `sys.argv`.
+        arguments = [str(control), self._directory, *self._path]
+        argv = [sys.executable, "-P", *flags, "-c", _BOOTSTRAP, *arguments]
+
         os.set_inheritable(control, True)
         return os.posix_spawn(argv[0], argv, self._environment)
 

@@ -27,7 +27,11 @@ else:
     _IS_INSTALLED = True
 
 _TRACEPARENT: Final = re.compile(
-    "(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(-.*)?"
+    "(?!ff)[0-9a-f]{2}"  # version
+    "-(?!0{32})[0-9a-f]{32}"  # trace ID
+    "-(?!0{16})[0-9a-f]{16}"  # parent ID
+    "-[0-9a-f]{2}"  # flags
+    "(-.*)?"  # fields of later versions
 )
 _MAX_DELAY_IN_TRACE: Final = timedelta(minutes=1)
 """The longest delay after which a task continues its creator's trace. A later task only links to it."""
@@ -64,16 +68,21 @@ class HandlerSpan:
         if not task.metadata and isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider):
             context.run(telemetry.attach, telemetry.Context())
             return
-        creation = telemetry.Context()
+
+        parent_context = telemetry.Context()
         if task.metadata:
-            creation = propagate.extract(task.metadata, creation)
-        origin = trace.get_current_span(creation).get_span_context()
+            parent_context = propagate.extract(task.metadata, parent_context)
+        creation_span = trace.get_current_span(parent_context).get_span_context()
+
         # A task that enqueues its own successor would otherwise extend one trace forever.
         if task.created_at is not None and task.deliver_at - task.created_at > _MAX_DELAY_IN_TRACE:
-            creation = trace.set_span_in_context(trace.INVALID_SPAN, creation)
+            parent_context = trace.set_span_in_context(trace.INVALID_SPAN, parent_context)
+
+        # The span covers one message, so the creation span may be its parent. The link is always added.
+        links = [trace.Link(creation_span)] if creation_span.is_valid else []
         self._span = trace.get_tracer("z4").start_span(
             f"process {task.namespace}",
-            creation,
+            parent_context,
             trace.SpanKind.CONSUMER,
             {
                 "messaging.system": "z4",
@@ -83,24 +92,30 @@ class HandlerSpan:
                 "messaging.message.id": task.id,
                 "z4.task.attempts": task.attempts,
             },
-            # The span covers one message, so the creation span may be its parent. The link is always added.
-            [trace.Link(origin)] if origin.is_valid else [],
+            links,
         )
-        context.run(telemetry.attach, trace.set_span_in_context(self._span, creation))
+
+        handler_context = trace.set_span_in_context(self._span, parent_context)
+        context.run(telemetry.attach, handler_context)
 
     def end(self, error: BaseException | None, report: FailureReport = NO_REPORT) -> None:
         """End the span. `error` is the exception with which the attempt has failed, if any."""
         if self._span is None:
             return
+
         if error is not None:
             # The report also describes an exception that z4 has wrapped, or that another process has raised.
-            is_wrapper = isinstance(error, HandlerVerdict | BaseExceptionGroup)
-            name = (is_wrapper and report.error_type) or type(error).__qualname__
+            if isinstance(error, HandlerVerdict | BaseExceptionGroup) and report.error_type:
+                error_type = report.error_type
+            else:
+                error_type = type(error).__qualname__
             details = {"exception.stacktrace": report.traceback} if report.traceback else {}
+
             with _IGNORING_ERRORS:
-                self._span.set_attribute("error.type", name)
+                self._span.set_attribute("error.type", error_type)
                 self._span.set_status(trace.StatusCode.ERROR, format_error(error))
                 self._span.record_exception(error, details)
+
         with _IGNORING_ERRORS:
             self._span.end()
 

@@ -337,7 +337,7 @@ class DaemonThreads(ThreadPoolExecutor):
             self._changed.notify()
 
     def _add_thread(self, job_count: int) -> None:
-        """Start a thread if `job_count` jobs need another one and the size allows it. Hold the lock."""
+        """Start a thread if `job_count` jobs need one and the size allows it. The caller holds the lock."""
         max_threads = self._size + len(self._abandoned)
         if self._thread_count >= min(max_threads, job_count):
             return

@@ -316,7 +316,7 @@ class HandlerRunner:
     async def _wait_for_loop(self, delivery: AsyncDelivery) -> None:
         """Hold the task of an async handler while the loop is blocked, so that its timeout does not start."""
         while self._threads is None and self._health.probe.blocked_s and not delivery.revocation:
-            # No `LeaseRenewer` exists before the handler starts.
+            # No `LeaseRenewer` renews the lease during this wait.
             if has_elapsed(delivery, 1 / 3):
                 await delivery.extend()
             await asyncio.sleep(CHECK_INTERVAL_S)

@@ -63,8 +63,8 @@ class ScanState:
             even if the clock is adjusted during the scan.
 
     Attributes:
-        metadata_filters: The conditions on metadata values that every returned row must meet.
-        top_n: The selector for ORDER BY ... LIMIT, or None if the query has no such clause.
+        metadata_filters: The query's conditions on metadata values. The scan may return other rows too.
+        top_n: The selector for ORDER BY ... LIMIT, or None if the scan does not apply that clause.
         selection_columns: The columns by which rows are picked. A sort column comes first.
         output_columns: The stored columns from which the result is built, other than those of the key.
         needed_columns: The columns that a segment must have to serve the scan.
@@ -72,7 +72,7 @@ class ScanState:
         grouping: The GROUP BY key by which the scan counts rows, or None if it returns individual rows.
         tally: The row counts per group that have been collected for the current range.
         batch_rows: The number of rows to read in the next batch.
-        min_cached_rows: The number of rows from which the last part of a range is cached.
+        min_cached_rows: The number of rows from which a range that fits into one batch is cached.
         budget_bytes: How much the scan may still cache.
     """
 

@@ -107,8 +107,8 @@ def _sanitize(text: str | None) -> str | None:
     if text is None:
         return None
 
-    # Tokens are replaced before the final truncation, because a truncated token would not match.
-    text = re.sub(TOKEN_PATTERN, "<token>", text[: 2 * _MAX_TEXT_CHARS])
+    # Tokens are replaced before the truncation, because a truncated token would not match.
+    text = re.sub(TOKEN_PATTERN, "<token>", text)
     text = text[:_MAX_TEXT_CHARS]
 
     # `ascii` returns an escape sequence in quotes.

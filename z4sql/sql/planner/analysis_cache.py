@@ -20,7 +20,9 @@ class _CachedAnalysis(NamedTuple):
 
 
 class AnalysisCache:
-    """The latest analysis of each condition of a query that depends on nothing but its literals.
+    """The latest analysis of each condition that reads neither the current time, a variable nor a subquery.
+
+    An analysis also depends on settings such as the time zone, which are part of the statement cache key.
 
     All users of a cached statement share this object. It must therefore never receive the analyses of a plan
     that listed namespaces, because they may name namespaces that the next user may not read.

@@ -312,9 +312,8 @@ class Front:
                 return await self._bind_and_execute(session, statement, values)
             case Verb.DEALLOCATE:
                 name = read_deallocate(source)
-                session.named_statements.get(
-                    name, "DEALLOCATE PREPARE"
-                )  # This raises if the name is unknown.
+                # This raises if the name is unknown.
+                session.named_statements.get(name, "DEALLOCATE PREPARE")
                 session.named_statements.deallocate(name)
             case Verb.NO_OPERATION | Verb.NOTHING:
                 pass

@@ -307,7 +307,7 @@ function resumeView({ nodes, page }) {
   suspended = null;
 }
 
-// If a new view is slow to load, replace the previous one with a message that contains `progress`.
+// Replace the previous view with a message that contains `progress`, and a button that stops the loading.
 function showLoading(currentRoute, progress) {
   renderNav(currentRoute.view);
   main.replaceChildren(
@@ -627,7 +627,7 @@ async function onSearch(event) {
   field.blur();
 
   const task = isId(text) && (await findTaskById(text).catch(() => null));
-  // A pasted link, such as https://z4.example.com/#/tasks/shop/ID, opens its task or page on this peer.
+  // A pasted link, such as https://z4.example.com/#/tasks/shop/ID, opens its task on this peer.
   const pastedRoute = /#(\/tasks\/\S+)$/.exec(text)?.[1];
   if (task) location.hash = toTask(task.namespace, task.id);
   else if (pastedRoute) location.hash = pastedRoute;

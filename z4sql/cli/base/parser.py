@@ -106,7 +106,7 @@ def create_common_flags(*, suppress: bool) -> argparse.ArgumentParser:
     ):
         group.add_argument(flag, dest=name, metavar="FILE", default=default(None), help=help_text)
 
-    # This undocumented flag also names the namespace. See `read_namespace`.
+    # This flag, which the help omits, also names the namespace. See `read_namespace`.
     group.add_argument("-q", dest="queue", metavar="NAME", default=default(None), help=argparse.SUPPRESS)
     return flags
 

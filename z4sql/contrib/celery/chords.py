@@ -226,7 +226,7 @@ class Chord:
                 if self._write(values, versions):
                     break
 
-                # If the key exists, it has been counted. Only a success may replace it, and only a failure.
+                # An existing key has been counted. It is replaced only if a success follows a failure.
                 earlier = self._cluster.read_key(self._prefix + name)
                 if earlier is not None:
                     is_success = counts["finished"] and not counts["failed"]

@@ -162,7 +162,7 @@ class EndingMonitor:
 
 
 def _read_position(cluster: Cluster, namespace: str) -> bytes:
-    """Return the stored position, or an empty one. A value of zero bytes only reserves the space."""
+    """Return the stored position, or an empty one. A value of only null bytes reserves the space."""
     key = cluster.read_key(_POSITION + namespace)
     if key is None or not any(key.value):
         return b""

@@ -711,7 +711,7 @@ class Leader:
             return
 
         if ok:
-            # The peer still has to install the snapshot, so send no entries until it replies.
+            # The peer has not acknowledged the snapshot yet, so send no entries until it replies.
             progress.become_probe()
             progress.paused = True
         else:

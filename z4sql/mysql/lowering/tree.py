@@ -231,8 +231,6 @@ def _format_int(value: int) -> str:
         type_ = "decimal(38,0)"
 
     # A cast binds more tightly than a minus sign.
-    wide = "ubigint" if 0 <= value <= MAX_UINT64 else "decimal(38,0)"
-    type_ = "bigint" if -MAX_INT64 - 1 <= value <= MAX_INT64 else wide
     return f"({value})::{type_}" if value < 0 else f"{value}::{type_}"
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from difflib import get_close_matches
-from itertools import takewhile
 from typing import Any, Final, NoReturn
 
-_FLAG: Final = re.compile(r"(-[^\d= ][^= ]*)(=.*)?", re.DOTALL)
+_FLAG: Final = re.compile(r"(?P<name>-[^\d= ][^= ]*)(=.*)?", re.DOTALL)
 """A flag and its attached value. Other words, such as ``-``, ``-2h`` and ``- a list``, are values."""
 _REPETITIONS: Final[dict[object, str]] = {"?": "[{}]", "*": "[{}...]", "+": "{}...", "A...": "{} ..."}
 """The notation for each `nargs` of an argument. argparse gives subcommands the value ``A...``."""
@@ -26,16 +25,24 @@ class Parser(argparse.ArgumentParser):
     def __init__(self, **options: Any) -> None:
         options.setdefault("formatter_class", argparse.RawDescriptionHelpFormatter)
         super().__init__(**options, exit_on_error=False)
+
+        # argparse takes a word that matches this pattern, such as `-2h`, for a value instead of a flag.
         self._negative_number_matcher = re.compile(r"-\d")
 
     @property
     def synopsis(self) -> str:
         """The command with its required flags and its positional arguments."""
-        flags = [one for one in self._get_optional_actions() if one.required]
-        required = (f"{one.option_strings[-1]} {format_value(one)}" for one in flags)
-        return " ".join(
-            [self.prog, "[OPTIONS]", *required, *map(format_value, self._get_positional_actions())]
-        )
+        words = [self.prog, "[OPTIONS]"]
+
+        for action in self._get_optional_actions():
+            if action.required:
+                flag = action.option_strings[-1]
+                words.append(f"{flag} {format_value(action)}")
+
+        for action in self._get_positional_actions():
+            words.append(format_value(action))
+
+        return " ".join(words)
 
     def format_help(self) -> str:
         """Return the help, which starts with the `synopsis`."""
@@ -45,20 +52,27 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """Parse all arguments, or exit with an error. argparse also calls this method for a subcommand."""
-        words = list(sys.argv[1:] if args is None else args)
+        if args is None:
+            args = sys.argv[1:]
+        words = list(args)
+
         self._check_names(words)
         reject_repeated_flags(self, words)
+
         try:
             options, rest = super().parse_known_args(words, namespace)
         except argparse.ArgumentError as problem:
-            self.error(": ".join(filter(None, (problem.argument_name, problem.message))))
+            parts = [part for part in (problem.argument_name, problem.message) if part]
+            self.error(": ".join(parts))
+
         if rest:
             self.error(f"unexpected argument {rest[0]!r}")
         return options, rest
 
     def error(self, message: str) -> NoReturn:
         """Print a one-line error and exit with code 2."""
-        self.exit(2, f"{self.prog}: {' '.join(message.split())}; see {self.prog} --help\n")
+        line = " ".join(message.split())
+        self.exit(2, f"{self.prog}: {line}; see {self.prog} --help\n")
 
     def group_commands(self, topics: Mapping[str, Sequence[str]]) -> None:
         """List the subcommands by topic at the top of the help.
@@ -66,79 +80,147 @@ class Parser(argparse.ArgumentParser):
         Args:
             topics: The names of the commands under each heading. A command that is omitted is not listed.
         """
+        # The subcommands are the last positional argument. Remove it from its section of the help.
         commands: Any = self._positionals._group_actions.pop()
         entries = {entry.dest: entry for entry in commands._choices_actions}
+
         for position, (title, names) in enumerate(topics.items()):
-            self.add_argument_group(title)._group_actions.extend(entries[name] for name in names)
-            self._action_groups.insert(position, self._action_groups.pop())
+            section = self.add_argument_group(title)
+            section._group_actions.extend(entries[name] for name in names)
+
+            # argparse has appended the section. Move it before the default sections.
+            self._action_groups.pop()
+            self._action_groups.insert(position, section)
 
     def _collect_flags(self) -> set[str]:
         """Return the flags of this command and of all its subcommands."""
-        nested = (command._collect_flags() for command in get_commands(self).values())
-        return set(self._option_string_actions).union(*nested)
+        flags = set(self._option_string_actions)
+        for command in get_commands(self).values():
+            flags |= command._collect_flags()
+        return flags
 
     def _check_names(self, words: list[str]) -> None:
         """Exit if a flag or the subcommand is unknown or incomplete. A subcommand checks its own words."""
-        commands, remaining = get_commands(self), iter(words)
+        commands = get_commands(self)
+        remaining = iter(words)
         for word in remaining:
             if word == "--":
                 return
+
             if action := self._option_string_actions.get(word):
                 if action.dest in ("help", "version"):
                     return  # These flags exit, so the rest of the command line does not matter.
-                if action.nargs is None and _FLAG.fullmatch(next(remaining, "--")):
-                    self.error(f"{word}: needs a value")
+                self._skip_value(word, action, remaining)
             elif flag := _FLAG.fullmatch(word):
-                self._check_flag(flag[1])
+                self._check_flag(flag["name"])
             elif word in commands:
                 return
             elif commands:
                 self.error(_describe_unknown("command", word, commands))
+
         if commands:
             self.print_help(sys.stderr)
             self.error("missing command")
 
-    def _check_flag(self, flag: str) -> None:
-        own = self._option_string_actions
-        # The value of a one-letter flag may follow it directly, as in `-ojson`.
-        if flag in own or flag[:2] in own or (self.allow_abbrev and any(one.startswith(flag) for one in own)):
+    def _skip_value(self, flag: str, action: argparse.Action, remaining: Iterator[str]) -> None:
+        """Consume the next word if `flag` takes exactly one value, and exit if that value is missing."""
+        if action.nargs is not None:
             return
-        if flag in (known := self._collect_flags()):
+
+        value = next(remaining, None)
+        if value is None or _FLAG.fullmatch(value):
+            self.error(f"{flag}: needs a value")
+
+    def _check_flag(self, flag: str) -> None:
+        """Exit unless `flag` is a flag of this command, or a permitted abbreviation of one."""
+        if _find_action(self, flag) is not None:
+            return
+
+        known = self._collect_flags()
+        if flag in known:
             self.error(f"{flag!r} must come after the command")
         self.error(_describe_unknown("flag", flag, known))
 
 
 def get_commands(parser: argparse.ArgumentParser) -> dict[str, Parser]:
     """Return the parser of each subcommand, by name."""
-    return next((one.choices for one in parser._actions if isinstance(one, argparse._SubParsersAction)), {})
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            return action.choices
+    return {}
+
+
+def _find_action(parser: argparse.ArgumentParser, flag: str) -> argparse.Action | None:
+    """Return the argument of `parser` that `flag` refers to, or None. Subcommands are not searched."""
+    actions = parser._option_string_actions
+    if flag in actions:
+        return actions[flag]
+
+    # The value of a one-letter flag may follow it directly, as in `-ojson`.
+    short_flag = flag[:2]
+    if short_flag in actions:
+        return actions[short_flag]
+
+    if parser.allow_abbrev:
+        for name, action in actions.items():
+            if name.startswith(flag):
+                return action
+    return None
 
 
 def reject_repeated_flags(parser: argparse.ArgumentParser, words: Iterable[str]) -> None:
     """Exit if a flag with a single value is given twice, because argparse would ignore the first value."""
     seen = set[str]()
-    for word in takewhile(lambda word: word != "--", words):
-        if not (flag := _FLAG.fullmatch(word)):
+    for word in words:
+        if word == "--":
+            return
+
+        flag = _FLAG.fullmatch(word)
+        if flag is None:
+            # If the word is a subcommand, the following flags are those of that subcommand.
             parser = get_commands(parser).get(word, parser)
             continue
-        own = parser._option_string_actions
-        abbreviated = (own[name] for name in own if parser.allow_abbrev and name.startswith(flag[1]))
-        action = own.get(flag[1]) or own.get(word[:2]) or next(abbreviated, None)
-        if isinstance(action, argparse._StoreAction):
-            if (name := action.option_strings[-1]) in seen:
-                parser.exit(2, f"{parser.prog}: {name} can be given only once; see {parser.prog} --help\n")
-            seen.add(name)
+
+        action = _find_action(parser, flag["name"])
+        if not isinstance(action, argparse._StoreAction):
+            continue
+
+        # All spellings of a flag count as the same one.
+        name = action.option_strings[-1]
+        if name in seen:
+            parser.exit(2, f"{parser.prog}: {name} can be given only once; see {parser.prog} --help\n")
+        seen.add(name)
 
 
 def format_value(action: argparse.Action) -> str:
     """Return the placeholder for the value of an argument, such as ``[NAME]`` or ``{table,json}``."""
-    choices = f"{{{','.join(map(str, action.choices))}}}" if action.choices else ""
-    name = str(action.metavar or choices or action.dest.upper())
+    if action.metavar:
+        name = str(action.metavar)
+    elif action.choices:
+        name = "{" + ",".join(map(str, action.choices)) + "}"
+    else:
+        name = action.dest.upper()
+
     # A placeholder of several words already shows which of them are optional.
-    return name if " " in name else _REPETITIONS.get(action.nargs, "{}").format(name)
+    if " " in name:
+        return name
+
+    notation = _REPETITIONS.get(action.nargs, "{}")
+    return notation.format(name)
 
 
 def _describe_unknown(kind: str, value: str, known: Iterable[str]) -> str:
-    match = next(iter(get_close_matches(value, known, n=1)), "")
+    """Return the error for an unknown flag or command, with a suggestion if it looks like a typo."""
+    message = f"unknown {kind} {value!r}"
+
+    matches = get_close_matches(value, known, n=1)
+    if not matches:
+        return message
+    suggestion = matches[0]
+
     # A prefix makes a different word, as in "preload" and "unpause", and the shorter one could do harm.
-    is_typo = not re.fullmatch(rf"-*\w[\w-]*{re.escape(match.lstrip('-'))}", value)
-    return f"unknown {kind} {value!r}" + (f", did you mean {match!r}" if match and is_typo else "")
+    stem = re.escape(suggestion.lstrip("-"))
+    if re.fullmatch(rf"-*\w[\w-]*{stem}", value):
+        return message
+
+    return f"{message}, did you mean {suggestion!r}"

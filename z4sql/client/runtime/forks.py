@@ -53,7 +53,8 @@ def _has_native_threads() -> bool:
     """Return True if any of gRPC's native threads is running."""
     for thread in _THREADS_DIRECTORY.iterdir():
         with suppress(OSError):  # The thread has exited.
-            if (thread / "comm").read_text(errors="replace").strip() in _NATIVE_THREAD_NAMES:
+            name = (thread / "comm").read_text(errors="replace").strip()
+            if name in _NATIVE_THREAD_NAMES:
                 return True
     return False
 
@@ -71,26 +72,33 @@ class _ForkHooks:
 
     def before_fork(self) -> None:
         """Record whether gRPC's threads are running at the time of the fork."""
-        if self.grpc_pid in (0, os.getpid()):
-            self._child_grpc_pid = os.getpid() if self._is_grpc_still_running() else 0
+        if self.grpc_pid not in (0, os.getpid()):
+            return  # This process has itself inherited a running gRPC, and so will its child.
+
+        self._child_grpc_pid = os.getpid() if self._is_grpc_still_running() else 0
 
     def _is_grpc_still_running(self) -> bool:
         """Wait briefly for gRPC's threads to exit, and return True if some may still be running."""
         if not _THREADS_DIRECTORY.is_dir():
             # Threads can be listed only on Linux. Elsewhere, assume that they run if gRPC was ever used.
             return bool(self.grpc_pid) or _has_channel()
+
         # Wait only if a z4 client started the threads. Those of another library will not exit.
-        deadline = time.monotonic() + (_THREAD_EXIT_TIMEOUT_S if self.grpc_pid else 0.0)
+        timeout_s = _THREAD_EXIT_TIMEOUT_S if self.grpc_pid else 0.0
+        deadline_s = time.monotonic() + timeout_s
+
         if _has_channel():
             # The channel may belong to a finished event loop and be kept alive only by reference cycles.
             gc.collect()
             gc_deadline_s = time.monotonic() + _GC_TIMEOUT_S
             while _has_channel() and time.monotonic() < gc_deadline_s:
                 time.sleep(_POLL_S)
+
+        # The native threads exit only after the last channel is closed.
         while not _has_channel():
             if not _has_native_threads():
                 return False
-            if time.monotonic() >= deadline:
+            if time.monotonic() >= deadline_s:
                 break
             time.sleep(_POLL_S)
         return True
@@ -105,7 +113,8 @@ class _ForkHooks:
         Some servers call this hook without having called `before_fork`.
         """
         if self._child_grpc_pid is not None:
-            self.grpc_pid, self._child_grpc_pid = self._child_grpc_pid, None
+            self.grpc_pid = self._child_grpc_pid
+            self._child_grpc_pid = None
 
 
 _hooks = _ForkHooks()

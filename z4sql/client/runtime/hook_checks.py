@@ -44,26 +44,32 @@ def check_call(field: str, function: object, *parameters: str) -> None:
     """Raise `TypeError` unless `function` can be called with one argument for each of `parameters`."""
     if not callable(function):
         raise TypeError(f"{field}: must be a function, got {function!r}")
+
     try:
         # A decorator may supply arguments itself.
         signature = read_signature(function, follow_wrapped=False)
     except ValueError:
         return  # Some built-in functions have no signature.
+
     try:
         signature.bind(*parameters)
     except TypeError as error:
-        call = f"{getattr(function, '__name__', 'function')}({', '.join(parameters)})"
-        raise TypeError(f"{field}: cannot call {call}: {error}") from None
+        name = getattr(function, "__name__", "function")
+        arguments = ", ".join(parameters)
+        raise TypeError(f"{field}: cannot call {name}({arguments}): {error}") from None
 
 
 def check_manager_factory(field: str, function: Any, *parameters: str) -> None:
     """Raise `TypeError` if calling `function` with `parameters` cannot return a context manager."""
     check_call(field, function, *parameters)
+
     if inspect.isclass(function):
         is_wrong = not (hasattr(function, "__enter__") or hasattr(function, "__aenter__"))
     else:
+        # The result of a `@contextmanager` function is callable too, but only as a decorator.
         is_manager = type(function).__call__ in (ContextDecorator.__call__, AsyncContextDecorator.__call__)
         is_wrong = is_manager or is_generator(function) or is_async(function)
+
     if is_wrong:
         raise TypeError(
             f"{field}: {getattr(function, '__name__', function)} must be a function that returns a context "
@@ -74,6 +80,7 @@ def check_manager_factory(field: str, function: Any, *parameters: str) -> None:
 
 def check_middleware(middleware: Iterable[T]) -> tuple[T, ...]:
     """Return the items of `middleware`, or raise `TypeError` if one of them cannot work."""
-    for function in (functions := list_hooks("middleware", middleware)):
+    functions = list_hooks("middleware", middleware)
+    for function in functions:
         check_manager_factory("middleware", function, "attempt")
     return functions

@@ -24,9 +24,13 @@ class LoopLocal(Generic[T]):
 
     def get(self) -> T:
         """Return the value of the running loop."""
-        loop, thread = asyncio.get_running_loop(), self._thread
+        # A thread runs one loop at a time, so it retains only the value of its most recent loop.
+        loop = asyncio.get_running_loop()
+        thread = self._thread
         if getattr(thread, "loop", None) is not loop:
-            thread.loop, thread.value = loop, self._create()
+            thread.value = self._create()
+            thread.loop = loop
+
         value: T = thread.value
         return value
 
@@ -54,21 +58,30 @@ async def read_in_thread(timeout_s: float, function: Callable[..., T], *args: Ha
     Raises:
         TimeoutError: The call did not return within `timeout_s`.
     """
+    # The key includes the process ID, because the child of a fork inherits no threads.
     key = os.getpid(), function, args
-    if (future := _shared_calls.get(key)) is None or future.done():
-        future = _shared_calls[key] = _start(function, args)
+    future = _shared_calls.get(key)
+    if future is None or future.done():
+        future = _start(function, args)
+        _shared_calls[key] = future
         future.add_done_callback(lambda _: _shared_calls.pop(key, None))
+
     waiting: asyncio.Future[T] = asyncio.wrap_future(future)
     try:
         await asyncio.wait([waiting], timeout=timeout_s)
     finally:
-        is_late = not waiting.done() and waiting.cancel()
+        # This abandons only this caller's wait. The shared future is running, so it cannot be canceled.
+        is_late = not waiting.done()
+        if is_late:
+            waiting.cancel()
+
     if is_late:
         raise TimeoutError("reading the token or the TLS files timed out")
     return waiting.result()
 
 
 def _start(function: Callable[..., T], args: tuple[object, ...]) -> Future[T]:
+    """Call `function` in a new daemon thread with the caller's context variables, and return its future."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 

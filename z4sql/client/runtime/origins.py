@@ -83,25 +83,38 @@ def find_origin(metadata: Mapping[str, str]) -> dict[str, str]:
     origin: dict[str, str] = {}
     if not is_origin_enabled.get():
         return origin
+
     for find_parent in parent_finders:
-        if (parent := find_parent()) is not None:
-            origin = {key: parent.metadata[key] for key in parent.inherited_keys if key in parent.metadata}
-            origin["root_id"] = parent.metadata.get("root_id", parent.id)
-            # An application's own `parent_id` does not refer to a task in this namespace.
-            if "parent_id" not in metadata:
-                origin |= {"parent_namespace": parent.namespace, "parent_id": parent.id}
-            break
+        parent = find_parent()
+        if parent is None:
+            continue
+
+        origin = {key: parent.metadata[key] for key in parent.inherited_keys if key in parent.metadata}
+        origin["root_id"] = parent.metadata.get("root_id", parent.id)
+        # An application's own `parent_id` does not refer to a task in this namespace.
+        if "parent_id" not in metadata:
+            origin["parent_namespace"] = parent.namespace
+            origin["parent_id"] = parent.id
+        break
+
     # No span can be active unless the application has imported OpenTelemetry, which is slow to import.
-    if get_span := getattr(sys.modules.get("opentelemetry.trace"), "get_current_span", None):
+    trace_module = sys.modules.get("opentelemetry.trace")
+    if get_span := getattr(trace_module, "get_current_span", None):
         span = get_span().get_span_context()
         if span.is_valid:
+            # This is version 00 of the header of W3C Trace Context.
             origin["traceparent"] = f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"
+
     if not origin:
         return origin
+
+    # The origin must neither overwrite the application's metadata nor make the task invalid.
     origin = {key: value for key, value in origin.items() if key not in metadata}
     merged = {**metadata, **origin}
     size_bytes = len(json.dumps(merged, ensure_ascii=False).encode())
-    return origin if len(merged) <= MAX_METADATA_PAIRS and size_bytes <= MAX_METADATA_BYTES else {}
+    if len(merged) > MAX_METADATA_PAIRS or size_bytes > MAX_METADATA_BYTES:
+        return {}
+    return origin
 
 
 def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
@@ -110,18 +123,33 @@ def add_origin(request: pb.CreateTaskRequest) -> pb.CreateTaskRequest:
     A request ID that the application has chosen may be repeated from another task or trace. The origin is
     then sent in a separate field, which the leader ignores when it compares the two requests.
     """
-    if origin := find_origin({**request.origin, **request.metadata} if request.origin else request.metadata):
-        (request.origin if request.request_id else request.metadata).update(origin)
+    metadata: Mapping[str, str] = request.metadata
+    if request.origin:
+        metadata = {**request.origin, **metadata}
+
+    origin = find_origin(metadata)
+    if not origin:
+        return request
+
+    if request.request_id:
+        request.origin.update(origin)
+    else:
+        request.metadata.update(origin)
     return request
 
 
 def warn_if_own_key(namespace: str, task_id: object) -> None:
     """Log a warning if a create with a unique key has returned `task_id`, and that task is the caller."""
-    if (parent := running_parent.get()) is not None and (parent.namespace, parent.id) == (namespace, task_id):
+    parent = running_parent.get()
+    if parent is None:
+        return
+
+    if parent.namespace == namespace and parent.id == task_id:
         logging.getLogger("z4.worker").warning(
             "enqueue_skipped namespace=%s task=%s: the running task itself holds the unique key, so no task "
             "was created; to enqueue a successor, use a key for each period",
-            *(namespace, task_id),
+            namespace,
+            task_id,
         )
 
 
@@ -138,9 +166,15 @@ def describe_producer() -> str:
 
 @lru_cache(1)
 def _format_producer(pid: int, release: str) -> str:
-    path = PurePath(sys.argv[0] if sys.argv else "")
+    """Return ``HOST/PROGRAM[PID]/RELEASE``, with each part truncated and percent-encoded."""
+    script = sys.argv[0] if sys.argv else ""
+    path = PurePath(script)
+    # `python -m PACKAGE` runs the file `__main__.py` in the directory of the package.
     program = path.parent.name if path.stem == "__main__" else path.name
-    parts = (socket.gethostname(), f"{program[:50]}[{pid}]", release)
+
+    # The program is truncated first, so that truncating the whole part does not remove the process ID.
+    process = f"{program[:50]}[{pid}]"
+    parts = (socket.gethostname(), process, release)
     return "/".join(quote(part[:64], safe="[]", errors="replace") for part in parts)
 
 

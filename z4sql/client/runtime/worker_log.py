@@ -50,8 +50,9 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
 
     def defer(self, job: Callable[[], object]) -> None:
         """Call `job` after the queued records are written, or immediately if it cannot be queued."""
-        if not (self._is_started and self._enqueue(job)):
-            job()
+        if self._is_started and self._enqueue(job):
+            return
+        job()
 
     def flush(self) -> None:
         """Wait up to `_FLUSH_TIMEOUT_S` seconds until all queued records are written."""
@@ -69,14 +70,18 @@ class _WorkerLog(logging.LoggerAdapter[logging.Logger]):
         """Queue `job` for the log thread. Return False if the queue is full or the thread cannot start."""
         with self._changed:
             if not self._is_started:
-                queue = self._queue, self._changed
                 try:
-                    threading.Thread(target=_write, args=queue, name="z4 log", daemon=True).start()
+                    thread = threading.Thread(
+                        target=_write, args=(self._queue, self._changed), name="z4 log", daemon=True
+                    )
+                    thread.start()
                 except RuntimeError:
                     return False
                 self._is_started = True
+
             if len(self._queue) >= _MAX_QUEUED_RECORDS:
                 return False
+
             self._queue.append(job)
             self._changed.notify()
         return True
@@ -92,6 +97,7 @@ def _run_next(queue: deque[Callable[[], object]], changed: threading.Condition) 
     with changed:
         changed.wait_for(lambda: queue)
         job = queue.popleft()
+
     try:
         job()
     except BaseException:

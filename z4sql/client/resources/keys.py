@@ -134,17 +134,21 @@ class AsyncKeys:
             PreconditionFailed: The key does not have `expected_version`, or the lease has ended.
             InvalidArgument: An argument is invalid. The message names it.
         """
+        data = _encode_value(value)
+        ttl_ms = 0 if ttl is None else _to_ttl_ms(ttl)
         request = build_message(
             pb.SetKeyRequest,
             request_id=request_id or secrets.token_hex(8),
             key=key,
-            value=_encode_value(value),
-            ttl_ms=0 if ttl is None else _to_ttl_ms(ttl),
+            value=data,
+            ttl_ms=ttl_ms,
             lease=lease,
             expected_version=expected_version,
             shard=self._shard,
         )
-        return (await self._write(Rpc.SET_KEY, request)).version
+
+        response = await self._write(Rpc.SET_KEY, request)
+        return response.version
 
     async def delete(self, key: str, *, expected_version: int | None = None, request_id: str = "") -> bool:
         """Delete a key.
@@ -167,7 +171,8 @@ class AsyncKeys:
             expected_version=expected_version,
             shard=self._shard,
         )
-        return (await self._write(Rpc.DELETE_KEY, request)).changed
+        response = await self._write(Rpc.DELETE_KEY, request)
+        return response.changed
 
     async def write(
         self,
@@ -193,14 +198,19 @@ class AsyncKeys:
         request = build_message(
             pb.WriteKeysRequest, request_id=request_id or secrets.token_hex(8), shard=self._shard
         )
+
         for key, value in values.items():
             if value is None:
                 request.operations.add(delete=build_message(pb.KeyDelete, key=key))
             else:
                 operation = build_message(pb.KeySet, key=key, value=_encode_value(value), lease=lease)
                 request.operations.add(set=operation)
-        for key, version in (expected_versions or {}).items():
-            request.conditions.append(build_message(pb.KeyCondition, key=key, expected_version=version))
+
+        if expected_versions:
+            for key, version in expected_versions.items():
+                condition = build_message(pb.KeyCondition, key=key, expected_version=version)
+                request.conditions.append(condition)
+
         await self._write(Rpc.WRITE_KEYS, request)
 
     async def list(self, prefix: str = "", *, linearizable: bool = True) -> AsyncIterator[Key]:
@@ -221,6 +231,7 @@ class AsyncKeys:
             page = await self._connection.call(Rpc.LIST_KEYS, request, pb.ListKeysResponse, self._timeout_s)
             for key in page.keys:
                 yield Key._from_message(key)
+
             if not page.more:
                 return
             request.after = page.keys[-1].key
@@ -257,9 +268,8 @@ class AsyncKeys:
         request = build_message(
             pb.EndLeaseRequest, request_id=secrets.token_hex(8), name=name, shard=self._shard
         )
-        return (
-            await self._connection.call(Rpc.END_LEASE, request, pb.EndLeaseResponse, self._timeout_s)
-        ).ended
+        response = await self._connection.call(Rpc.END_LEASE, request, pb.EndLeaseResponse, self._timeout_s)
+        return response.ended
 
     def lease(self, name: str = "", *, ttl: timedelta | float = timedelta(seconds=10)) -> KeyLease:
         """Return an async context manager that holds a lease and renews it automatically.
@@ -324,23 +334,31 @@ class AsyncKeys:
         assert isinstance(self._connection, GrpcConnection)
         request = build_message(pb.WatchKeysRequest, prefix=prefix, shard=self._shard)
         retries = Retries(self._connection.discovery, Rpc.WATCH_KEYS, self._timeout_s)
+
+        # Each iteration opens one stream, which resumes at `request.from_index`.
         while True:
             endpoint = await self._connection.find_peer(retries)
             call = await self._connection.stream(endpoint, Rpc.WATCH_KEYS, pb.WatchKeysResponse)
             has_response = False
             try:
+                # Only the first response has a timeout, because the keys may not change for a long time.
                 async with asyncio.timeout(retries.start_attempt()):
                     await call.write(request.SerializeToString())
                     response = await call.read()
+
                 while response is not grpc.aio.EOF:
                     has_response = True
                     if any(change.kind == "begin" for change in response.changes):
                         # An interrupted snapshot cannot be resumed, so the next stream must restart it.
                         request.from_index = 0
                     request.store = response.store
-                    yield [_decode_change(message) for message in response.changes], response.index > 0
-                    if response.index:
+
+                    # Only a response that completes a consistent state has an index to resume after.
+                    is_consistent = response.index > 0
+                    yield [_decode_change(message) for message in response.changes], is_consistent
+                    if is_consistent:
                         request.from_index = response.index + 1
+
                     response = await call.read()
                 await call.code()
             except TimeoutError:
@@ -358,6 +376,7 @@ class AsyncKeys:
                     raise
             finally:
                 call.cancel()
+
             if has_response:
                 # A watch that has started is resumed however long the cluster is unavailable.
                 retries = Retries(self._connection.discovery, Rpc.WATCH_KEYS, math.inf)
@@ -407,6 +426,7 @@ class KeyLease:
         if self.lost.remaining_s() < self._ttl.total_seconds() / 2:
             # The first call was slow, for example because it waited for an election.
             await self._renew()
+
         self.lost.clear()
         self._renewal_task = asyncio.create_task(self._renew_periodically(), name=f"z4 lease {self.name}")
         return self
@@ -426,7 +446,9 @@ class KeyLease:
     async def _renew_periodically(self) -> None:
         interval_s = self._ttl.total_seconds() / 3
         while True:
-            await asyncio.sleep(max(self._sent_s + interval_s - lease_clock_s(), _INITIAL_BACKOFF_S))
+            until_renewal_s = self._sent_s + interval_s - lease_clock_s()
+            await asyncio.sleep(max(until_renewal_s, _INITIAL_BACKOFF_S))
+
             try:
                 await self._renew()
             except Z4Error as error:
@@ -442,11 +464,15 @@ class KeyLease:
         """
         sent_s = lease_clock_s()
         number = await self._keys.renew_lease(self.name, self._ttl)
+
         identity = self._connection.cluster_id, number
         if self.lost.is_set() or identity != self._identity:
             # A deadline that has passed stays reported until the holder clears the event.
             self.lost.set()
-        self._identity, self._sent_s = identity, sent_s
+        self._identity = identity
+
+        # The TTL counts from the request, because the cluster cannot have renewed the lease any earlier.
+        self._sent_s = sent_s
         self.lost.deadline_s = sent_s + self._ttl.total_seconds() * SAFE_FRACTION
 
 
@@ -499,13 +525,16 @@ class Mirror(Mapping[str, bytes]):
             raise
         finally:
             pending.cancel()
-        if not self._loaded.is_set():
-            error = self._watch_task.exception() if self._watch_task.done() else None
-            await self.__aexit__(None, None, None)
-            raise error or Unavailable(
-                f"timed out after {self._timeout_s:g} s loading the keys of the mirror; it is safe to retry"
-            )
-        return self
+
+        if self._loaded.is_set():
+            return self
+
+        # The watch has failed, or the snapshot is late.
+        error = self._watch_task.exception() if self._watch_task.done() else None
+        await self.__aexit__(None, None, None)
+        raise error or Unavailable(
+            f"timed out after {self._timeout_s:g} s loading the keys of the mirror; it is safe to retry"
+        )
 
     async def __aexit__(
         self,
@@ -541,6 +570,7 @@ class Mirror(Mapping[str, bytes]):
         return len(self._get_values())
 
     def _get_values(self) -> dict[str, bytes]:
+        """Return the current mapping, or raise the error that has stopped the watch."""
         watch_task = self._watch_task
         if watch_task is not None and watch_task.done() and not watch_task.cancelled():
             watch_task.result()
@@ -553,33 +583,47 @@ class Mirror(Mapping[str, bytes]):
             return self._values.copy()
 
     async def _watch(self) -> None:
+        """Collect the changes of the watch, and apply them whenever they result in a consistent state."""
         pending: list[KeyChange] = []
         async with aclosing(self._keys._watch_batches(self._prefix)) as response:
             async for changes, is_consistent in response:
-                if changes and changes[0].kind == "begin":
+                if _starts_snapshot(changes):
                     pending.clear()
                 pending += changes
+
                 if is_consistent:
                     self._apply(pending)
                     pending.clear()
                     self._loaded.set()
 
     def _apply(self, changes: Sequence[KeyChange]) -> None:
+        """Make all of `changes` visible together, and then report them to ``on_change``."""
         applied: list[tuple[str, bytes | None]] = []
         with self._lock:
-            if changes and changes[0].kind == "begin":
-                previous, self._values = self._values, _replay_changes(changes)
-                applied += [(key, None) for key in previous.keys() - self._values.keys()]
-                applied += [item for item in self._values.items() if previous.get(item[0]) != item[1]]
+            if _starts_snapshot(changes):
+                # A snapshot replaces the mapping. Report only the differences from the previous one.
+                previous = self._values
+                self._values = _replay_changes(changes)
+
+                deleted_keys = previous.keys() - self._values.keys()
+                applied += [(key, None) for key in deleted_keys]
+                applied += [(key, value) for key, value in self._values.items() if previous.get(key) != value]
             else:
                 for change in changes:
                     if change.kind == "set":
                         self._values[change.key] = change.value
                         applied.append((change.key, change.value))
-                    elif self._values.pop(change.key, None) is not None:
+                    elif change.key in self._values:
+                        del self._values[change.key]
                         applied.append((change.key, None))
+
+        # The callback runs without the lock, so that it can read the mirror.
         for key, value in applied:
             self._on_change(key, value)
+
+
+def _starts_snapshot(changes: Sequence[KeyChange]) -> bool:
+    return bool(changes) and changes[0].kind == "begin"
 
 
 def _replay_changes(changes: Sequence[KeyChange]) -> dict[str, bytes]:

@@ -24,7 +24,7 @@ from z4sql.client.model import (
 )
 from z4sql.model import ConnectedConsumer, Namespace
 from z4sql.proto import z4_pb2 as pb
-from z4sql.proto.fields import SETTINGS
+from z4sql.proto.fields import SETTINGS, Setting
 from z4sql.proto.rpcs import Rpc
 
 _ARGUMENT_NAMES: Final = {"namespace": "name", **ARGUMENT_NAMES}
@@ -47,16 +47,11 @@ class AsyncNamespaces:
         Raises:
             NotFound: The namespace has never had a task or a setting.
         """
-        return Namespace._from_message(
-            await self._connection.call(
-                Rpc.GET_NAMESPACE,
-                build_message(
-                    pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
-                ),
-                pb.Namespace,
-                self._timeout_s,
-            )
+        request = build_message(
+            pb.GetNamespaceRequest, _ARGUMENT_NAMES, namespace=name, linearizable=linearizable
         )
+        message = await self._connection.call(Rpc.GET_NAMESPACE, request, pb.Namespace, self._timeout_s)
+        return Namespace._from_message(message)
 
     async def consumers(self, name: str) -> Sequence[ConnectedConsumer]:
         """List the consumers that are connected to a namespace.
@@ -67,14 +62,11 @@ class AsyncNamespaces:
         Returns:
             The consumers, sorted by name.
         """
-        response = await self._connection.call(
-            Rpc.GET_ROWS,
-            build_message(
-                pb.GetRowsRequest, _ARGUMENT_NAMES, table="consumers", namespace=name, allow_large=True
-            ),
-            pb.GetRowsResponse,
-            self._timeout_s,
+        request = build_message(
+            pb.GetRowsRequest, _ARGUMENT_NAMES, table="consumers", namespace=name, allow_large=True
         )
+        response = await self._connection.call(Rpc.GET_ROWS, request, pb.GetRowsResponse, self._timeout_s)
+
         consumers = [
             ConnectedConsumer(row["name"], row["leases"], row["credit"], row["draining"])
             for row in json.loads(response.rows)
@@ -199,7 +191,9 @@ class AsyncNamespaces:
         )
         if not limit_key:
             raise invalid("limit_key", "must not be empty")
-        return Limit._from_message((await self._list_limits(request)).limits[0])
+
+        response = await self._list_limits(request)
+        return Limit._from_message(response.limits[0])
 
     async def limits(self, name: str, *, linearizable: bool = False) -> AsyncIterator[Limit]:
         """Iterate over the limit keys that have overrides or unfinished tasks.
@@ -218,6 +212,7 @@ class AsyncNamespaces:
             page = await self._list_limits(request)
             for message in page.limits:
                 yield Limit._from_message(message)
+
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
@@ -248,7 +243,10 @@ class AsyncNamespaces:
         request = build_message(
             pb.DeleteNamespaceRequest, _ARGUMENT_NAMES, namespace=name, allow_partial=True, force=force
         )
-        bulk = BulkCall(self._timeout_s, None if timeout is None else to_timeout_s(timeout))
+        total_timeout_s = None if timeout is None else to_timeout_s(timeout)
+        bulk = BulkCall(self._timeout_s, total_timeout_s)
+
+        # A call may delete only some of the tasks, so repeat it until the namespace is gone.
         while True:
             with bulk.next_part() as part_timeout_s:
                 response = await self._connection.call(
@@ -258,6 +256,7 @@ class AsyncNamespaces:
                     part_timeout_s,
                     is_long_running=True,
                 )
+
             bulk.count += response.tasks
             if not response.is_partial:
                 return bulk.count
@@ -276,10 +275,12 @@ class AsyncNamespaces:
             ValueError: `until` has no time zone.
         """
         request = build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=True)
+
         # The epoch means an indefinite pause. It overwrites the end time of an earlier pause.
         request.paused_until.seconds = 0
         if until is not None:
             set_timestamp(request.paused_until, until, "until")
+
         return await self._update(request)
 
     async def resume(self, name: str) -> Namespace:
@@ -291,9 +292,8 @@ class AsyncNamespaces:
         Returns:
             The namespace after the change.
         """
-        return await self._update(
-            build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=False)
-        )
+        request = build_message(pb.UpdateNamespaceRequest, _ARGUMENT_NAMES, namespace=name, paused=False)
+        return await self._update(request)
 
     async def list(self, *, page_size: int = 100, linearizable: bool = False) -> AsyncIterator[Namespace]:
         """Iterate over all namespaces.
@@ -315,15 +315,15 @@ class AsyncNamespaces:
             )
             for message in page.namespaces:
                 yield Namespace._from_message(message)
+
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token
 
     async def _update(self, request: pb.UpdateNamespaceRequest) -> Namespace:
         request.request_id = uuid.uuid4().hex
-        return Namespace._from_message(
-            await self._connection.call(Rpc.UPDATE_NAMESPACE, request, pb.Namespace, self._timeout_s)
-        )
+        message = await self._connection.call(Rpc.UPDATE_NAMESPACE, request, pb.Namespace, self._timeout_s)
+        return Namespace._from_message(message)
 
 
 def _encode_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -335,20 +335,35 @@ def _encode_settings(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """
     fields = {}
     for row in SETTINGS:
-        name, value = row.name, arguments.get(row.attribute, ...)
-        if value is ...:
+        argument = arguments.get(row.attribute, ...)
+        if argument is ...:
             continue
-        if value is None and row.unset is not None:
-            value = row.unset
-        elif row.unit:
-            value = encode_duration(row, value)
-        elif row.is_boolean and not isinstance(value, bool):
-            raise TypeError(f"{name}: must be True or False, got {value!r}")
-        elif value is None:
-            raise TypeError(f"{name}: must be a number, got None; omit it to leave the setting unchanged")
-        elif row.unset == -1:
-            value = encode_limit(value, name)
-        elif row.is_limit and (value == "" or (isinstance(value, int | float) and not value > 0)):
-            raise invalid(name, f"must be positive, got {value!r}; pass None to remove the limit")
-        fields[f"{name}_text" if row.is_rate and isinstance(value, str) else name] = value
+
+        value = _encode_setting(row, argument)
+        if row.is_rate and isinstance(value, str):
+            fields[f"{row.name}_text"] = value  # The cluster parses a rate such as "100 per minute".
+        else:
+            fields[row.name] = value
     return fields
+
+
+def _encode_setting(row: Setting, value: Any) -> Any:
+    """Return the value to send for the setting `row`. This raises the errors of `_encode_settings`."""
+    if value is None and row.unset is not None:
+        return row.unset
+    if row.unit:
+        return encode_duration(row, value)
+
+    if row.is_boolean and not isinstance(value, bool):
+        raise TypeError(f"{row.name}: must be True or False, got {value!r}")
+    if value is None:
+        raise TypeError(f"{row.name}: must be a number, got None; omit it to leave the setting unchanged")
+
+    # Only None may remove a limit, so reject the other values that the cluster could take for a removal.
+    if row.unset == -1:
+        return encode_limit(value, row.name)
+    if row.is_limit:
+        is_not_positive = isinstance(value, int | float) and not value > 0  # This includes NaN.
+        if value == "" or is_not_positive:
+            raise invalid(row.name, f"must be positive, got {value!r}; pass None to remove the limit")
+    return value

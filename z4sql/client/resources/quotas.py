@@ -50,11 +50,15 @@ class Quota:
     @classmethod
     def _from_message(cls, message: pb.Quota) -> Quota:
         """Convert a protobuf message."""
-        values: dict[str, Any] = {
-            field.name: None if field.name.startswith("max_") else getattr(message, field.name)
-            for field in fields(cls)
-        }
-        return cls(**values | {field.name: value for field, value in message.ListFields()})
+        # A limit that the message omits is None, and any other field has the default of protobuf.
+        values: dict[str, Any] = {}
+        for field in fields(cls):
+            is_limit = field.name.startswith("max_")
+            values[field.name] = None if is_limit else getattr(message, field.name)
+
+        for descriptor, value in message.ListFields():
+            values[descriptor.name] = value
+        return cls(**values)
 
 
 class AsyncQuotas:
@@ -101,9 +105,8 @@ class AsyncQuotas:
             max_keys=encode_limit(max_keys, "max_keys"),
             max_key_bytes=encode_limit(max_key_bytes, "max_key_bytes"),
         )
-        return Quota._from_message(
-            await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
-        )
+        message = await self._connection.call(Rpc.SET_QUOTA, request, pb.Quota, self._timeout_s)
+        return Quota._from_message(message)
 
     async def delete(self, namespace: str) -> None:
         """Delete a quota, if it exists.
@@ -137,6 +140,7 @@ class AsyncQuotas:
             )
             for message in page.quotas:
                 yield Quota._from_message(message)
+
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token

@@ -35,6 +35,17 @@ class ScheduleOutcome:
     task_id: str
     task_state: TaskState | Literal[""]
 
+    @classmethod
+    def _from_message(cls, message: pb.ScheduleOutcome) -> ScheduleOutcome:
+        """Convert a protobuf message."""
+        return cls(
+            at=to_datetime(message.at),
+            kind=message.kind,
+            count=message.count,
+            task_id=message.task_id,
+            task_state=cast("TaskState", message.task_state),
+        )
+
 
 @dataclass(slots=True, frozen=True)
 class Schedule:
@@ -112,15 +123,13 @@ class Schedule:
             name=message.name,
             cron=message.cron,
             time_zone=message.time_zone or "UTC",
-            every=timedelta(milliseconds=message.every_ms) if message.every_ms else None,
+            every=_decode_optional_duration(message.every_ms),
             first_day=date.fromisoformat(message.first_day) if message.first_day else None,
             last_day=date.fromisoformat(message.last_day) if message.last_day else None,
             jitter=timedelta(milliseconds=message.jitter_ms),
             overlap=cast("Overlap", message.overlap),
             catch_up=cast("CatchUp", message.catch_up),
-            catch_up_within=(
-                timedelta(milliseconds=message.catch_up_within_ms) if message.catch_up_within_ms else None
-            ),
+            catch_up_within=_decode_optional_duration(message.catch_up_within_ms),
             metadata=dict(message.metadata),
             payload=message.payload,
             priority=message.priority,
@@ -133,18 +142,9 @@ class Schedule:
             tasks=message.tasks,
             error=message.error,
             lateness=timedelta(milliseconds=message.lateness_ms),
-            expire_after=timedelta(milliseconds=message.expire_after_ms) or None,
+            expire_after=_decode_optional_duration(message.expire_after_ms),
             skipped={cause: getattr(message.skipped, cause) for cause in causes},
-            recent=tuple(
-                ScheduleOutcome(
-                    to_datetime(item.at),
-                    item.kind,
-                    item.count,
-                    item.task_id,
-                    cast("TaskState", item.task_state),
-                )
-                for item in message.recent
-            ),
+            recent=tuple(map(ScheduleOutcome._from_message, message.recent)),
         )
 
 
@@ -223,32 +223,33 @@ class AsyncSchedules:
             namespace=namespace,
             name=name,
             cron=cron,
-            every_ms=None if every is None else to_ms(every, "every"),
+            every_ms=_encode_optional_duration(every, "every"),
             time_zone=time_zone,
             first_day=None if first_day is None else first_day.isoformat(),
             last_day=None if last_day is None else last_day.isoformat(),
             jitter_ms=to_ms(jitter, "jitter"),
             overlap=overlap,
             catch_up=catch_up,
-            catch_up_within_ms=(
-                None if catch_up_within is None else to_ms(catch_up_within, "catch_up_within")
-            ),
+            catch_up_within_ms=_encode_optional_duration(catch_up_within, "catch_up_within"),
             metadata=metadata or {},
             payload=payload,
             priority=priority,
             group=group,
             limit_key=limit_key,
-            expire_after_ms=None if expire_after is None else to_ms(expire_after, "expire_after"),
+            expire_after_ms=_encode_optional_duration(expire_after, "expire_after"),
         )
+
         request = pb.SetScheduleRequest(schedule=schedule)
-        stored = Schedule._from_message(
-            await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
-        )
+        message = await self._connection.call(Rpc.SET_SCHEDULE, request, pb.Schedule, self._timeout_s)
+        stored = Schedule._from_message(message)
+
+        # A namespace has only one unnamed schedule, so a second definition is probably a mistake.
         if not name:
-            previous, created_at = self._unnamed.get(namespace, (schedule, None))
+            previous, previous_created_at = self._unnamed.get(namespace, (schedule, None))
             self._unnamed[namespace] = (schedule, stored.created_at)
+
             # The creation time differs if the previous schedule was deleted.
-            if previous != schedule and created_at == stored.created_at:
+            if previous != schedule and previous_created_at == stored.created_at:
                 warnings.warn(
                     f"a second unnamed schedule of {namespace!r} has replaced the first. Give each one its "
                     f"own name=, or pass name={namespace!r} to change this schedule deliberately",
@@ -270,9 +271,8 @@ class AsyncSchedules:
         request = build_message(
             pb.GetScheduleRequest, namespace=namespace, name=name, linearizable=linearizable
         )
-        return Schedule._from_message(
-            await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
-        )
+        message = await self._connection.call(Rpc.GET_SCHEDULE, request, pb.Schedule, self._timeout_s)
+        return Schedule._from_message(message)
 
     async def list(
         self, namespace: str = "", *, page_size: int = 100, linearizable: bool = False
@@ -296,6 +296,7 @@ class AsyncSchedules:
             )
             for message in page.schedules:
                 yield Schedule._from_message(message)
+
             if not page.next_page_token:
                 return
             request.page_token = page.next_page_token
@@ -313,7 +314,8 @@ class AsyncSchedules:
         Raises:
             NotFound: The schedule does not exist.
         """
-        return Schedule._from_message((await self._change(namespace, name, "pause")).schedule)
+        response = await self._change(namespace, name, "pause")
+        return Schedule._from_message(response.schedule)
 
     async def resume(self, namespace: str, name: str = "") -> Schedule:
         """Resume a paused schedule, starting with its next occurrence from now.
@@ -328,7 +330,8 @@ class AsyncSchedules:
         Raises:
             NotFound: The schedule does not exist.
         """
-        return Schedule._from_message((await self._change(namespace, name, "resume")).schedule)
+        response = await self._change(namespace, name, "resume")
+        return Schedule._from_message(response.schedule)
 
     async def run_now(self, namespace: str, name: str = "") -> str:
         """Create a task from a schedule immediately, in addition to its regular occurrences.
@@ -344,7 +347,8 @@ class AsyncSchedules:
             NotFound: The schedule does not exist.
             PreconditionFailed: An earlier task is unfinished, and the schedule does not allow overlap.
         """
-        return (await self._change(namespace, name, "run_now")).task_id
+        response = await self._change(namespace, name, "run_now")
+        return response.task_id
 
     async def delete(self, namespace: str, name: str = "") -> None:
         """Delete a schedule. The tasks that it has created are not affected.
@@ -366,3 +370,13 @@ class AsyncSchedules:
         return await self._connection.call(
             Rpc.CHANGE_SCHEDULE, request, pb.ChangeScheduleResponse, self._timeout_s
         )
+
+
+def _encode_optional_duration(duration: timedelta | float | None, field_name: str) -> int | None:
+    """Return `duration` in milliseconds, or None to leave the field unset."""
+    return None if duration is None else to_ms(duration, field_name)
+
+
+def _decode_optional_duration(duration_ms: int) -> timedelta | None:
+    """Return the duration in a field of a message, or None if the field is 0, which means unset."""
+    return timedelta(milliseconds=duration_ms) if duration_ms else None

@@ -142,10 +142,14 @@ _MODULES = (
 if not TYPE_CHECKING:  # Type checkers must still report unknown names.
 
     def __getattr__(name: str) -> object:
-        for module in _MODULES if name in __all__ else ():
-            if (value := getattr(import_module(f"{__name__}.{module}"), name, None)) is not None:
-                globals()[name] = value
-                return value
+        if name in __all__:
+            for module_name in _MODULES:
+                module = import_module(f"{__name__}.{module_name}")
+                value = getattr(module, name, None)
+                if value is not None:
+                    globals()[name] = value  # The next access then finds it without this function.
+                    return value
+
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:

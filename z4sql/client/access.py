@@ -44,15 +44,20 @@ def change_reason(reason: str, *, automatic: bool = False) -> AbstractContextMan
     Raises:
         ValueError: The reason is too long.
     """
-    return set_reason(reason, ReasonKind.AUTOMATIC if automatic else ReasonKind.OTHER)
+    kind = ReasonKind.AUTOMATIC if automatic else ReasonKind.OTHER
+    return set_reason(reason, kind)
 
 
 @contextmanager
 def set_reason(reason: str, kind: ReasonKind) -> Iterator[None]:
     """Implement `change_reason` for any kind of reason."""
-    reason = AUTOMATIC_PREFIX + reason if kind in AUTOMATIC_KINDS else reason
-    if len(data := reason.encode(errors="replace")) > MAX_REASON_BYTES:
+    if kind in AUTOMATIC_KINDS:
+        reason = AUTOMATIC_PREFIX + reason
+
+    data = reason.encode(errors="replace")
+    if len(data) > MAX_REASON_BYTES:
         raise ValueError(f"reason: has {len(data)} bytes; the limit is {MAX_REASON_BYTES}")
+
     token = current_reason.set((data.decode(), kind))
     try:
         yield
@@ -92,10 +97,12 @@ def build_ssl_context(tls: Tls) -> ssl.SSLContext:
     """Build an `ssl` context from the TLS files. This raises the errors of `read_tls_files`."""
     ca, _, _ = read_tls_files(tls)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+
     if ca is None:
         context.load_default_certs()
     else:
         context.load_verify_locations(cadata=ca.decode("ascii", errors="ignore"))
+
     if tls.certificate_file is not None:
         context.load_cert_chain(tls.certificate_file, tls.key_file)
     return context
@@ -140,12 +147,20 @@ class TokenFile:
             self._load()
 
     def _load(self) -> None:
-        if self._fingerprint is None:
-            self._fingerprint, self._token = self._read_fingerprint(), self._path.read_text().strip()
+        """Read the token, unless it has been read before."""
+        if self._fingerprint is not None:
+            return
+
+        # Store the fingerprint only after a successful read, so that a failed one is repeated.
+        fingerprint = self._read_fingerprint()
+        token = self._path.read_text().strip()
+        self._fingerprint = fingerprint
+        self._token = token
 
     def __str__(self) -> str:
         with suppress(OSError):
-            if (fingerprint := self._read_fingerprint()) != self._fingerprint:
+            fingerprint = self._read_fingerprint()
+            if fingerprint != self._fingerprint:
                 # The file may be empty while it is being rewritten.
                 self._token = self._path.read_text().strip() or self._token
                 self._fingerprint = fingerprint
@@ -153,8 +168,9 @@ class TokenFile:
 
     def _read_fingerprint(self) -> tuple[int, ...]:
         found = self._path.stat()
-        # A pipe can be read only once, so it never counts as changed.
-        return (found.st_ino, found.st_mtime_ns, found.st_size) if S_ISREG(found.st_mode) else ()
+        if not S_ISREG(found.st_mode):
+            return ()  # A pipe can be read only once, so it never counts as changed.
+        return (found.st_ino, found.st_mtime_ns, found.st_size)
 
 
 @dataclass(slots=True, frozen=True)
@@ -172,10 +188,15 @@ class Access:
         """Return the access settings, reading `token` or `tls` from the environment if it is None."""
         if token is None:
             token = os.environ.get("Z4_TOKEN", "")
-            if not token and (token_file := os.environ.get("Z4_TOKEN_FILE")):
+            token_file = os.environ.get("Z4_TOKEN_FILE")
+            if not token and token_file:
                 token = TokenFile(token_file, lazy=True)
-        if tls is None and (ca_file := os.environ.get(CA_FILE_VARIABLE)):
-            tls = Tls(ca_file)
+
+        if tls is None:
+            ca_file = os.environ.get(CA_FILE_VARIABLE)
+            if ca_file:
+                tls = Tls(ca_file)
+
         return cls(token, tls or None)
 
     def with_cached_token(self) -> Access:
@@ -200,6 +221,7 @@ class Access:
         """Apply the checks of `check_all` that read no file."""
         if not endpoints:
             raise ValueError("endpoints: must contain at least one HOST:PORT address")
+
         for endpoint in endpoints:
             if not is_valid_endpoint(endpoint):
                 redacted = Redactor([str(endpoint)]).redact(repr(endpoint))
@@ -229,6 +251,7 @@ class Access:
         If `cluster_id` is given, the headers make peers of any other cluster reject the call.
         """
         headers: Metadata = (("z4-cluster-id", cluster_id),) if cluster_id else ()
+
         token = str(self.token)
         if token and (self.tls is not None or is_loopback(endpoint)):
             headers = (*headers, ("authorization", f"Bearer {token}"))
@@ -247,9 +270,11 @@ def _read_pem(name: str, file: str | Path | None) -> bytes | None:
 @lru_cache(256)
 def is_loopback(endpoint: str) -> bool:
     """Return True if `endpoint` is an address of this machine's loopback interface."""
-    host = endpoint.rpartition(":")[0].strip("[]")
+    host, _, _port = endpoint.rpartition(":")
+    host = host.strip("[]")
     if host == "localhost":
         return True
+
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -258,9 +283,18 @@ def is_loopback(endpoint: str) -> bool:
 
 def is_valid_endpoint(endpoint: object) -> bool:
     """Return True if `endpoint` has the form ``HOST:PORT``, with an IPv6 address in brackets."""
-    host, _, port = endpoint.rpartition(":") if isinstance(endpoint, str) else ("", "", "")
-    is_valid_host = bool(host) and (":" not in host or (host.startswith("[") and host.endswith("]")))
-    return is_valid_host and port.isdecimal() and 0 < int(port) < 1 << 16
+    if not isinstance(endpoint, str):
+        return False
+
+    host, _, port = endpoint.rpartition(":")
+    if not host:
+        return False
+
+    is_bracketed = host.startswith("[") and host.endswith("]")
+    if ":" in host and not is_bracketed:
+        return False
+
+    return port.isdecimal() and 1 <= int(port) <= 65_535
 
 
 def resolve_endpoints(endpoints: str | Sequence[str] | None) -> Sequence[str]:

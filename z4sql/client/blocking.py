@@ -70,6 +70,7 @@ class LoopThread(Runner):
                 "cannot call the client from its own background thread, because that would deadlock; "
                 "use a separate client or another thread"
             )
+
         with self._lock:
             if not self._is_open:
                 coroutine.close()
@@ -77,10 +78,11 @@ class LoopThread(Runner):
             if self._thread.ident is None:
                 self._thread.start()
             future: Future[T] = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
         try:
             return future.result()
         except CancelledError:
-            raise Closed from None
+            raise Closed from None  # `stop` has canceled the coroutine.
         except BaseException:
             future.cancel()
             raise
@@ -91,16 +93,20 @@ class LoopThread(Runner):
             if not self._is_open:
                 return
             self._is_open = False
+
         if self._thread.ident is None:
+            # The thread was never started, so it cannot close the loop.
             self._loop.close()
             return
         if sys.is_finalizing():
             # The loop's thread no longer runs during interpreter shutdown, so waiting for it would hang.
             return
+
         shutdown = _schedule_shutdown(self._loop, cleanup)
         if threading.current_thread() is self._thread:
             # The garbage collector may close a client in the loop's own thread, which cannot join itself.
             return
+
         try:
             shutdown.result()
         except BaseException:

@@ -38,7 +38,8 @@ _FILTERS: Final = ("namespace", "from", "to", "metadata", "task_name", "error_fi
 
 def read_sequence(task_id: str) -> int:
     """Return the end of a task's ID as a 64-bit number, which is unique and grows with the creation time."""
-    return int(task_id[-_SEQUENCE_CHARACTERS:], 36)
+    digits = task_id[-_SEQUENCE_CHARACTERS:]
+    return int(digits, 36)
 
 
 class _Waiter(NamedTuple):
@@ -57,41 +58,71 @@ class RemovalOrder:
         self._groups = defaultdict[str, list[_Waiter]](list)
         """The tasks by the name of their group. Groups with and without a scope can block each other."""
         self._callbacks = TopologicalSorter[_Waiter | tuple[str, str]]()
+        """The graph of callbacks and batches. A batch is a pair of its scope or namespace and its name."""
 
     def add(self, task: Task) -> None:
         """Record a selected task, unless it neither waits for other tasks nor runs."""
-        waiter = _Waiter((task.deliver_at, read_sequence(task.id)), task.namespace, task.id)
+        position = (task.deliver_at, read_sequence(task.id))
+        waiter = _Waiter(position, task.namespace, task.id)
+
         if task.state == "leased":
             self.leased_ids.add(task.id)
-        elif task.state == "scheduled" and task.after_batch and task.batch_result is None:
-            # A callback can be a member of another batch, whose callbacks must be removed before it.
-            self._callbacks.add(waiter, (task.scope or task.namespace, task.batch))
-            self._callbacks.add((task.scope or task.namespace, task.after_batch), waiter)
-        elif task.state == "scheduled" and task.group:
+            return
+        if task.state != "scheduled":
+            return
+
+        is_waiting_callback = task.after_batch and task.batch_result is None
+        if is_waiting_callback:
+            scope = task.scope or task.namespace
+            own_batch = (scope, task.batch)
+            awaited_batch = (scope, task.after_batch)
+
+            # `add(a, b)` sorts `b` before `a`. A callback can be a member of another batch, whose callbacks
+            # must be removed before it. It must in turn be removed before the members that it waits for.
+            self._callbacks.add(waiter, own_batch)
+            self._callbacks.add(awaited_batch, waiter)
+        elif task.group:
             self._groups[task.group].append(waiter)
 
     def plan(self) -> list[tuple[str, list[str]]]:
         """Return the tasks that may wait for other selected tasks, in order, as namespaces with their IDs."""
-        callbacks = list[_Waiter]()
+        callbacks = self._sort_callbacks()
+
+        # Each group is removed from its end, so that no task moves up to the front. The first task waits
+        # for no other scheduled task, so it needs no separate request.
+        groups: list[list[_Waiter]] = []
+        for group in self._groups.values():
+            _first, *waiters = sorted(group)
+            waiters.reverse()
+            groups.append(waiters)
+
+        return _combine([callbacks]) + _combine(groups)
+
+    def _sort_callbacks(self) -> list[_Waiter]:
+        """Return the callbacks in topological order, so that each precedes the tasks that it waits for."""
         with suppress(CycleError):  # Batches that wait for each other have no safe order.
             self._callbacks.prepare()
+
+        callbacks: list[_Waiter] = []
         while ready := self._callbacks.get_ready():
-            callbacks += sorted(
-                (one for one in ready if isinstance(one, _Waiter)), key=lambda one: one.namespace
-            )
+            # These callbacks are independent. Sorting them by namespace lets them share requests.
+            waiters = [node for node in ready if isinstance(node, _Waiter)]
+            callbacks += sorted(waiters, key=lambda waiter: waiter.namespace)
             self._callbacks.done(*ready)
-        # The first task of a group waits for no other scheduled task, so it needs no separate request.
-        groups = [sorted(group)[:0:-1] for group in self._groups.values()]
-        return _combine([callbacks]) + _combine(groups)
+        return callbacks
 
 
 def _combine(sequences: list[list[_Waiter]]) -> list[tuple[str, list[str]]]:
     """Merge independent sequences into few lists of one namespace each, preserving the order of each."""
-    rounds = defaultdict[tuple[int, str], list[str]](list)
+    # Divide each sequence into runs of one namespace. Its Nth run belongs to step N, and the runs of all
+    # sequences that have the same step and namespace form one list.
+    merged = defaultdict[tuple[int, str], list[str]](list)
     for sequence in sequences:
-        for number, (namespace, run) in enumerate(groupby(sequence, lambda one: one.namespace)):
-            rounds[number, namespace] += (one.id for one in run)
-    return [(namespace, ids) for (_, namespace), ids in sorted(rounds.items())]
+        runs = groupby(sequence, lambda waiter: waiter.namespace)
+        for step, (namespace, run) in enumerate(runs):
+            merged[step, namespace].extend(waiter.id for waiter in run)
+
+    return [(namespace, ids) for (_step, namespace), ids in sorted(merged.items())]
 
 
 def plan_redrive(tasks: Iterable[Task]) -> list[str]:
@@ -100,23 +131,33 @@ def plan_redrive(tasks: Iterable[Task]) -> list[str]:
     This is the reverse of a removal, so each task follows the tasks for which it will wait. If several tasks
     have the same unique key, the first one remains the first, so that it gets the key.
     """
-    order, keys, duplicates = RemovalOrder(), set[tuple[str, str]](), list[str]()
+    order = RemovalOrder()
+    taken_keys: set[tuple[str, str]] = set()
+    duplicate_ids: list[str] = []
     for task in tasks:
-        if task.unique_key and (task.namespace, task.unique_key) in keys:
-            duplicates.append(task.id)
+        key = (task.namespace, task.unique_key)
+        if task.unique_key and key in taken_keys:
+            duplicate_ids.append(task.id)
         else:
-            keys.add((task.namespace, task.unique_key))
+            taken_keys.add(key)
             order.add(replace(task, state="scheduled"))
-    return [task_id for _, ids in reversed(order.plan()) for task_id in reversed(ids)] + duplicates
+
+    waiter_ids: list[str] = []
+    for _namespace, ids in order.plan():
+        waiter_ids += ids
+    waiter_ids.reverse()
+
+    return waiter_ids + duplicate_ids
 
 
 def select_ids(ids_by_namespace: Iterable[tuple[str, list[str]]]) -> list[pb.ChangeTasksRequest]:
     """Return a selection for each list of IDs, or several if it has more IDs than a request can hold."""
-    return [
-        pb.ChangeTasksRequest(namespace=namespace, task_ids=ids[start : start + MAX_CHANGED_IDS])
-        for namespace, ids in ids_by_namespace
-        for start in range(0, len(ids), MAX_CHANGED_IDS)
-    ]
+    selections: list[pb.ChangeTasksRequest] = []
+    for namespace, ids in ids_by_namespace:
+        for start in range(0, len(ids), MAX_CHANGED_IDS):
+            chunk = ids[start : start + MAX_CHANGED_IDS]
+            selections.append(pb.ChangeTasksRequest(namespace=namespace, task_ids=chunk))
+    return selections
 
 
 def _join_by_namespace(selections: Iterable[pb.ChangeTasksRequest]) -> Iterable[pb.ChangeTasksRequest]:
@@ -127,28 +168,47 @@ def _join_by_namespace(selections: Iterable[pb.ChangeTasksRequest]) -> Iterable[
     return joined.values()
 
 
+def _selects_state(request: pb.ChangeTasksRequest, state: str) -> bool:
+    """Return True if `request` selects tasks in `state`. A request without states selects all of them."""
+    return not request.states or state in request.states
+
+
 class BulkChanger:
     """Applies the change and the filters of `request` to several selections, and counts in `bulk`."""
 
     def __init__(self, connection: ClusterConnection, bulk: BulkCall, request: pb.ChangeTasksRequest) -> None:
-        self._connection, self._bulk, self._request = connection, bulk, request
+        self._connection = connection
+        self._bulk = bulk
+        self._request = request
 
     async def apply(self, selections: Sequence[pb.ChangeTasksRequest]) -> None:
         """Change the tasks of all selections. Each has a namespace or inherits that of the request."""
         is_removal = self._request.change in ("cancel", "purge") and not self._request.dry_run
-        if is_removal and "scheduled" in (self._request.states or ["scheduled"]):
-            order = RemovalOrder()
-            for selection in _join_by_namespace(selections):
-                async for message in self._find_order_sensitive(self._merge(selection)):
-                    order.add(Task._from_message(message))
-            for selection in select_ids(order.plan()):
-                await self._remove_waiters(self._merge(selection, states=["scheduled"]))
-            for selection in selections if order.leased_ids else ():
-                await self._send(self._merge(selection, states=["scheduled"]))
+        if is_removal and _selects_state(self._request, "scheduled"):
+            await self._remove_in_order(selections)
+
+        # This is the last stage of a removal, and the only stage of any other change.
         for selection in selections:
             await self._send(self._merge(selection))
 
+    async def _remove_in_order(self, selections: Sequence[pb.ChangeTasksRequest]) -> None:
+        """Remove the scheduled tasks that the removal of another selected task could unblock."""
+        order = RemovalOrder()
+        for selection in _join_by_namespace(selections):
+            async for message in self._find_order_sensitive(self._merge(selection)):
+                order.add(Task._from_message(message))
+
+        # Stage 1: the tasks that wait for other selected tasks.
+        for selection in select_ids(order.plan()):
+            await self._remove_waiters(self._merge(selection, states=["scheduled"]))
+
+        # Stage 2: the remaining scheduled tasks, which could take the slots of the leased ones.
+        if order.leased_ids:
+            for selection in selections:
+                await self._send(self._merge(selection, states=["scheduled"]))
+
     def _merge(self, selection: pb.ChangeTasksRequest, states: Sequence[str] = ()) -> pb.ChangeTasksRequest:
+        """Return the request for one selection. If `states` is given, it replaces the requested states."""
         request = copy(self._request)
         request.MergeFrom(selection)
         request.states[:] = states or self._request.states
@@ -158,28 +218,35 @@ class BulkChanger:
         """Yield the selected tasks that wait in a group or for a batch, or hold a slot, and maybe others."""
         filters = {field.name: value for field, value in change.ListFields() if field.name in _FILTERS}
         request = pb.ListTasksRequest(**filters, order_sensitive=True, page_size=1_000, linearizable=True)
-        request.states[:] = [one for one in ("scheduled", "leased") if one in (change.states or [one])]
-        unseen = set(map(str.upper, change.task_ids))
-        # A listing is abandoned when it has cost about as much as reading each task by its ID.
-        budget = len(unseen)
-        while not change.task_ids or (budget > 0 and len(unseen) > _FEW_IDS):
+        request.states[:] = [state for state in ("scheduled", "leased") if _selects_state(change, state)]
+
+        # Without IDs, the listing is read to its end. With IDs, it is abandoned when few of them remain,
+        # or when it has cost about as much as reading each task by its ID.
+        has_ids = bool(change.task_ids)
+        unseen_ids = set(map(str.upper, change.task_ids))
+        budget = len(unseen_ids)
+        while not has_ids or (budget > 0 and len(unseen_ids) > _FEW_IDS):
             page = await self._call(Rpc.LIST_TASKS, request, pb.ListTasksResponse)
             for task in page.tasks:
-                if not change.task_ids or task.id in unseen:
-                    unseen.discard(task.id)
+                if not has_ids or task.id in unseen_ids:
+                    unseen_ids.discard(task.id)
                     yield task
+
             request.page_token = page.next_page_token
             if not request.page_token:
-                return
+                return  # The listing is complete, so the order of the unseen tasks does not matter.
             budget -= _IDS_PER_PAGE
-        for task_id in unseen:
+
+        for task_id in unseen_ids:
             with suppress(InvalidArgument, NotFound):
-                one = pb.GetTaskRequest(namespace=change.namespace, task_id=task_id, linearizable=True)
-                yield await self._call(Rpc.GET_TASK, one, pb.Task)
+                lookup = pb.GetTaskRequest(namespace=change.namespace, task_id=task_id, linearizable=True)
+                yield await self._call(Rpc.GET_TASK, lookup, pb.Task)
 
     async def _remove_waiters(self, request: pb.ChangeTasksRequest) -> None:
+        """Remove tasks by their IDs, which replace the range of due times that selected them."""
         request.ClearField("from")
         request.ClearField("to")
+
         try:
             await self._send(request)
         except InvalidArgument as error:
@@ -189,9 +256,11 @@ class BulkChanger:
             await self._send(request)
 
     async def _send(self, request: pb.ChangeTasksRequest) -> None:
+        """Send `request`, and continue it until the leader has applied all of its parts."""
         while True:
             response = await self._call(Rpc.CHANGE_TASKS, request, pb.ChangeTasksResponse)
             self._bulk.count += response.changed
+
             request.page_token = response.next_page_token
             if not request.page_token:
                 return

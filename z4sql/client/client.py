@@ -81,11 +81,14 @@ class _InlineClient(AsyncClient):
 
     def create_for_loops(self) -> AsyncClient:
         """Return a client with the same settings whose unary methods suspend. `close` also closes it."""
-        access, discovery = self._connection.access, self._connection.discovery
+        access = self._connection.access
+        discovery = self._connection.discovery
         client = _LoopsClient(
             discovery.endpoints, rpc_timeout=self._timeout_s, token=access.token, tls=access.tls or False
         )
         client._connection.discovery.cluster_id = discovery.cluster_id
+
+        # Register the client before the check, so that a concurrent `close` cannot miss it.
         self._loop_clients.append(client)
         if self._is_closed:
             raise Closed
@@ -97,22 +100,29 @@ class _InlineClient(AsyncClient):
 
         if self._is_closed:
             raise Closed
-        if (pid := os.getpid()) not in self._threads:
+
+        pid = os.getpid()
+        if pid not in self._threads:
             connection = GrpcConnection(self._connection.discovery.endpoints, self._connection.access)
             connection.discovery.cluster_id = self._connection.cluster_id
+            # If several threads get here concurrently, all of them use the first pair that is stored.
             self._threads.setdefault(pid, (connection, LoopThread()))
         return self._threads[pid]
 
     def _get_grpc(self) -> GrpcConnection:
-        return self.get_streaming()[0]
+        connection, _thread = self.get_streaming()
+        return connection
 
     async def close(self) -> None:
         if not sys.is_finalizing():
             self._thread_batcher.drain(2 * self._timeout_s)
         self._is_closed = True
+
         for client in (self, *self._loop_clients):
             await client._connection.close()
-        if (streaming := self._threads.get(os.getpid())) is not None:
+
+        streaming = self._threads.get(os.getpid())
+        if streaming is not None:
             connection, thread = streaming
             thread.stop(connection.close)
 
@@ -159,10 +169,12 @@ class Client(Blocking[AsyncClient]):
                 plaintext.
             OSError: A TLS file cannot be read.
         """
-        inner, runner = _InlineClient(endpoints, rpc_timeout=rpc_timeout, token=token, tls=tls), Runner()
+        inner = _InlineClient(endpoints, rpc_timeout=rpc_timeout, token=token, tls=tls)
+        runner = Runner()
         super().__init__(inner, runner)
         self._inline = inner
         self._connection = inner._connection
+
         self.namespaces = Namespaces(self._inner.namespaces, runner)
         """The methods that manage namespace settings and limits."""
         self.quotas = Quotas(self._inner.quotas, runner)
@@ -324,7 +336,8 @@ class Keys(Blocking[AsyncKeys]):
 
     def _get_streaming(self) -> tuple[AsyncKeys, LoopThread]:
         connection, thread = self._client.get_streaming()
-        return AsyncKeys(connection, self._inner._timeout_s).in_shard(self._inner._shard), thread
+        keys = AsyncKeys(connection, self._inner._timeout_s, self._inner._shard)
+        return keys, thread
 
     def lease(
         self, name: str = "", *, ttl: timedelta | float = timedelta(seconds=10)

@@ -292,11 +292,18 @@ def format_error(error: object) -> str:
         text = str(error)
     except BaseException:  # `__str__` is arbitrary user code.
         text = f"<unprintable {type(error).__name__}>"
-    return text[:_MAX_ERROR_CHARACTERS].encode(errors="replace").decode()
+
+    # The round trip through UTF-8 replaces lone surrogates.
+    truncated = text[:_MAX_ERROR_CHARACTERS]
+    return truncated.encode(errors="replace").decode()
 
 
 def flatten_errors(error: BaseException) -> list[BaseException]:
     """Return the exceptions in a possibly nested exception group, or ``[error]`` if it is not a group."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
-    return [leaf for item in error.exceptions for leaf in flatten_errors(item)]
+
+    leaves: list[BaseException] = []
+    for item in error.exceptions:
+        leaves += flatten_errors(item)
+    return leaves

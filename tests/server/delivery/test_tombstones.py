@@ -158,7 +158,7 @@ def test_scheduler_does_not_read_past_runs_again(tmp_path: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize(("field", "lanes"), [("", 1), ("group", DELETED), ("limit_key", 100)])
-def test_reads_without_a_floor_do_not_skip_flushed_tombstones(
+def test_reads_without_a_low_watermark_do_not_skip_flushed_tombstones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, field: str, lanes: int
 ) -> None:
     def build_task(number: int, at_us: int) -> NewTask:
@@ -193,7 +193,7 @@ def test_reads_without_a_floor_do_not_skip_flushed_tombstones(
 
 
 @pytest.mark.parametrize("priority", [0, 3])
-def test_old_task_behind_a_wrong_floor_is_delivered(
+def test_old_task_behind_a_wrong_low_watermark_is_delivered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, priority: int
 ) -> None:
     async def scenario() -> None:

@@ -194,7 +194,7 @@ class Retention:
     def _scan_start(self, name: str) -> bytes | None:
         """Return a cursor before all due tasks of a namespace, or None to scan from the start."""
         # Both are lower bounds, so the later one skips more tombstones.
-        low_watermark = self._context.due.get_floor(namespace_prefix(name.encode())) or b""
+        low_watermark = self._context.due.get_low_watermark(namespace_prefix(name.encode())) or b""
         delivery_cursor = self._queues.get_cursor(name) or b""
         return max(delivery_cursor, low_watermark) or None
 
@@ -315,7 +315,7 @@ class Retention:
         self._lane_cursors.pop(name, None)
 
         ns_prefix = namespace_prefix(name.encode())
-        self._context.due.discard_floors(ns_prefix)
+        self._context.due.discard_low_watermarks(ns_prefix)
         self._context.finished.discard_namespace(name.encode())
         self._examined.pop(ns_prefix, None)
         self._expiring.pop(ns_prefix, None)
@@ -327,7 +327,7 @@ class Retention:
 
             for name in _list_names(self._queues.names):
                 if is_full_check:
-                    self._context.due.discard_floors(namespace_prefix(name.encode()))
+                    self._context.due.discard_low_watermarks(namespace_prefix(name.encode()))
                 self._check_archive(name, self._context.settings(name))
                 self._check_holds(name)
                 self._lane_cursors.setdefault(name, b"")  # The sweep then checks the lanes.
@@ -503,7 +503,7 @@ class Retention:
         ns_prefix = namespace_prefix(namespace)
         previous = self._examined.pop(ns_prefix, None)
 
-        if self._context.due.advance_floor(ns_prefix, now.monotonic_us) is None:
+        if self._context.due.advance_low_watermark(ns_prefix, now.monotonic_us) is None:
             return None
         _, before_first, _ = self._context.due.find_expirable(
             namespace, after=self._scan_start(name), until_us=now.monotonic_us, max_examined=1
@@ -532,7 +532,7 @@ class Retention:
         expiring = self._expiring.get(ns_prefix)
         if expiring is None:
             level = level_prefix(ns_prefix, EXPIRING)
-            self._context.due.advance_floor(level, now.monotonic_us)
+            self._context.due.advance_low_watermark(level, now.monotonic_us)
             expiring = Level(self._context.due, level)
             self._expiring[ns_prefix] = expiring
 
@@ -668,7 +668,7 @@ class Retention:
         first_due_times_us: list[int] = []
         if context.due.has_levels(ns_prefix, LEVELS):
             for level in range(1, LEVELS):
-                due_us = context.due.advance_floor(level_prefix(ns_prefix, level), now_us)
+                due_us = context.due.advance_low_watermark(level_prefix(ns_prefix, level), now_us)
                 if due_us is not None:
                     first_due_times_us.append(due_us)
 

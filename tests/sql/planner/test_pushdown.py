@@ -16,7 +16,7 @@ WHERE = "WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
 
 
 @pytest.mark.parametrize(
-    ("predicate", "needles"),
+    ("predicate", "substrings"),
     [
         ("JSON_EXTRACT(metadata, '$.user_id') = 'new@x'", [b'"user_id": "new@x"']),
         ("metadata->'$.user_id' = 'v'", [b'"user_id": "v"']),
@@ -44,8 +44,8 @@ WHERE = "WHERE namespace = 'a' AND deliver_at < '2022-04-16'"
         ("JSON_EXTRACT(payload, '$.k') = 'v'", []),
     ],
 )
-def test_metadata_equality_produces_needles(predicate: str, needles: list[bytes]) -> None:
-    assert list(only(f"SELECT * FROM tasks {WHERE} AND {predicate}").needles) == needles
+def test_metadata_equality_produces_substrings(predicate: str, substrings: list[bytes]) -> None:
+    assert list(only(f"SELECT * FROM tasks {WHERE} AND {predicate}").substrings) == substrings
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_outer_join_condition_filters_only_the_nullable_side() -> None:
         "AND x.metadata->'$.k' = 'v' AND y.metadata->'$.l' = 'w' "
         "WHERE x.namespace = 'a' AND x.deliver_at < '2022-04-16'"
     )
-    assert {table.alias: table.needles for table in query_plan.references.values()} == {
+    assert {table.alias: table.substrings for table in query_plan.references.values()} == {
         "x": (),
         "y": (b'"l": "w"',),
     }

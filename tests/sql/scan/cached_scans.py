@@ -21,8 +21,8 @@ from z4sql.sql.planner.requests import (
     AccessPath,
     ScanRequest,
     TimeRange,
-    is_member,
-    member_column,
+    is_metadata_key_column,
+    metadata_key_column,
 )
 from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.sql.scan.columns.record_columns import metadata_key_of
@@ -47,7 +47,7 @@ class Pending:
     """A scan in progress, with the rows that the store held when it started."""
 
     request: ScanRequest
-    needles: list[tuple[str, str]]
+    metadata_pairs: list[tuple[str, str]]
     batches: Iterator[pa.RecordBatch]
     expected: list[Row]
     rows: list[Row]
@@ -76,21 +76,23 @@ def random_request(choose: random.Random, now_us: int) -> tuple[ScanRequest, lis
         edges = [lo + (hi - lo) * at // count for at in range(count + 1)]
         ranges += [TimeRange(namespace, *pair) for pair in pairwise(edges)]
     columns = tuple(choose.sample(COLUMNS, choose.randint(1, 4)))
-    needles = [(choose.choice(KEYS), choose.choice(VALUES))] if choose.random() < 0.4 else []
+    metadata_pairs = [(choose.choice(KEYS), choose.choice(VALUES))] if choose.random() < 0.4 else []
     request = ScanRequest(
         tuple(ranges),
         columns,
-        tuple(f'"{key}": "{value}"'.encode() for key, value in needles),
+        tuple(f'"{key}": "{value}"'.encode() for key, value in metadata_pairs),
         descending=choose.random() < 0.3,
         batch_rows=choose.choice((1, 5, 16_384, 16_384)),
     )
-    if needles and choose.random() < 0.7:
+    if metadata_pairs and choose.random() < 0.7:
         request = request.using(AccessPath.ROW_FETCH)
         columns = (*columns, "metadata")
     else:
-        members = {key for key, _ in needles} | set(choose.sample(KEYS, choose.choice((0, 1, 2))))
-        columns = (*columns, *map(member_column, sorted(members)))
-    return replace(request, columns=tuple(dict.fromkeys(columns))), needles
+        metadata_keys = {key for key, _ in metadata_pairs} | set(
+            choose.sample(KEYS, choose.choice((0, 1, 2)))
+        )
+        columns = (*columns, *map(metadata_key_column, sorted(metadata_keys)))
+    return replace(request, columns=tuple(dict.fromkeys(columns))), metadata_pairs
 
 
 def rows_of(batches: Iterator[pa.RecordBatch]) -> Iterator[list[Row]]:
@@ -99,24 +101,24 @@ def rows_of(batches: Iterator[pa.RecordBatch]) -> Iterator[list[Row]]:
         yield batch.to_pylist()
 
 
-def wanted(rows: list[Row], needles: list[tuple[str, str]]) -> list[Row]:
-    """Return the rows whose metadata matches every (key, value) pair in ``needles``."""
+def wanted(rows: list[Row], metadata_pairs: list[tuple[str, str]]) -> list[Row]:
+    """Return the rows whose metadata matches every (key, value) pair in ``metadata_pairs``."""
 
     def holds(row: Row) -> bool:
         document = json.loads(str(row["metadata"])) if "metadata" in row else None
         return all(
-            (row[member_column(key)] if document is None else document.get(key)) == value
-            for key, value in needles
+            (row[metadata_key_column(key)] if document is None else document.get(key)) == value
+            for key, value in metadata_pairs
         )
 
     return [row for row in rows if holds(row)]
 
 
 def begin(
-    plain: TaskSource, cached: CachedSource, request: ScanRequest, needles: list[tuple[str, str]]
+    plain: TaskSource, cached: CachedSource, request: ScanRequest, metadata_pairs: list[tuple[str, str]]
 ) -> Pending:
     """Start a cached scan, and compute its expected rows from a plain scan of the same state."""
-    named = [name for name in request.columns if not is_member(name)]
+    named = [name for name in request.columns if not is_metadata_key_column(name)]
     columns = tuple(dict.fromkeys((*named, "metadata")))
     batches = cached.scan(request)
     expected: list[Row] = []
@@ -125,19 +127,19 @@ def begin(
             document = json.loads(str(row["metadata"]))
             expected.append(
                 {
-                    name: document.get(metadata_key_of(name)) if is_member(name) else row[name]
+                    name: document.get(metadata_key_of(name)) if is_metadata_key_column(name) else row[name]
                     for name in request.columns
                 }
             )
-    return Pending(request, needles, batches, expected, [])
+    return Pending(request, metadata_pairs, batches, expected, [])
 
 
 def finish(pending: Pending) -> None:
     for rows in rows_of(pending.batches):
         pending.rows += rows
     found, expected = pending.rows, pending.expected
-    if pending.needles:
-        found, expected = wanted(found, pending.needles), wanted(expected, pending.needles)
+    if pending.metadata_pairs:
+        found, expected = wanted(found, pending.metadata_pairs), wanted(expected, pending.metadata_pairs)
     assert found == expected, f"{pending.request}"
 
 

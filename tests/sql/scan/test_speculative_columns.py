@@ -15,7 +15,7 @@ from z4sql.sql.planner.requests import (
     MIN_TIMESTAMP_US,
     ScanRequest,
     TimeRange,
-    member_column,
+    metadata_key_column,
 )
 from z4sql.sql.scan.cache.column_cache import SegmentCache, SegmentSettings
 from z4sql.sql.scan.sources.cached_scan import CachedSource
@@ -56,25 +56,27 @@ def read(machine: TaskMachine, cache: SegmentCache, *columns: str) -> tuple[pa.T
     return table, cache.rows_found - before
 
 
-def test_reading_one_member_caches_other_members_and_state(machine: TaskMachine, cache: SegmentCache) -> None:
-    _, from_memory = read(machine, cache, member_column("region"))
+def test_reading_one_metadata_key_caches_other_keys_and_state(
+    machine: TaskMachine, cache: SegmentCache
+) -> None:
+    _, from_memory = read(machine, cache, metadata_key_column("region"))
     assert from_memory == 0
-    table, from_memory = read(machine, cache, member_column("tenant"), "state", "deliver_at")
+    table, from_memory = read(machine, cache, metadata_key_column("tenant"), "state", "deliver_at")
     assert from_memory == ROWS
     assert table.column(0).to_pylist() == [f"t{n % 50}" for n in range(ROWS)]
     assert set(table.column(1).to_pylist()) == {"scheduled"}
 
 
-def test_high_cardinality_member_is_cached_only_when_queried(
+def test_high_cardinality_metadata_key_is_cached_only_when_queried(
     machine: TaskMachine, cache: SegmentCache
 ) -> None:
-    read(machine, cache, member_column("region"))
-    assert all(member_column("order") not in segment.columns for segment in cache.segments)
-    read(machine, cache, member_column("order"))
-    assert any(member_column("order") in segment.columns for segment in cache.segments)
+    read(machine, cache, metadata_key_column("region"))
+    assert all(metadata_key_column("order") not in segment.columns for segment in cache.segments)
+    read(machine, cache, metadata_key_column("order"))
+    assert any(metadata_key_column("order") in segment.columns for segment in cache.segments)
 
 
 def test_cache_without_memory_reports_no_free_space(machine: TaskMachine) -> None:
     scarce = SegmentCache(SegmentSettings(max_bytes=0))
-    read(machine, scarce, member_column("region"))
+    read(machine, scarce, metadata_key_column("region"))
     assert not scarce.has_spare_capacity

@@ -103,17 +103,17 @@ class Engine:
         read_rows = _LONG_ROWS if has_long_rows else BATCH_ROWS
         return RunningQuery(self._cursor(), sql, sources, self._memory_limit_mb, read_rows)
 
-    def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
-        """Extract top-level members from a column of JSON documents, exactly as a query would.
+    def extract_metadata_values(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]:
+        """Extract the values of top-level keys from a column of JSON documents, exactly as a query would.
 
         Args:
             metadata: The JSON documents.
-            legs: The member names, each escaped as one segment of a JSON pointer.
+            legs: The keys, each escaped as one segment of a JSON pointer.
 
         Returns:
-            One dictionary-encoded string column for each name, with NULL for documents that lack the member.
+            One dictionary-encoded string column for each key, with NULL for documents that lack the key.
         """
-        # Extract all members in one call, because each call parses the document again.
+        # Extract all values in one call, because each call parses the document again.
         escaped_legs = [leg.replace("'", "''") for leg in legs]
         pointers = ", ".join(f"'/{leg}'" for leg in escaped_legs)
         extraction = f"json_extract_string(document, [{pointers}])"

@@ -20,7 +20,7 @@ from z4sql.mysql.binder.origins import table_column
 from z4sql.mysql.parser.nodes import strip_parentheses
 from z4sql.sql.catalog.views import VALUE
 from z4sql.sql.executor.payload_columns import payload_json
-from z4sql.sql.planner.optimizer import METADATA, parse_equality, parse_member
+from z4sql.sql.planner.optimizer import METADATA, parse_equality, parse_metadata_key
 from z4sql.sql.planner.requests import INDEXED_COLUMNS
 from z4sql.sql.planner.value_matches import ValueMatch, normalize_value, parse_match
 from z4sql.sql.scan.limits import QueryLimits
@@ -78,7 +78,7 @@ def parse_filter(condition: exp.Expression, table: TableReference) -> ColumnFilt
     if column in _EXACT_COLUMNS or (column == "state" and texts.issubset(STATE_NAMES)):
         return ColumnFilter(column, texts)
 
-    key, is_unquoted = parse_member(equality.operand, table)
+    key, is_unquoted = parse_metadata_key(equality.operand, table)
     if key is None:
         return None
     if not is_unquoted and not isinstance(condition, exp.EQ):

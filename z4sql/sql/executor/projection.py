@@ -63,7 +63,7 @@ class Projection:
             self.request,
             ranges=table.ranges,
             ids=table.ids,
-            needles=table.needles,
+            substrings=table.substrings,
             search=table.search,
             min_finished_us=table.min_finished_us,
         )
@@ -194,8 +194,8 @@ def _find_exact_substrings(table: TablePlan) -> tuple[str, ...] | None:
     if table.exact:
         return ()
 
-    substrings = tuple(encoded.decode() for encoded in table.needles)
-    if not table.exact_with_needles or not all(map(_COMPLETE_PAIR.fullmatch, substrings)):
+    substrings = tuple(encoded.decode() for encoded in table.substrings)
+    if not table.exact_with_substrings or not all(map(_COMPLETE_PAIR.fullmatch, substrings)):
         return None
     return substrings
 

@@ -19,14 +19,14 @@ from z4sql.mysql.lowering.typed import to_local
 from z4sql.mysql.parser.nodes import aggregates
 from z4sql.mysql.values.temporal import fixed_offset_us, transitions
 from z4sql.sql.planner.requests import (
-    MEMBER_PREFIX,
+    METADATA_KEY_PREFIX,
     MINUTE,
     QUARTER_HOUR,
     ROWS,
     TRIMMED_PREFIX,
     UNITS_US,
-    is_member,
-    member_column,
+    is_metadata_key_column,
+    metadata_key_column,
 )
 
 _NUMERIC: Final = re.compile(r"(?:%[YmdHMSf]|[-0-9 :/.T])+")
@@ -126,7 +126,7 @@ def rewrite_for_counted_rows(
 
     new_columns = [name for name in columns if name != "deliver_at" or name in used_names]
     new_columns += used_names & {MINUTE, QUARTER_HOUR}
-    if not all(name in _GROUPABLE_COLUMNS or is_member(name) for name in new_columns):
+    if not all(name in _GROUPABLE_COLUMNS or is_metadata_key_column(name) for name in new_columns):
         return None
 
     # A sum or an average that `_weight_aggregate` did not replace would count each group only once.
@@ -252,7 +252,7 @@ def _replace_quarter_hour(node: Node) -> Node:
     return node
 
 
-def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
+def with_metadata_key_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
     """Rewrite ``query`` to read each metadata key from a column of the scan instead of parsing JSON.
 
     Metadata is a flat object of strings, so the result of every JSON extraction can be derived from the key's
@@ -263,7 +263,7 @@ def with_member_columns(query: Node) -> tuple[Node, tuple[str, ...], bool]:
     """
     rewritten = query.rewritten(_read_key_column)
     columns = dict.fromkeys(node.name for node in rewritten.walk() if isinstance(node, Column))
-    key_columns = tuple(name for name in columns if is_member(name))
+    key_columns = tuple(name for name in columns if is_metadata_key_column(name))
 
     # DuckDB's column names are case-insensitive, so keys that differ only in case would collide.
     if len({name.lower() for name in key_columns}) < len(key_columns):
@@ -279,18 +279,18 @@ def _read_key_column(node: Node) -> Node:
             name="json_extract" | "json_extract_string" as function,
             operands=(Column(name="metadata", relation=table), Constant(value=str(pointer))),
         ) if segment := _TOP_LEVEL_POINTER.fullmatch(pointer):
-            key_column = Column(table, member_column(segment[1]))
+            key_column = Column(table, metadata_key_column(segment[1]))
             return key_column if function == "json_extract_string" else call("to_json", key_column)
 
         # Unquoting reverses the `to_json` that the first case has added.
         case Call(
             name="json_extract_string",
             operands=(Call(name="to_json", operands=(Column() as key_column,)), Constant(value="$")),
-        ) if is_member(key_column.name):
+        ) if is_metadata_key_column(key_column.name):
             return key_column
 
         # The scan can also provide the value without its trailing spaces.
         case Call(name="rtrim", operands=(Column(name=name, relation=table), Constant(value=" "))):
-            if name.startswith(MEMBER_PREFIX):
-                return Column(table, TRIMMED_PREFIX + name.removeprefix(MEMBER_PREFIX))
+            if name.startswith(METADATA_KEY_PREFIX):
+                return Column(table, TRIMMED_PREFIX + name.removeprefix(METADATA_KEY_PREFIX))
     return node

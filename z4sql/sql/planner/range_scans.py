@@ -164,17 +164,17 @@ class RangeScanPlanner:
         covers_conditions = all(
             analysis.bounds.exact or analysis.substring_filter is not None for analysis in analyses
         )
-        exact_with_needles = covers_conditions and _get_state_view(table) is None
+        exact_with_substrings = covers_conditions and _get_state_view(table) is None
 
         return TablePlan(
             source=table.relation,
             table=filter_.definition,
             alias=table.alias.lower(),
             ranges=ranges,
-            needles=tuple(dict.fromkeys(substring_filters)),
+            substrings=tuple(dict.fromkeys(substring_filters)),
             ids=bounds.ids,
             exact=bounds.exact and bounds.ids is None,
-            exact_with_needles=exact_with_needles,
+            exact_with_substrings=exact_with_substrings,
             implied=tuple(implied),
             states=find_states(filter_.conditions, table),
             finished_us=self._bound_finished_at(filter_),

@@ -13,12 +13,12 @@ from z4sql.mysql.binder.bind import BoundQuery, QueryBlock, list_item
 from z4sql.mysql.binder.origins import table_column
 from z4sql.mysql.parser.nodes import function_name, strip_parentheses
 from z4sql.sql.planner.bounds import DELIVER_AT, ID, NAMESPACE
-from z4sql.sql.planner.optimizer import get_clause_value, parse_member
+from z4sql.sql.planner.optimizer import get_clause_value, parse_metadata_key
 from z4sql.sql.planner.plan import BATCH_ROWS, KeyAggregate, Plan, Shortcut, TablePlan
 from z4sql.sql.planner.requests import (
     TimeRange,
     TopN,
-    member_column,
+    metadata_key_column,
 )
 
 _MIN_FIRST_ROWS: Final = 128
@@ -186,11 +186,11 @@ class SingleTableQuery:
                 return None
             return column.name
 
-        metadata_key, is_unquoted = parse_member(node, self._table)
+        metadata_key, is_unquoted = parse_metadata_key(node, self._table)
         if metadata_key is None or not is_unquoted:
             return None
         pointer_segment = metadata_key.replace("~", "~0").replace("/", "~1")
-        return member_column(pointer_segment)
+        return metadata_key_column(pointer_segment)
 
     @cached_property
     def _key_aggregates(self) -> tuple[KeyAggregate, ...]:

@@ -21,12 +21,12 @@ from numpy.typing import NDArray
 from raftcore import require
 from z4sql.proto.fields import TASK_FIELDS, Extra, FieldType, format_json_list, format_json_object
 from z4sql.sql.planner.requests import (
-    MEMBER_PREFIX,
+    METADATA_KEY_PREFIX,
     MINUTE,
     QUARTER_HOUR,
     ROWS,
     TRIMMED_PREFIX,
-    member_column,
+    metadata_key_column,
 )
 from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.formats.events import (
@@ -731,16 +731,16 @@ METADATA_VALUE_TYPE: Final = pa.dictionary(pa.int32(), pa.string())
 class ExtractorSource(Protocol):
     """The functions of the query engine that scans need.
 
-    Scans call `extract_members` to read the values of given keys from the tasks' JSON metadata.
+    Scans call `extract_metadata_values` to read the values of given keys from the tasks' JSON metadata.
     """
 
-    def extract_members(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
+    def extract_metadata_values(self, metadata: pa.Array, legs: Sequence[str]) -> list[pa.Array]: ...
 
 
 def stored_column(column: str) -> str:
     """Return the name of the stored column from which `column` is derived, which may be `column` itself."""
     if column.startswith(TRIMMED_PREFIX):
-        return member_column(column.removeprefix(TRIMMED_PREFIX))
+        return metadata_key_column(column.removeprefix(TRIMMED_PREFIX))
     return DELIVER_AT if column in (ROWS, MINUTE, QUARTER_HOUR) else column
 
 
@@ -751,7 +751,7 @@ def trimmed(column: pa.DictionaryArray) -> pa.DictionaryArray:
 
 def metadata_key_of(column: str) -> str:
     """Return the metadata key whose values `column` holds, escaped as a JSON Pointer segment."""
-    return column[len(MEMBER_PREFIX) :]
+    return column[len(METADATA_KEY_PREFIX) :]
 
 
 MAX_PYTHON_PARSED_DOCUMENTS: Final = 1_000
@@ -800,7 +800,7 @@ class MetadataFilter(NamedTuple):
 
         ((key, text),) = document.items()
         escaped_key = key.replace("~", "~0").replace("/", "~1")
-        return cls(member_column(escaped_key), text, is_prefix=is_prefix)
+        return cls(metadata_key_column(escaped_key), text, is_prefix=is_prefix)
 
     def holds(self, value: str) -> bool:
         """Return True if `value` passes the filter."""

@@ -82,7 +82,7 @@ class ScanState:
         self.clock = clock
 
         self.top_n = None if request.first is None else TopNSelector(request.first)
-        self.metadata_filters = [MetadataFilter.of(substring) for substring in request.needles]
+        self.metadata_filters = [MetadataFilter.of(substring) for substring in request.substrings]
         self.selection_columns = _list_selection_columns(request, self.metadata_filters)
         self.output_columns = _list_output_columns(request)
 

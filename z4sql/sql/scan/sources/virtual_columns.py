@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from raftcore import Store
-from z4sql.sql.planner.requests import ROWS, TRIMMED_PREFIX, ScanRequest, is_member
+from z4sql.sql.planner.requests import ROWS, TRIMMED_PREFIX, ScanRequest, is_metadata_key_column
 from z4sql.sql.scan.cache.column_cache import SegmentCache
 from z4sql.sql.scan.columns.record_columns import (
     MAX_PYTHON_PARSED_DOCUMENTS,
@@ -51,10 +51,10 @@ class VirtualColumnSource(TaskSource):
         columns: dict[str, pa.Array] = {}
 
         # All metadata keys are extracted together, so that each document is parsed once.
-        metadata_columns = [name for name in names if is_member(name)]
+        metadata_columns = [name for name in names if is_metadata_key_column(name)]
         if metadata_columns:
             is_small = rows.count <= MAX_PYTHON_PARSED_DOCUMENTS
-            extract = parse_metadata_values if is_small else self._extractors.extract_members
+            extract = parse_metadata_values if is_small else self._extractors.extract_metadata_values
             keys = [metadata_key_of(name) for name in metadata_columns]
             extracted = extract(rows.column("metadata"), keys)
             columns.update(zip(metadata_columns, extracted, strict=True))
@@ -96,7 +96,7 @@ def get_column_type(name: str) -> pa.DataType:
         return _NAME_TYPE
     if name == ROWS:
         return pa.int64()
-    return METADATA_VALUE_TYPE if is_member(name) else TYPES[stored_column(name)]
+    return METADATA_VALUE_TYPE if is_metadata_key_column(name) else TYPES[stored_column(name)]
 
 
 def encode_names(namespace: str | Sequence[str], count: int) -> pa.Array:

@@ -11,8 +11,8 @@ from z4sql.runtime.namespace_metrics import (
     MAX_LABELS,
     MAX_OVERDUE_LABELS,
     OTHER,
+    NamespaceGauges,
     NamespaceLabels,
-    NamespaceSurvey,
 )
 
 
@@ -21,26 +21,28 @@ def build_unrelated_names(count: int) -> list[str]:
     return [chr(0x100 + number) for number in range(count)]
 
 
-def run_survey(survey: NamespaceSurvey, ages_s: dict[str, float]) -> list[dict[str, float]]:
-    """Report namespaces with one task each to `survey`, and return the resulting metrics.
+def run_metrics_pass(collector: NamespaceGauges, ages_s: dict[str, float]) -> list[dict[str, float]]:
+    """Report namespaces with one task each to `collector`, and return the resulting metrics.
 
     `ages_s` maps each namespace to the seconds for which its task has been due. The result has two mappings
     by namespace label: the task counts and the ages.
     """
     for name, age_s in ages_s.items():
-        survey.add(name, {"scheduled": 1}, age_s)
-    survey.publish()
-    gauges = [gauge for gauge in survey.collect() if gauge.name in ("z4_tasks", "z4_oldest_due_age_seconds")]
+        collector.add(name, {"scheduled": 1}, age_s)
+    collector.publish()
+    gauges = [
+        gauge for gauge in collector.collect() if gauge.name in ("z4_tasks", "z4_oldest_due_age_seconds")
+    ]
     return [{one.labels["task_namespace"]: one.value for one in gauge.samples} for gauge in gauges]
 
 
 def test_overdue_namespaces_beyond_the_limit_are_reported() -> None:
-    survey = NamespaceSurvey(NamespaceLabels())
+    collector = NamespaceGauges(NamespaceLabels())
     idle = dict.fromkeys(build_unrelated_names(2 * MAX_LABELS), 0.0)
-    tasks, ages_s = run_survey(survey, idle | {"recent": 5, "stuck": 700})
+    tasks, ages_s = run_metrics_pass(collector, idle | {"recent": 5, "stuck": 700})
     assert (ages_s["stuck"], ages_s[OTHER], tasks[OTHER]) == (700, 5, MAX_LABELS + 2)
     stuck = {f"stuck{number}": 1_000.0 + number for number in range(MAX_OVERDUE_LABELS + 10)}
-    _, ages_s = run_survey(survey, idle | stuck)
+    _, ages_s = run_metrics_pass(collector, idle | stuck)
     assert len(ages_s) == MAX_LABELS + MAX_OVERDUE_LABELS + 1
     assert ages_s[OTHER] == 1_009 and "stuck" not in ages_s
 

@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 from prometheus_client.registry import Collector
 
 from raftcore import ReplicaStatus, Role
-from z4sql.runtime.namespace_metrics import NamespaceLabels, NamespaceSurvey
+from z4sql.runtime.namespace_metrics import NamespaceGauges, NamespaceLabels
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.versions import RELEASE
@@ -164,8 +164,8 @@ class Metrics:
 
         # Namespaces and schedules
         self._labels = NamespaceLabels()
-        self._survey = NamespaceSurvey(self._labels)
-        REGISTRY.register(self._survey)
+        self._namespace_gauges = NamespaceGauges(self._labels)
+        REGISTRY.register(self._namespace_gauges)
         self._schedule_lateness = Gauge(
             "z4_schedule_lateness_seconds",
             "age of the oldest occurrence of any schedule that has no task yet",
@@ -305,7 +305,7 @@ class Metrics:
     def record_task_counts(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
     ) -> None:
-        """Record the task statistics of one namespace. They are exported once `on_survey_complete` is called.
+        """Record the task statistics of one namespace. They are exported once `on_metrics_pass_complete` is called.
 
         Args:
             namespace: The name of the namespace.
@@ -313,15 +313,15 @@ class Metrics:
             oldest_due_age_s: How long the oldest due task has been waiting, in seconds.
             due_tasks: The number of tasks that are due.
         """
-        self._survey.add(namespace, counts, oldest_due_age_s, due_tasks)
+        self._namespace_gauges.add(namespace, counts, oldest_due_age_s, due_tasks)
 
     def record_longest_attempt(self, namespace: str, age_s: float) -> None:
         """Record how long the longest-running task attempt in `namespace` has been running, in seconds."""
-        self._survey.add_attempt(namespace, age_s)
+        self._namespace_gauges.add_attempt(namespace, age_s)
 
-    def on_survey_complete(self) -> None:
+    def on_metrics_pass_complete(self) -> None:
         """Publish the gauges after `record_task_counts` has been called for every namespace."""
-        self._survey.publish()
+        self._namespace_gauges.publish()
 
     def release_deleted_namespaces(self, reader: TaskReader) -> None:
         """Delete the counters of namespaces that no longer exist.
@@ -452,7 +452,7 @@ class Metrics:
 
         if not is_leader:
             # Only the leader refreshes these gauges, so they would become stale.
-            self._survey.clear()
+            self._namespace_gauges.clear()
             self._schedule_lateness.set(0)
         self._term.set(status.term)
 

@@ -150,7 +150,7 @@ class _Statistics:
     """
 
 
-class NamespaceSurvey(Collector):
+class NamespaceGauges(Collector):
     """A Prometheus collector for per-namespace gauges, such as task counts.
 
     The leader periodically scans all namespaces and passes their statistics to `add`. The new values become

@@ -312,7 +312,7 @@ def test_limits_hold_across_failovers(tmp_path: Path) -> None:
     run(play())
 
 
-def test_sweep_releases_the_last_callbacks_of_a_scope_and_deletes_its_batch(
+def test_cleanup_pass_releases_the_last_callbacks_of_a_scope_and_deletes_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The namespaces whose gates open first have no consumer, so no lease opens the others."""

@@ -362,15 +362,19 @@ def test_many_namespaces_do_not_delay_the_expiry_and_retention_of_another_tenant
 
 
 @pytest.mark.parametrize("template", ["a{}", "a{}.tasks"])
-def test_sweep_skips_idle_namespaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, template: str) -> None:
+def test_cleanup_pass_skips_idle_namespaces(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, template: str
+) -> None:
     async def play() -> None:
         world, names, visits = World(tmp_path, 1), list(map(template.format, range(400))), list[str]()
         await world.create(list(map(NewTask, names[::2])))
         await world.create([NewTask(name, expire_at_us=world.clock_us() + 500_000) for name in names[1::2]])
         await asyncio.sleep(5)
-        sweep = retention.Retention._sweep_namespace
+        clean_up = retention.Retention._clean_up_namespace
         monkeypatch.setattr(
-            retention.Retention, "_sweep_namespace", lambda job, name: visits.append(name) or sweep(job, name)
+            retention.Retention,
+            "_clean_up_namespace",
+            lambda job, name: visits.append(name) or clean_up(job, name),
         )
         await hold(world, 1, lease_ms=5_000)
         await until_none(world, State.LEASED)

@@ -122,7 +122,7 @@ class RecordingObserver:
     def record_longest_attempt(self, namespace: str, age_s: float) -> None:
         assert age_s > 0
 
-    def on_survey_complete(self) -> None:
+    def on_metrics_pass_complete(self) -> None:
         pass
 
     def record_skipped(self, namespace: str, cause: str, count: int) -> None:

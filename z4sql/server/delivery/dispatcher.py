@@ -378,7 +378,7 @@ class _Leadership:
 
         self.queues.applied(self.effects)
         self._scheduler.on_applied(self.effects)
-        self._retention.sweep_list.on_applied(self.effects)
+        self._retention.cleanup_list.on_applied(self.effects)
 
         for insertion in self.effects.group_insertions(steps.offset_us):
             self.context.due.on_insert(insertion)

@@ -265,7 +265,7 @@ class LeaseTable:
         self._started: list[int] = []
         """The tokens of the leases that `take_started` has not returned yet."""
         self._acked_s: list[float] = []
-        """The time from delivery to ack of the tasks that `survey` has not reported yet."""
+        """The time from delivery to ack of the tasks that `report_ack_latencies` has not reported yet."""
 
         # Leases and tasks that the leader is ending
         self._released: dict[int, TaskLease] = {}
@@ -798,7 +798,7 @@ class LeaseTable:
         await self._context.jobs.wait_until_idle()
         await self._settlements.drained()
 
-    def survey(self) -> None:
+    def report_ack_latencies(self) -> None:
         """Update the ack latency metric with the acks that have completed since the last call."""
         if self._acked_s:
             latencies_s = self._acked_s

@@ -1,5 +1,5 @@
 """The leader's background jobs.
 
 `Scheduler` creates the tasks of schedules. `Retention` expires and deletes old tasks in the namespaces of its
-`sweep_list`, and `due_counter` counts the due tasks.
+`cleanup_list`, and `due_counter` counts the due tasks.
 """

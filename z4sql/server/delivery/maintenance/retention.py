@@ -2,11 +2,11 @@
 
 Three background loops visit the namespaces:
 
-- The cleanup pass, or *sweep*, expires and deletes. It skips the namespaces in which nothing can expire soon.
+- The cleanup pass expires and deletes. It skips the namespaces in which nothing can expire soon.
 - The metrics pass reports task counts and ages, and discards the state of deleted namespaces.
 - The *check* looks for rare problems.
 
-The last two can take minutes with many namespaces, so the sweep does not wait for them. To limit CPU use,
+The last two can take minutes with many namespaces, so the cleanup pass does not wait for them. To limit CPU use,
 each loop sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and no
 task is running, many namespaces are visited less often.
 """
@@ -30,8 +30,8 @@ from z4sql.patterns import WILDCARD_BYTES
 from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.leases.attempts import AttemptMonitor
 from z4sql.server.delivery.leases.leases import LeaseTable
+from z4sql.server.delivery.maintenance.cleanup_list import CleanupList
 from z4sql.server.delivery.maintenance.due_counter import DueCounter
-from z4sql.server.delivery.maintenance.sweep_list import SweepList
 from z4sql.server.delivery.queues.collection import DueQueues
 from z4sql.server.delivery.queues.levels import Level
 from z4sql.tasks.commands.costs import BULK_STEP_ITEMS
@@ -60,14 +60,14 @@ _IDLE_RATIO: Final = 10
 _QUIET_PAUSE_PER_NAMESPACE_S: Final = 0.05
 _MAX_QUIET_PAUSE_S: Final = 10.0
 _SUSPENSION_PER_NAMESPACE_S: Final = 0.05
-"""How long the sweep skips an idle namespace, in seconds for each namespace of the cluster."""
+"""How long the cleanup pass skips an idle namespace, in seconds for each namespace of the cluster."""
 _MAX_IDLE_TASKS: Final = 32
 """The largest backlog that is read to find out whether a namespace is idle."""
 _DUES_PER_STEP: Final = 256
 _STEPS_PER_VISIT: Final = 20
 _DELETIONS_PER_VISIT: Final = 20_000
 _STEPS_PER_APPLICATION: Final = 250
-"""The steps after which a sweep leaves the remaining namespaces of an application for the next sweep."""
+"""The steps after which a cleanup pass leaves the remaining namespaces of an application for the next one."""
 _LANES_PER_STEP: Final = 256
 _MIN_CLOCK_JUMP_S: Final = 0.05
 """The threshold for detecting a jump in cluster time relative to the event loop's clock, in seconds.
@@ -146,43 +146,43 @@ class Retention:
         They are saved so that a change of the settings can be detected.
         """
         self._lane_cursors: dict[str, bytes] = {}
-        """For each namespace whose lanes the sweep must check, the name after which it continues."""
+        """For each namespace whose lanes the cleanup pass must check, the name after which it continues."""
         self._holding: set[str] = set()
         """The namespaces in which a task was not deleted, so that their records must be checked for holds."""
         self.overdue_us: dict[str, int] = {}
         """The age of each namespace's oldest due task at the last metrics pass. It is 0 during a pause."""
 
         self._loop = asyncio.get_running_loop()
-        self.sweep_list = SweepList(queues.names)
+        self.cleanup_list = CleanupList(queues.names)
         self._unswept: dict[str, str] = {}
-        """The next namespace to sweep, for each application that the last sweep did not finish."""
+        """The next namespace to clean up, for each application that the last cleanup pass did not finish."""
         self._quiet_index: int | None = None
         """The applied index at the start of the last metrics pass, or None if it found a leased task."""
         self._worked_s = 0.0
-        """The working time of the current sweep."""
+        """The working time of the current cleanup pass."""
         self._loops: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        for loop in (self._run_sweeps, self._run_metrics_passes, self._run_checks):
+        for loop in (self._run_cleanup_passes, self._run_metrics_passes, self._run_checks):
             self._loops.append(asyncio.create_task(self._guard(loop), name="task retention"))
 
     def stop(self) -> None:
         for loop in self._loops:
             loop.cancel()
-        self.sweep_list.resume_all()  # This cancels its timers.
+        self.cleanup_list.resume_all()  # This cancels its timers.
 
     def reset(self) -> None:
         """Discard all saved scan positions, because a change of the cluster's clock has invalidated them."""
         self._positions.clear()
         self._examined.clear()
         self._expiring.clear()
-        self.sweep_list.resume_all()
+        self.cleanup_list.resume_all()
 
     def on_insert(self, insertion: Insertion) -> None:
         """Move the saved scan positions back, so that later scans find the new index entries."""
         level = insertion.level
         ns_prefix = namespace_of_level(level)
-        self.sweep_list.resume(ns_prefix)
+        self.cleanup_list.resume(ns_prefix)
 
         # Only level 0 can match, because its prefix is that of the namespace.
         if examined := self._examined.get(level):
@@ -214,24 +214,24 @@ class Retention:
         is_quiet = self._context.state.applied_index() == self._quiet_index and not self._positions
         return is_quiet and self._loop.time() - visited_s < pause_s
 
-    async def _run_sweeps(self) -> None:
+    async def _run_cleanup_passes(self) -> None:
         offset_s = self._measure_clock_offset_s()
-        swept_s = -math.inf
+        cleaned_up_s = -math.inf
         while True:
             self._worked_s = 0.0
-            self._leases.survey()
+            self._leases.report_ack_latencies()
 
             # Timers use the event loop's clock, so they fire at the wrong time after cluster time jumps.
             previous_offset_s = offset_s
             offset_s = self._measure_clock_offset_s()
             if abs(offset_s - previous_offset_s) > _MIN_CLOCK_JUMP_S:
                 self._queues.wake_all()
-                self.sweep_list.resume_all()
+                self.cleanup_list.resume_all()
 
-            if not self._can_rest(swept_s, self.sweep_list.names):
-                swept_s = self._loop.time()
+            if not self._can_rest(cleaned_up_s, self.cleanup_list.names):
+                cleaned_up_s = self._loop.time()
                 await self._measure_quotas()
-                await self._sweep()
+                await self._clean_up()
 
             await asyncio.sleep(max(_PAUSE_S, self._worked_s * _IDLE_RATIO))
 
@@ -239,7 +239,7 @@ class Retention:
         """Return how far monotonic cluster time is ahead of the event loop's clock."""
         return self._context.builder.monotonic_us() / 1e6 - self._loop.time()
 
-    async def _sweep(self) -> None:
+    async def _clean_up(self) -> None:
         """Give each application one turn, so that one with many namespaces does not delay the others.
 
         The application of ``shop.mail`` is ``shop``. A name without a dot has a separate turn.
@@ -247,7 +247,7 @@ class Retention:
         unswept = self._unswept
         self._unswept = {}
 
-        names = self.sweep_list.names
+        names = self.cleanup_list.names
         start = ""
         while first := next(_list_names(names, start), ""):
             application, dot, _ = first.partition(".")
@@ -265,7 +265,7 @@ class Retention:
                 if steps >= _STEPS_PER_APPLICATION:
                     self._unswept[application] = name
                     break
-                steps += await self._sweep_namespace(name)
+                steps += await self._clean_up_namespace(name)
 
     async def _run_metrics_passes(self) -> None:
         last_pass_s = self._loop.time()
@@ -303,7 +303,7 @@ class Retention:
 
         for name in deleted:
             self._discard_namespace(name)
-        context.observer.on_survey_complete()
+        context.observer.on_metrics_pass_complete()
         return worked_s
 
     def _discard_namespace(self, name: str) -> None:
@@ -330,7 +330,7 @@ class Retention:
                     self._context.due.discard_low_watermarks(namespace_prefix(name.encode()))
                 self._check_archive(name, self._context.settings(name))
                 self._check_holds(name)
-                self._lane_cursors.setdefault(name, b"")  # The sweep then checks the lanes.
+                self._lane_cursors.setdefault(name, b"")  # The cleanup pass then checks the lanes.
 
                 worked_s = await self._check_missed(name)
                 await asyncio.sleep(worked_s * _IDLE_RATIO)
@@ -354,7 +354,7 @@ class Retention:
                 if result != QUOTA_MEASURING:
                     break
 
-    async def _sweep_namespace(self, name: str) -> int:
+    async def _clean_up_namespace(self, name: str) -> int:
         """Process one namespace: expire its overdue leases and tasks, and delete its old finished tasks.
 
         The amount of work per call is limited, so some may be left for the next call. Return the number of
@@ -427,7 +427,7 @@ class Retention:
         context = self._context
         namespace = name.encode()
 
-        # The durations differ, so that the namespaces do not all return to the same sweep.
+        # The durations differ, so that the namespaces do not all return to the same cleanup pass.
         jitter = 1 + crc32(namespace) / 2**32
         duration_s = len(self._queues.names) * _SUSPENSION_PER_NAMESPACE_S * jitter
         has_unfinished_scan = name in self._positions or name in self._lane_cursors
@@ -463,7 +463,7 @@ class Retention:
             if context.finished.finished_before(namespace, finished_us, 1):
                 return False
 
-        self.sweep_list.suspend(name, duration_s)
+        self.cleanup_list.suspend(name, duration_s)
         return True
 
     def _expire_due(self, name: str, settings: NamespaceSettings) -> bool:

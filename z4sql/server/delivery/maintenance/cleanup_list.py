@@ -1,4 +1,4 @@
-"""Tracks the namespaces that the sweep for expired leases and old tasks must visit."""
+"""Tracks the namespaces that the cleanup pass for expired leases and old tasks must visit."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from z4sql.tasks.formats.keys import namespace_name, namespace_prefix
 from z4sql.tasks.tables.effects import Effects
 
 
-class SweepList:
+class CleanupList:
     """The sorted `names` of all namespaces, except those that are suspended because they need no work."""
 
     def __init__(self, names: Iterable[str]) -> None:

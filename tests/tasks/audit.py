@@ -114,7 +114,7 @@ def _audit_task(store: Store, task_key: bytes, data: bytes, record: Record) -> I
         payload = store.get(PAYLOAD + origin)
         if payload is None or len(payload) != record.payload_length:
             yield f"the payload of {record.payload_length} bytes is missing"
-    if record.state == State.SCHEDULED and record.order:
+    if record.state == State.SCHEDULED and record.scheduling_key:
         yield from _audit_waiting(store, task_key, record)
         return
     if record.state in FINISHED:
@@ -295,7 +295,7 @@ def _audit_indexes(store: Store) -> Iterator[str]:
             record = _read(data)
             if record is None:
                 continue
-            if record.state == State.SCHEDULED and record.order:
+            if record.state == State.SCHEDULED and record.scheduling_key:
                 if not _is_indexed(store, task_key, record, (level, kind, time_us)):
                     yield f"{_describe_task(task_key)}: second entry at {time_us} in level {level}"
                 continue

@@ -24,7 +24,7 @@ from z4sql.server.delivery.queues.subscriptions import Subscriptions
 from z4sql.sql.__main__ import main as sql_main
 from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.commands.builder import CommandBuilder
-from z4sql.tasks.formats.record import Order, Record
+from z4sql.tasks.formats.record import Record, SchedulingKey
 from z4sql.tasks.ordering import lanes, table
 from z4sql.tasks.ordering.batches import BatchProgress
 from z4sql.tasks.ordering.due import Due
@@ -215,7 +215,7 @@ def limit_keys_have_no_limits() -> None:
 def finished_tasks_retain_their_slots() -> None:
     """Inject a bug that counts finished tasks as running in their group or limit key forever."""
 
-    def ended(self: LaneTable, task_key: bytes, order: Order) -> None:
+    def ended(self: LaneTable, task_key: bytes, scheduling_key: SchedulingKey) -> None:
         pass
 
     LaneTable.ended = ended  # type: ignore[method-assign]

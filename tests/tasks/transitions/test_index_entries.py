@@ -12,7 +12,7 @@ import pytest
 from tests.tasks.random_log import RandomLog
 from tests.tasks.task_log import opened
 from z4sql.tasks.formats.keys import AT_TIME, DUE, FINISH, TASK, prefix_end
-from z4sql.tasks.formats.record import FLAG_IN_BATCH, Order, Record
+from z4sql.tasks.formats.record import FLAG_IN_BATCH, Record, SchedulingKey
 from z4sql.tasks.transitions.table import TaskTable
 from z4sql.versions import NEWEST
 
@@ -29,7 +29,7 @@ class DerivingTaskTable(TaskTable):
     derived: Counter[str]
 
     def _insert_encoded(
-        self, task_keys: Sequence[bytes], records: Sequence[bytes], orders: Sequence[Order]
+        self, task_keys: Sequence[bytes], records: Sequence[bytes], scheduling_keys: Sequence[SchedulingKey]
     ) -> None:
         for task_key, data in zip(task_keys, records, strict=True):
             record = Record(data)

@@ -24,7 +24,7 @@ from z4sql.tasks.formats.record import (
     Record,
     State,
     apply_lease,
-    decode_order,
+    decode_scheduling_key,
 )
 from z4sql.tasks.transitions.retirement import expire_if_overdue
 from z4sql.tasks.transitions.state import Tables
@@ -86,7 +86,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
         awaits_batch = found[FLAGS_AT] & FLAG_AWAITS_BATCH
         data = _release_if_due(tables, task_key, due_us) if awaits_batch else found
         flags = data[FLAGS_AT]
-        order = decode_order(data) if flags & FLAG_EXTRAS else b""
+        scheduling_key = decode_scheduling_key(data) if flags & FLAG_EXTRAS else b""
 
         # This only computes the new record. The limits below may still reject the lease.
         token = first_token + position
@@ -94,17 +94,17 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
             data, due_us, token, owner=owner, until_us=until_us, stamp_us=stamp_us, clock_us=clock_us
         )
         if leased_data is None:
-            if not order:
+            if not scheduling_key:
                 continue
             # An overdue task or an outdated index entry would block the tasks that follow in its lane.
             if expire_if_overdue(tables, task_key, Record(data)):
                 expired.add(task_key)
             else:
-                tables.lanes.mark_for_reindex(task_key, order)
+                tables.lanes.mark_for_reindex(task_key, scheduling_key)
             continue
 
         is_limited = bool(limited_namespaces) and namespace_of_task(task_key) in limited_namespaces
-        if (is_limited or order) and not tables.lanes.start(task_key, data, order):
+        if (is_limited or scheduling_key) and not tables.lanes.start(task_key, data, scheduling_key):
             continue
         if is_limited:
             # Update the count now, because the limit check for the next task depends on it.
@@ -114,7 +114,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
         leased[task_key] = leased_data
         tokens[position] = token
         # For a task with a priority or a lane, `LaneTable` removes the old entries.
-        if not order:
+        if not scheduling_key:
             index = get_index_prefix(State.SCHEDULED, flags)
             old_index_entries.append(index_key(index, task_key, due_us))
 

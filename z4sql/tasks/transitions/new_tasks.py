@@ -15,13 +15,13 @@ from typing import Final
 
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.keys import namespace_of_task
-from z4sql.tasks.formats.record import Order
+from z4sql.tasks.formats.record import SchedulingKey
 from z4sql.tasks.tables.quotas import task_size
 from z4sql.tasks.transitions.quotas import check_space, claim_records, has_space
 from z4sql.tasks.transitions.state import Tables
 
-NO_ORDER: Final[Order] = b""
-"""The `Order` of a task that has no priority and no lane."""
+NO_SCHEDULING_KEY: Final[SchedulingKey] = b""
+"""The `SchedulingKey` of a task that has no priority and no lane."""
 
 
 def fit_together(
@@ -79,7 +79,7 @@ def store_tasks(
     keys: Sequence[bytes],
     records: Sequence[bytes],
     *,
-    orders: Sequence[Order],
+    scheduling_keys: Sequence[SchedulingKey],
     terms: Sequence[bytes],
     payloads: Mapping[bytes, bytes],
 ) -> None:
@@ -89,11 +89,11 @@ def store_tasks(
         tables: The replicated state.
         keys: The key of each task.
         records: The encoded record of each task.
-        orders: The priority and the lane of each task.
+        scheduling_keys: The priority and the lane of each task.
         terms: The search digests of each task.
         payloads: The payloads that are too large for their records, by task key.
     """
-    tables.tasks.add(keys, records, orders)
+    tables.tasks.add(keys, records, scheduling_keys)
     tables.search.add(keys, terms)
     for key in payloads:
         tables.tasks.put_large_payload(key, payloads[key])

@@ -59,7 +59,7 @@ class RevokedLeases:
         token = record.lease_token
         lease = pb.RevokedLease(
             task_key=task_key,
-            order=record.order,
+            order=record.scheduling_key,
             until_us=record.lease_until_us,
             reason=reason,
             kind=kind,

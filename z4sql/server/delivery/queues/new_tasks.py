@@ -19,7 +19,13 @@ from z4sql.server.delivery.queues.levels import build_due
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.clock_steps import ClusterMoment
 from z4sql.tasks.formats.keys import LANE, SEQUENCE, namespace_of_new_task
-from z4sql.tasks.formats.record import FLAG_AWAITS_BATCH, FLAGS_AT, decode_order, lane_of, priority_of
+from z4sql.tasks.formats.record import (
+    FLAG_AWAITS_BATCH,
+    FLAGS_AT,
+    decode_scheduling_key,
+    lane_of,
+    priority_of,
+)
 from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.ordering.lanes import Lane
 
@@ -104,7 +110,7 @@ class NewTaskLeases:
             task_key = create.task_keys[position] + SEQUENCE.pack(position)
             due = build_due(task_key, record, b"", now)
 
-            scheduling_key = decode_order(record)
+            scheduling_key = decode_scheduling_key(record)
             lane_name = lane_of(scheduling_key)
             if lane_name:
                 has_lanes = True

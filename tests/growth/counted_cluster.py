@@ -38,7 +38,7 @@ _WAITING = 1_100
 _OTHERS = 110
 """The number of other items of each kind. Scale 1 fills a page, and scale 8 fits into the history."""
 _SEARCH_INDEX = keys.SLOT + keys.SLOT_OF + keys.SEARCH_BUCKET + keys.FREED + keys.MARKED
-_EXPIRING = keys.EXPIRY + keys.REQUEST + keys.ENDED_GRANT
+_EXPIRING = keys.EXPIRY + keys.REQUEST + keys.ENDED_LEASE_BATCH
 """The kinds of rows of which any command deletes a few, once they are 15 minutes old."""
 _NEVER_POLLED = keys.TASK + keys.PAYLOAD + keys.MOVED + keys.SCHEDULE + keys.SUMMARY + keys.WAITING
 """The kinds of rows that count each time. The others count once, because timers repeat their reads."""

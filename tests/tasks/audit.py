@@ -21,12 +21,12 @@ from z4sql.tasks.formats.keys import (
     AT_TIME,
     COUNTER,
     DUE,
-    ENDED_GRANT,
+    ENDED_LEASE_BATCH,
     EXPIRY,
     FINISH,
     GATE,
-    GRANT,
     LANE,
+    LEASE_BATCH,
     MOVED,
     NAMESPACE,
     PAYLOAD,
@@ -50,7 +50,7 @@ from z4sql.tasks.ordering.lanes import EXPIRING, Lane, all_lanes, read_lane
 from z4sql.tasks.ordering.twins import encode_twin_name
 from z4sql.tasks.tables.archives import archives_in
 from z4sql.tasks.tables.counters import decoded_counts
-from z4sql.tasks.tables.grants import grants_in
+from z4sql.tasks.tables.lease_batches import read_lease_batches
 from z4sql.tasks.tables.quotas import quotas_in, task_size
 from z4sql.tasks.tables.schedules import scan_histories, scan_occurrences, schedule_key, schedules_in
 from z4sql.tasks.transitions.table import get_id_key, get_index_prefix
@@ -92,7 +92,7 @@ def _differences(store: Store) -> Iterator[str]:
         leased[int.from_bytes(key[1:])] = revoked.task_key
         if lane := revoked.order[1:]:
             in_lanes[revoked.task_key[:-SUFFIX_BYTES] + lane, State.LEASED] += 1
-    yield from _audit_grants(store, leased)
+    yield from _audit_lease_batches(store, leased)
     yield from _audit_indexes(store)
     yield from _audit_payloads_and_moves(store)
     yield from _audit_unique_keys(store)
@@ -130,30 +130,30 @@ def _audit_task(store: Store, task_key: bytes, data: bytes, record: Record) -> I
             yield "the due-time index has a different lease or expire_at"
 
 
-def _audit_grants(store: Store, leased: dict[int, bytes]) -> Iterator[str]:
-    """Yield a message for each grant that disagrees with ``leased``, the task key of each open lease.
+def _audit_lease_batches(store: Store, leased: dict[int, bytes]) -> Iterator[str]:
+    """Yield a message for each lease batch that disagrees with ``leased``, the task key of each open lease.
 
-    Leases of cluster version 4 have no grant. They are older than every lease that has one.
+    Leases of cluster version 4 have no lease batch. They are older than every lease that has one.
     """
     granted, keys = {}, set()
-    for grant in grants_in(store):
-        granted |= {token: grant.get_task_key(token) for token in grant.list_open_tokens()}
-        keys.add(GRANT + grant.key)
-        if not grant.open_mask:
-            yield f"grant {grant.first_token}: all of its leases have ended"
+    for lease_batch in read_lease_batches(store):
+        granted |= {token: lease_batch.get_task_key(token) for token in lease_batch.list_open_tokens()}
+        keys.add(LEASE_BATCH + lease_batch.key)
+        if not lease_batch.open_mask:
+            yield f"lease batch {lease_batch.first_token}: all of its leases have ended"
     for token, task_key in granted.items():
         if leased.get(token) != task_key:
-            yield f"{_describe_task(task_key)}: its grant has the open lease {token}, but the task does not"
+            yield f"{_describe_task(task_key)}: its lease batch has the open lease {token}, but the task does not"
     oldest = min(granted, default=1 << 64)
     for token, task_key in leased.items():
         if token > oldest and token not in granted:
-            yield f"{_describe_task(task_key)}: its lease {token} has no grant"
-    for key, _ in _all(store, GRANT):
+            yield f"{_describe_task(task_key)}: its lease {token} has no lease batch"
+    for key, _ in _all(store, LEASE_BATCH):
         if key[:9] not in keys:
-            yield f"{key!r}: bit mask without a grant"
-    for key, value in _all(store, ENDED_GRANT):
+            yield f"{key!r}: bit mask without a lease batch"
+    for key, value in _all(store, ENDED_LEASE_BATCH):
         if store.get(EXPIRY + time_bytes(int.from_bytes(value[:8], "little", signed=True)) + key) is None:
-            yield f"{key!r}: the ended grant never expires"
+            yield f"{key!r}: the ended lease batch never expires"
 
 
 def _audit_waiting(store: Store, task_key: bytes, record: Record) -> Iterator[str]:

@@ -38,7 +38,7 @@ def test_lease_in_a_backup_does_not_block_its_group(
         assert await count_deliveries(world) == 0
         restore._release_all_leases(world.machine, world.builder, paused=False)
         world.depose(from_snapshot=True)
-        assert not world.machine.tables.grants.by_token and not audit(world.machine.store)
+        assert not world.machine.tables.lease_batches.by_token and not audit(world.machine.store)
         assert await count_deliveries(world) == 1
 
     run(play())

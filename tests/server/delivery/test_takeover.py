@@ -19,7 +19,7 @@ from z4sql.server.delivery.consumers.consumer import MAX_LEASE_MS, Consumer, Del
 from z4sql.server.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S
 from z4sql.server.delivery.leases import attempts, revocations
 from z4sql.server.delivery.leases.leases import SettleRequest, TaskLease
-from z4sql.tasks.formats.keys import ENDED_GRANT, SEQUENCE_BITS
+from z4sql.tasks.formats.keys import ENDED_LEASE_BATCH, SEQUENCE_BITS
 from z4sql.tasks.formats.model import MAX_DELIVER_AT_US, NewTask, Task, task_key_range
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -169,7 +169,7 @@ def test_no_valid_settlement_is_rejected_and_no_timeout_is_missed(
         for attempt in simulation.attempts:
             await settle(world, attempt.delivery.token, SettleKind.ACK)
         await asyncio.sleep(1)
-        assert not world.dispatcher.lease_count and not world.machine.tables.grants.by_token
+        assert not world.dispatcher.lease_count and not world.machine.tables.lease_batches.by_token
         assert not audit(world.machine.store)
 
     monkeypatch.setattr(takeover, "LEASES_PER_STEP", 2)
@@ -204,7 +204,7 @@ def test_deposed_leader_does_not_reject_the_token_of_a_newer_leader(tmp_path: Pa
     run(play())
 
 
-def test_ended_grants_are_deleted_with_request_ids(tmp_path: Path) -> None:
+def test_ended_lease_batches_are_deleted_with_request_ids(tmp_path: Path) -> None:
     async def play() -> None:
         world = World(tmp_path / "state", 1)
         _, (delivery,) = await lease(world)
@@ -213,7 +213,7 @@ def test_ended_grants_are_deleted_with_request_ids(tmp_path: Path) -> None:
             await asyncio.sleep(wait_s)
             await world.create([NewTask("other")])
             assert await settle(world, delivery.token, SettleKind.ACK) is outcome
-        assert not list(world.machine.store.keys(ENDED_GRANT, ENDED_GRANT + b"\xff"))
+        assert not list(world.machine.store.keys(ENDED_LEASE_BATCH, ENDED_LEASE_BATCH + b"\xff"))
 
     run(play())
 

@@ -446,7 +446,7 @@ def test_lease_cannot_be_extended_while_its_release_waits(tmp_path: Path) -> Non
         client, tokens = await hold(world, SMALL)
         client.consumer.leave(broken=True)
         await until(lambda: not world.dispatcher.lease_count)
-        assert tokens[-1] in world.grants().by_token
+        assert tokens[-1] in world.lease_batches().by_token
         result = world.loop.create_future()
         Client(world, ["n"], 0).consumer.settle(
             SettleRequest(tokens[-1], SettleKind.EXTEND), result.set_result

@@ -38,7 +38,7 @@ from z4sql.tasks.formats.record import FLAG_BY_CLOCK, Interruptions, read_header
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.lease_batches import LeaseBatchTable
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.changes import ChangeKind, TaskChange
 from z4sql.tasks.transitions.leasing import lease_outcome
@@ -212,8 +212,8 @@ class World:
     def applied_index(self) -> int:
         return self.machine.applied_index
 
-    def grants(self) -> GrantTable:
-        return self.machine.tables.grants
+    def lease_batches(self) -> LeaseBatchTable:
+        return self.machine.tables.lease_batches
 
     def revoked(self) -> RevokedLeases:
         return self.machine.tables.revoked

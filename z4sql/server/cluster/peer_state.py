@@ -13,7 +13,7 @@ from z4sql.tasks.formats.clock_steps import NEVER_SET, ClockSteps
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.lease_batches import LeaseBatchTable
 from z4sql.tasks.transitions.revoked import RevokedLeases
 from z4sql.versions import NEWEST
 
@@ -99,10 +99,10 @@ class PeerState:
     def applied_index(self) -> int:
         return 0 if self.machine is None else self.machine.applied_index
 
-    def grants(self) -> GrantTable:
+    def lease_batches(self) -> LeaseBatchTable:
         """Return the open task leases. This peer must have a replica of the task shard."""
         assert self.machine is not None
-        return self.machine.tables.grants
+        return self.machine.tables.lease_batches
 
     def revoked(self) -> RevokedLeases:
         """Return the task leases that have been revoked. This peer must have a replica of the task shard."""

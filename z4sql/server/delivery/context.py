@@ -15,7 +15,7 @@ from z4sql.tasks.ordering.due import DueReader
 from z4sql.tasks.reading.finished_reader import FinishedReader
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.lease_batches import LeaseBatchTable
 from z4sql.tasks.tables.namespaces import NamespaceSettings
 from z4sql.tasks.transitions.revoked import RevokedLeases
 from z4sql.tasks.transitions.settlement import SettleOutcome
@@ -51,7 +51,7 @@ class ReplicatedState(Protocol):
         identity.
         """
 
-    def grants(self) -> GrantTable:
+    def lease_batches(self) -> LeaseBatchTable:
         """Return the open leases. This method may be called only if this peer has a replica."""
 
     def revoked(self) -> RevokedLeases:

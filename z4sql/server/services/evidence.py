@@ -35,7 +35,7 @@ from z4sql.tasks.formats.keys import (
 from z4sql.tasks.formats.record import FINISHED, STATE_AT, Record, State, has_in_extras
 from z4sql.tasks.ordering.lanes import limit_key_lane
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.tasks.tables import grants
+from z4sql.tasks.tables.lease_batches import LeaseBatch
 from z4sql.tasks.transitions.table import decode_task_id
 from z4sql.times import to_datetime, to_epoch_us
 
@@ -57,7 +57,7 @@ class EvidenceReader:
     """Collects evidence for the tasks of one request. Its methods block, so call them in a thread."""
 
     def __init__(
-        self, reader: TaskReader, leases: Mapping[int, grants.LeaseGrant], grant: Grant, now_us: int
+        self, reader: TaskReader, leases: Mapping[int, LeaseBatch], grant: Grant, now_us: int
     ) -> None:
         """Create a reader for a user with ``grant``. ``leases`` is a copy of the open leases by token."""
         self.reader = reader

@@ -131,7 +131,7 @@ def _lease_tasks(tables: Tables, command: pb.Lease, task_keys: list[bytes], firs
         timeout_ms=command.timeout_ms,
         report_start=command.report_start,
     )
-    tables.grants.add(terms, task_keys, tokens)
+    tables.lease_batches.add(terms, task_keys, tokens)
     return tokens
 
 

@@ -10,7 +10,7 @@ from z4sql.tasks.formats.keys import REVOKED, namespace_of_task, prefix_end, str
 from z4sql.tasks.formats.record import Record, State
 from z4sql.tasks.ordering.table import LaneTable
 from z4sql.tasks.tables.effects import Effects
-from z4sql.tasks.tables.grants import GrantTable
+from z4sql.tasks.tables.lease_batches import LeaseBatchTable
 
 
 class RevokedLeases:
@@ -21,14 +21,14 @@ class RevokedLeases:
     to the lease.
     """
 
-    def __init__(self, lanes: LaneTable, grants: GrantTable, effects: Effects) -> None:
+    def __init__(self, lanes: LaneTable, lease_batches: LeaseBatchTable, effects: Effects) -> None:
         self._effects = effects
         self.leases: dict[int, pb.RevokedLease] = {}
         """The revoked leases by token."""
         self.counts: Counter[bytes] = Counter()
         """The number of revoked leases in each namespace, by the namespace's key prefix."""
         self._lanes = lanes
-        self._grants = grants
+        self._lease_batches = lease_batches
         self._new: set[int] = set()
         self._batch: Batch
 
@@ -86,7 +86,7 @@ class RevokedLeases:
             del self.counts[ns_prefix]
 
         self._lanes.ended(lease.task_key, lease.order)
-        self._grants.end({token: lease.task_key}, self._lanes.now.monotonic_us)
+        self._lease_batches.end({token: lease.task_key}, self._lanes.now.monotonic_us)
 
     def take_new(self) -> set[int]:
         """Return the tokens of the leases that were revoked since the last call. Ended leases are omitted."""

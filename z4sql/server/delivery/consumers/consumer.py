@@ -237,7 +237,7 @@ class Consumer:
         """The job that `leave` has started. A newer stream of the session finishes it before resuming."""
 
         self.held: dict[int, TaskLease] = {}
-        self.last_round = 0
+        self.last_lease_batch = 0
         """A sequence number that shows how recently the consumer received tasks, for round-robin delivery."""
         self.served: dict[str, int] = {}
         """The number of tasks received from each namespace, used to serve all namespaces equally."""

@@ -3,11 +3,11 @@
 A consumer that reconnects lists the leases that it holds. The listed leases stay valid. The session's other
 leases never reached the consumer, so the leader releases them immediately. If a streaming consumer does not
 reconnect in time, the leader releases all its leases. Leases obtained through the `Lease` RPC last until they
-expire instead. A new leader rebuilds the sessions from the grants in the replicated state.
+expire instead. A new leader rebuilds the sessions from the lease batches in the replicated state.
 
 Clients choose session IDs, so an ID proves nothing. A session is identified by its ID and its *scope*, the
 set of namespaces and patterns that its consumer subscribed to. A consumer can take over a session only if its
-own subscription, which was authorized, covers that scope. Grants do not record subscriptions, so a new
+own subscription, which was authorized, covers that scope. Lease batches do not record subscriptions, so a new
 leader creates one session for each ID and namespace.
 
 The jobs that resume, leave and expire the sessions of one ID run one after another.
@@ -39,8 +39,8 @@ FAILOVER_RECONNECT_TIMEOUT_S: Final = 45.0
 """How long a consumer has to reconnect to a new leader after a failover, in seconds.
 
 It exceeds `LONG_RECONNECT_TIMEOUT_S` by the time for which a deposed leader, and then a follower that relays
-its stream, can still confirm contact. It applies to every stream, because a grant cannot show which timeout
-its consumer relies on: the consumer may have obtained the longer one after the grant.
+its stream, can still confirm contact. It applies to every stream, because a lease batch cannot show which timeout
+its consumer relies on: the consumer may have obtained the longer one after the lease batch.
 """
 _CLEANUP_INTERVAL_S: Final = 30.0
 """The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""

@@ -1,6 +1,6 @@
 """Loads the leases of earlier leaders from the replicated state, when this peer becomes the leader.
 
-The leases are listed in their grants (`z4sql.tasks.tables.grants`).
+The leases are listed in their lease batches (`z4sql.tasks.tables.lease_batches`).
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from z4sql.server.delivery.context import DeliveryContext
 from z4sql.server.delivery.jobs import CHANGE, VISIT, Job
 from z4sql.server.delivery.leases.leases import LeaseTable
 from z4sql.tasks.formats.weights import ITEM_BYTES
-from z4sql.tasks.tables.grants import LeaseGrant
+from z4sql.tasks.tables.lease_batches import LeaseBatch
 
 LEASES_PER_STEP: Final = 50
 """The number of leases that are loaded in one event loop iteration. A heavy task counts as several.
 
 A call of another client takes about ten iterations, and waits for one step in each.
 """
-_GRANTS_PER_STEP: Final = 2_000
+_LEASE_BATCHES_PER_STEP: Final = 2_000
 
 
 class Takeover:
@@ -37,11 +37,11 @@ class Takeover:
         self._sessions = sessions
 
         # These values must describe the same log position.
-        self._grants = dict(context.state.grants().by_token)
+        self._lease_batches = dict(context.state.lease_batches().by_token)
         self._revoked = list(context.state.revoked().leases)
 
-        self._unloaded = dict(self._grants)
-        self._by_session: defaultdict[bytes, list[LeaseGrant]] = defaultdict(list)
+        self._unloaded = dict(self._lease_batches)
+        self._by_session: defaultdict[bytes, list[LeaseBatch]] = defaultdict(list)
         self._task = asyncio.create_task(self._run(), name="lease takeover")
 
     def stop(self) -> None:
@@ -49,19 +49,19 @@ class Takeover:
 
     def load_session(self, session: bytes) -> Job:
         """Load the leases of one session ID ahead of the others."""
-        for grant in self._by_session.pop(session, ()):
-            for token in grant.list_open_tokens():
+        for lease_batch in self._by_session.pop(session, ()):
+            for token in lease_batch.list_open_tokens():
                 if self._unloaded.pop(token, None):
-                    items = self._load(token, grant)
+                    items = self._load(token, lease_batch)
                     yield 5 * CHANGE * items
                 yield VISIT
 
     async def _index_sessions(self) -> None:
-        # A grant is listed under each of its tokens.
-        distinct_grants = dict.fromkeys(self._grants.values())
-        for position, grant in enumerate(distinct_grants, 1):
-            self._by_session[grant.terms.session].append(grant)
-            if position % _GRANTS_PER_STEP == 0:
+        # A lease batch is listed under each of its tokens.
+        distinct_batches = dict.fromkeys(self._lease_batches.values())
+        for position, lease_batch in enumerate(distinct_batches, 1):
+            self._by_session[lease_batch.terms.session].append(lease_batch)
+            if position % _LEASE_BATCHES_PER_STEP == 0:
                 await asyncio.sleep(0)
 
     async def _run(self) -> None:
@@ -73,16 +73,16 @@ class Takeover:
         except Exception as error:
             self._context.failed(error)
 
-        self._grants = {}
+        self._lease_batches = {}
         self._revoked = []
         self._unloaded = {}
         self._by_session.clear()
 
     async def _load_leases(self) -> None:
         items = 0
-        for token, grant in self._grants.items():
+        for token, lease_batch in self._lease_batches.items():
             if self._unloaded.pop(token, None):
-                items += self._load(token, grant)
+                items += self._load(token, lease_batch)
             else:
                 items += 1  # `load_session` has loaded this lease.
 
@@ -94,11 +94,11 @@ class Takeover:
             self._leases.on_revoked(self._revoked[start : start + LEASES_PER_STEP])
             await asyncio.sleep(0)
 
-    def _load(self, token: int, grant: LeaseGrant) -> int:
+    def _load(self, token: int, lease_batch: LeaseBatch) -> int:
         """Load a lease, and return the number of items that it counts as."""
         lease = self._leases.inherit(token)
         if lease is None:
             return 1
 
-        self._sessions.inherit(lease, grant.terms)
+        self._sessions.inherit(lease, lease_batch.terms)
         return 1 + lease.weight_bytes // ITEM_BYTES

@@ -301,7 +301,7 @@ class LeaseTable:
             return decode_namespace(lease.task_key) in namespaces
 
         # A lease of an earlier leader may not have been loaded yet.
-        lease_batch = self._context.state.grants().by_token.get(token)
+        lease_batch = self._context.state.lease_batches().by_token.get(token)
         return lease_batch is not None and decode_namespace(lease_batch.get_task_key(token)) in namespaces
 
     def oldest(self, max_count: int) -> list[TaskLease]:
@@ -323,7 +323,7 @@ class LeaseTable:
     def _read_lease(self, token: int) -> TaskLease | None:
         """Build a lease from the replicated state, or return None if it has ended."""
         context = self._context
-        lease_batch = context.state.grants().by_token.get(token)
+        lease_batch = context.state.lease_batches().by_token.get(token)
         if lease_batch is None:
             return None
         task_key = lease_batch.get_task_key(token)
@@ -590,7 +590,7 @@ class LeaseTable:
 
         # The lease has ended. An ack is a repetition if this same lease has completed the task.
         outcome = SettleOutcome.STALE
-        task_key = context.state.grants().find_task_key(token)
+        task_key = context.state.lease_batches().find_task_key(token)
         if (
             request.kind is SettleKind.ACK
             and task_key is not None

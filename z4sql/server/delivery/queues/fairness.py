@@ -209,12 +209,12 @@ def divide_tasks(eligible: Mapping[Consumer, int], task_count: int) -> list[tupl
     """
     if task_count < len(eligible):
         idlest = nsmallest(
-            task_count, eligible, key=lambda consumer: (len(consumer.held), consumer.last_round)
+            task_count, eligible, key=lambda consumer: (len(consumer.held), consumer.last_lease_batch)
         )
         return [(consumer, 1) for consumer in idlest]
 
     # The lowest maximum comes first, so that the later consumers share the tasks that do not fit into it.
-    consumers = sorted(eligible, key=lambda consumer: (eligible[consumer], consumer.last_round))
+    consumers = sorted(eligible, key=lambda consumer: (eligible[consumer], consumer.last_lease_batch))
     shares = []
     tasks_left = task_count
     for position, consumer in enumerate(consumers):

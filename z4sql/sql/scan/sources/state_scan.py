@@ -4,7 +4,7 @@ A view starts with the tasks that are closest to now, across its namespaces:
 
 - ``due_next`` merges the due-time indexes with the lanes' queues, which hold the blocked tasks.
 - ``finished_last`` reads the finish-time index backward.
-- ``running`` reads the records of lease batches (`z4sql.tasks.tables.grants`), newest first.
+- ``running`` reads the records of lease batches (`z4sql.tasks.tables.lease_batches`), newest first.
 - ``dead`` and ``failing`` read the failure summaries, and start with the most recent failure.
 
 The number of tasks that an index contributes is limited. If the query consumes all of them, and the
@@ -39,7 +39,7 @@ from z4sql.tasks.formats.runs import IndexState
 from z4sql.tasks.formats.summaries import FAILURE_COLUMNS, SEPARATOR, TASK_COLUMNS, UNCLASSIFIED
 from z4sql.tasks.ordering.queues import WAITING_VALUE
 from z4sql.tasks.reading.reader import TaskReader, task_bounds
-from z4sql.tasks.tables.grants import decode_grants
+from z4sql.tasks.tables.lease_batches import decode_lease_batches
 
 NEAREST_ROWS: Final = 2_000
 """The number of tasks that ``due_next`` and ``finished_last`` return in order, before the others.
@@ -208,7 +208,7 @@ class StateSource(_IndexSource):
         if State.DONE in self._view.states:
             return _list_finished(self._store.cursor(), ns_prefixes)
         if State.LEASED in self._view.states:
-            return _list_leased(self._scan_index(keys.GRANT, [(b"", _END)]))
+            return _list_leased(self._scan_index(keys.LEASE_BATCH, [(b"", _END)]))
 
         whole_namespaces = [(ns_prefix, ns_prefix + _END) for ns_prefix in ns_prefixes]
         if self._view.is_sparse:
@@ -280,7 +280,7 @@ class StateFilterSource(_IndexSource):
 
             clock = read_clock(self._store)
             snapshot = self._store.snapshot()
-            grants = self._scan_index(keys.GRANT, [(b"", _END)])
+            lease_batches = self._scan_index(keys.LEASE_BATCH, [(b"", _END)])
             summaries = self._scan_index(keys.SUMMARY, [(one, one + _END) for one in sorted(ns_prefixes)])
             scan = self._open_ranges(request, clock)
 
@@ -288,7 +288,7 @@ class StateFilterSource(_IndexSource):
             match_count = counts.total()
             listed: Iterable[bytes] = ()
             if match_count <= self._get_max_indexed(stored):
-                listed = self._list_candidates(request, match_count, grants, summaries)
+                listed = self._list_candidates(request, match_count, lease_batches, summaries)
 
             candidates = {TASK + key for key in listed if keys.namespace_of_task(key) in ns_prefixes}
             matches = [key for key in sorted(candidates) if self._has_state(key, snapshot)]
@@ -330,7 +330,7 @@ class StateFilterSource(_IndexSource):
         return counts, stored
 
     def _list_candidates(
-        self, request: ScanRequest, count: int, grants: Iterator[Item], summaries: Iterator[Item]
+        self, request: ScanRequest, count: int, lease_batches: Iterator[Item], summaries: Iterator[Item]
     ) -> Iterator[bytes]:
         """Yield the task keys of the indexes, but stop if a scan would find the ``count`` tasks sooner."""
         # The indexes cover whole namespaces, so their cost is compared with the size of the ranges.
@@ -344,7 +344,7 @@ class StateFilterSource(_IndexSource):
             return
 
         if State.LEASED in self._states:
-            yield from _list_leased(grants)
+            yield from _list_leased(lease_batches)
         if State.DEAD in self._states:
             dead = STATE_NAMES[State.DEAD].encode()
             # Each summary consumes a key of the ranges, so the loop ends if there are more summaries.
@@ -399,7 +399,7 @@ def _list_leased(rows: Iterator[Item]) -> Iterator[bytes]:
     """Yield the keys of the tasks that have an open lease in the lease batches ``rows``, newest first."""
     leases = (
         (token, lease_batch.get_task_key(token))
-        for lease_batch in decode_grants(rows)
+        for lease_batch in decode_lease_batches(rows)
         for token in lease_batch.list_open_tokens()
     )
     for _, task_key in nlargest(_MAX_INDEXED_ROWS, leases):

@@ -17,7 +17,7 @@ from z4sql.tasks.formats import keys, runs
 from z4sql.tasks.formats.failures import decode_failures
 from z4sql.tasks.formats.record import Record
 from z4sql.tasks.formats.summaries import encode_summary
-from z4sql.tasks.formats.terms import FAILED, PENDING_TERMS, UNREAD_ARGUMENTS, compute_digests
+from z4sql.tasks.formats.terms import FAILED, PENDING_DIGESTS, UNREAD_ARGUMENTS, compute_digests
 from z4sql.tasks.machine import TaskMachine
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.reading.search import Lookup, count_pending, list_stale_runs
@@ -65,7 +65,7 @@ def audit_search_index(store: Store) -> Iterator[str]:
         if UNREAD_ARGUMENTS not in digests:
             values += json.loads(format_argument_values(TaskReader(store).read_payload(task_key, data)))
         needed = compute_digests(values) | ({FAILED} if has_failed(record) else set())
-        if not row.startswith(task_key) or (terms != PENDING_TERMS and needed - digests):
+        if not row.startswith(task_key) or (terms != PENDING_DIGESTS and needed - digests):
             yield f"the slot of task {task_key!r} has another key or lacks a digest"
         summary = encode_summary(task_key, record, decode_failures(record)) if has_failed(record) else None
         if store.get(keys.SUMMARY + task_key) != summary:

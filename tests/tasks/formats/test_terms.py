@@ -51,7 +51,7 @@ def test_digests_cover_each_visible_argument(payload: bytes) -> None:
     for value in ("ana", *(arguments.values if arguments else ())):
         assert terms.compute_digests([value]) <= digests
     assert arguments is None or arguments.covers_payload or terms.OTHER_SCALARS in digests
-    (created,) = terms.encode_new_terms([NewTask("n", {"to": "ana"}, payload)])
+    (created,) = terms.encode_new_digests([NewTask("n", {"to": "ana"}, payload)])
     assert set(memoryview(created).cast("I")) in (digests, {terms.PENDING})
 
 
@@ -74,13 +74,15 @@ def test_costly_payloads_are_left_to_the_background_job() -> None:
         payload for kind, payload in build_hostile_payloads(6_000).items() if kind not in ("terms", "floats")
     ]
     payloads.append(celery_payload(compression="zlib").replace(b"compression", b"\\u0063ompression"))
-    assert {*terms.encode_new_terms([NewTask("n", payload=one) for one in payloads])} == {terms.PENDING_TERMS}
+    assert {*terms.encode_new_digests([NewTask("n", payload=one) for one in payloads])} == {
+        terms.PENDING_DIGESTS
+    }
 
 
 def test_task_keeps_its_share_of_a_command_after_costly_tasks() -> None:
     costly = NewTask("attacker", payload=json.dumps([0] * 800).encode())
-    *others, last = terms.encode_new_terms(
+    *others, last = terms.encode_new_digests(
         [*[costly] * 255, NewTask("victim", payload=celery_payload("ana", 7))]
     )
-    assert others.count(terms.PENDING_TERMS) > 150
-    assert last != terms.PENDING_TERMS
+    assert others.count(terms.PENDING_DIGESTS) > 150
+    assert last != terms.PENDING_DIGESTS

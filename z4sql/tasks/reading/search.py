@@ -23,7 +23,7 @@ from z4sql.tasks.formats.keys import (
     namespace_prefix,
     strip_kind,
 )
-from z4sql.tasks.formats.terms import PENDING, PENDING_TERMS, encode_digests
+from z4sql.tasks.formats.terms import PENDING, PENDING_DIGESTS, encode_digests
 
 _STEP_ROWS: Final = 512
 _STEP_BYTES: Final = 256 << 10
@@ -50,7 +50,7 @@ def list_stale_runs(store: Store) -> list[StaleRun]:
 
 def count_pending(store: Store, limit: int | None = None) -> dict[str, int]:
     """Return the number of tasks whose digests are pending, for up to ``limit`` namespaces that have any."""
-    start = MARKED + PENDING_TERMS
+    start = MARKED + PENDING_DIGESTS
     rows = islice(store.scan(start, start + b"\xff\xff"), limit)
     return {namespace_name(key.removeprefix(start)).decode(): int.from_bytes(count) for key, count in rows}
 
@@ -161,7 +161,7 @@ class Lookup:
     def _match_slots(self, rows: Collection[bytes]) -> list[bytes]:
         """Return the task keys in the slots that belong to the namespaces and match every clause."""
         task_keys, encoded_digests = runs.split_slots(rows)
-        digests, row_numbers = runs.flatten_terms(encoded_digests)
+        digests, row_numbers = runs.flatten_digests(encoded_digests)
 
         rows_by_clause: list[set[int]] = []
         for clause in self._clauses:

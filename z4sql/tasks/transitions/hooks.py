@@ -14,7 +14,7 @@ from z4sql.tasks.formats.keys import (
     namespace_prefix,
 )
 from z4sql.tasks.formats.record import Record, metadata_json, new_record
-from z4sql.tasks.formats.terms import PENDING_TERMS
+from z4sql.tasks.formats.terms import PENDING_DIGESTS
 from z4sql.tasks.transitions.new_tasks import NO_SCHEDULING_KEY, charge_quotas, count_new_tasks, store_tasks
 from z4sql.tasks.transitions.quotas import extend_to_hook
 from z4sql.tasks.transitions.state import Tables
@@ -61,6 +61,11 @@ def create_hook_task(tables: Tables, task_key: bytes, dead: Record) -> None:
 
     charge_quotas(tables, [key], [data])
     store_tasks(
-        tables, [key], [data], scheduling_keys=[NO_SCHEDULING_KEY], terms=[PENDING_TERMS], payloads=payloads
+        tables,
+        [key],
+        [data],
+        scheduling_keys=[NO_SCHEDULING_KEY],
+        digests=[PENDING_DIGESTS],
+        payloads=payloads,
     )
     count_new_tasks(tables, {ns_prefix: 1}, now_us)

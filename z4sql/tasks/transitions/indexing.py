@@ -22,9 +22,9 @@ def index_tasks(tables: Tables, command: pb.IndexTasks) -> None:
 
     task_keys = command.task_keys[:]
     found = tables.tasks.find_many(task_keys)
-    for task_key, data, slot, terms in zip(task_keys, found, command.slots, command.terms, strict=True):
+    for task_key, data, slot, digests in zip(task_keys, found, command.slots, command.terms, strict=True):
         # A task whose content has changed since the leader read it has another slot.
         if data is not None and search.find_slot(task_key) == slot:
-            search.update(task_key, Record(data), terms)
+            search.update(task_key, Record(data), digests)
 
     search.state.backfilled_key = max(search.state.backfilled_key, command.backfilled_key)

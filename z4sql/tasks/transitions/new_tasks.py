@@ -80,7 +80,7 @@ def store_tasks(
     records: Sequence[bytes],
     *,
     scheduling_keys: Sequence[SchedulingKey],
-    terms: Sequence[bytes],
+    digests: Sequence[bytes],
     payloads: Mapping[bytes, bytes],
 ) -> None:
     """Store new tasks, schedule them, and add them to the search index.
@@ -90,11 +90,11 @@ def store_tasks(
         keys: The key of each task.
         records: The encoded record of each task.
         scheduling_keys: The priority and the lane of each task.
-        terms: The search digests of each task.
+        digests: The search digests of each task.
         payloads: The payloads that are too large for their records, by task key.
     """
     tables.tasks.add(keys, records, scheduling_keys)
-    tables.search.add(keys, terms)
+    tables.search.add(keys, digests)
     for key in payloads:
         tables.tasks.put_large_payload(key, payloads[key])
 

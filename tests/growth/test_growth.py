@@ -169,7 +169,7 @@ def test_work_grows_only_with_the_tasks_that_an_operation_touches(
     for small, large in parts:
         assert small.rows, "the peer's reads are not counted"
         if row.growth >= LINEAR:
-            # The leader's cleanup pass reads each new entry of this index once, but not always in the measured time.
+            # The cleanup pass reads each new entry of this index once, but not always in the measured time.
             del small.rows["due"], large.rows["due"]
         for kind in row.scans:
             if large.rows.pop(kind, 0) > small.rows.pop(kind, 0) + SPARE_ROWS:

@@ -143,7 +143,7 @@ def _audit_lease_batches(store: Store, leased: dict[int, bytes]) -> Iterator[str
             yield f"lease batch {lease_batch.first_token}: all of its leases have ended"
     for token, task_key in granted.items():
         if leased.get(token) != task_key:
-            yield f"{_describe_task(task_key)}: its lease batch has the open lease {token}, but the task does not"
+            yield f"{_describe_task(task_key)}: lease {token} is open in its lease batch, but not in the task"
     oldest = min(granted, default=1 << 64)
     for token, task_key in leased.items():
         if token > oldest and token not in granted:

@@ -305,7 +305,7 @@ class Metrics:
     def record_task_counts(
         self, namespace: str, counts: Mapping[str, int], oldest_due_age_s: float, due_tasks: int
     ) -> None:
-        """Record the task statistics of one namespace. They are exported once `on_metrics_pass_complete` is called.
+        """Record the task statistics of one namespace. `on_metrics_pass_complete` exports them.
 
         Args:
             namespace: The name of the namespace.

@@ -32,8 +32,9 @@ assertion would stop every replica. Instead, tests check them with ``tests/tasks
 - **Scopes.** The home of a group or batch with a scope counts the running tasks and the waiting gates of all
   namespaces. Exactly the gates with waiting tasks are listed, no empty gate is stored, and only the gates
   whose tasks may start are indexed. A group without a scope is closed exactly while its twin comes first.
-- **Leases.** Each open lease of a lease batch belongs to a leased task or is revoked, and each such lease has a
-  lease batch, unless it dates from cluster version 4. A lease batch whose leases have all ended is set to expire.
+- **Leases.** Each open lease of a lease batch belongs to a leased task or is revoked, and each such lease has
+  a lease batch, unless it dates from cluster version 4. A lease batch whose leases have all ended is set to
+  expire.
 - **Payloads and moves.** A separate payload exists exactly if a record refers to it, and has the length in
   that record. The key in a task's ID points to its current key exactly if the two differ.
 - **Unique keys.** A unique key refers to a task that has this key. If that task was deleted, the key is set

@@ -1,13 +1,13 @@
 """Stores the leases that are open, so that every leader can find a lease from its token alone.
 
-A *lease batch* is a set of leases that one command gave to one consumer. Its leases have consecutive tokens and
-share their terms: the duration, the attempt timeout and the consumer's session. A lease batch is written once, and
-a bit mask records which of its leases have ended. The number of writes therefore depends on the number of
-commands, not on the number of tasks.
+A *lease batch* is a set of leases that one command gave to one consumer. Its leases have consecutive tokens
+and share their terms: the duration, the attempt timeout and the consumer's session. A lease batch is written
+once, and a bit mask records which of its leases have ended. The number of writes therefore depends on the
+number of commands, not on the number of tasks.
 
 A lease is open until it is settled or expires. A revoked lease (`z4sql.tasks.transitions.revoked`) is still
-open. After its last lease has ended, a lease batch is retained for as long as a request ID, so that a repeated ack
-can be recognized.
+open. After its last lease has ended, a lease batch is retained for as long as a request ID, so that a
+repeated ack can be recognized.
 
 A stored task can have a lease without a lease batch, because releases before 0.4.0 wrote none.
 """
@@ -64,7 +64,7 @@ class LeaseBatch:
         return self.message.terms
 
     def get_task_key(self, token: int) -> bytes:
-        """Return the key of the task that was leased with ``token``, which must belong to this lease batch."""
+        """Return the key of the task that was leased with ``token``, which must be in this lease batch."""
         at = (token - self.first_token) * SUFFIX_BYTES
         return self.message.ns_prefix + self.message.suffixes[at : at + SUFFIX_BYTES]
 
@@ -186,8 +186,8 @@ class LeaseBatchTable:
 
         This method is for leases that have ended. It reads only changes that have been written.
         """
-        # A lease batch is stored under its last token, and does not span log entries. The scan therefore runs from
-        # this token to the last possible token of its log entry.
+        # A lease batch is stored under its last token, and does not span log entries. The scan therefore runs
+        # from this token to the last possible token of its log entry.
         last_token = token | ((1 << SEQUENCE_BITS) - 1)
         lo = token.to_bytes(8)
         hi = key_after(last_token.to_bytes(8))

@@ -1,7 +1,7 @@
 """Stores recent request IDs and their original results, which makes retries idempotent.
 
-Unique keys (`z4sql.tasks.tables.unique_keys`) and ended lease batches (`z4sql.tasks.tables.lease_batches`) are stored in
-the same table.
+Unique keys (`z4sql.tasks.tables.unique_keys`) and ended lease batches (`z4sql.tasks.tables.lease_batches`)
+are stored in the same table.
 
 The deduplication window is measured with command stamps, so every replica expires the same IDs at the same
 log entry. An ID that is older than the window is treated as unknown, even if it has not been deleted yet.

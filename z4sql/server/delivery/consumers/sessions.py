@@ -39,8 +39,8 @@ FAILOVER_RECONNECT_TIMEOUT_S: Final = 45.0
 """How long a consumer has to reconnect to a new leader after a failover, in seconds.
 
 It exceeds `LONG_RECONNECT_TIMEOUT_S` by the time for which a deposed leader, and then a follower that relays
-its stream, can still confirm contact. It applies to every stream, because a lease batch cannot show which timeout
-its consumer relies on: the consumer may have obtained the longer one after the lease batch.
+its stream, can still confirm contact. It applies to every stream, because a lease batch cannot show which
+timeout its consumer relies on: the consumer may have obtained the longer one after the lease batch.
 """
 _CLEANUP_INTERVAL_S: Final = 30.0
 """The interval at which inherited sessions of unary callers are checked for having no leases, in seconds."""

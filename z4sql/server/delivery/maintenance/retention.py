@@ -6,9 +6,9 @@ Three background loops visit the namespaces:
 - The metrics pass reports task counts and ages, and discards the state of deleted namespaces.
 - The *check* looks for rare problems.
 
-The last two can take minutes with many namespaces, so the cleanup pass does not wait for them. To limit CPU use,
-each loop sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and no
-task is running, many namespaces are visited less often.
+The last two can take minutes with many namespaces, so the cleanup pass does not wait for them. To limit CPU
+use, each loop sleeps for at least its working time multiplied by `_IDLE_RATIO`. While nothing is written and
+no task is running, many namespaces are visited less often.
 """
 
 from __future__ import annotations

@@ -331,26 +331,26 @@ const KEY_LIMITS = [
 // Render the groups, whose tasks run sequentially, and the limit keys, whose tasks share concurrency and rate limits.
 function lanesPanel(namespace, lanes, { hasRole, runAction }) {
   const set = (limitKey, requested) => call("Admin/SetLimit", { namespace, limitKey, ...requested });
-  const change = async (limitKey) => {
-    const { limits } = await call("Admin/ListLimits", { namespace, limitKey });
-    const [current] = limits;
-    const own = current.overridesDefaults ? current : {};
+  const change = (limitKey) => {
+    let own = {};
+    const edit = async () => {
+      const { limits } = await call("Admin/ListLimits", { namespace, limitKey });
+      const [current] = limits;
+      if (current.overridesDefaults) own = current;
 
-    return runAction(
-      () =>
-        showDialog({
-          title: `Limits for ${limitKey}`,
-          submitLabel: "Save",
-          body: [
-            h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
-            settingFields(KEY_LIMITS, own),
-            reasonField(),
-          ],
-          run: (form) => set(limitKey, { ...readSettings(form, KEY_LIMITS), reason: form.get("reason") }),
-        }),
-      "Saved",
-      () => set(limitKey, settingValues(KEY_LIMITS, own)),
-    );
+      return showDialog({
+        title: `Limits for ${limitKey}`,
+        submitLabel: "Save",
+        body: [
+          h("p", {}, "Leave a field empty to use the namespace's per-key limit."),
+          settingFields(KEY_LIMITS, own),
+          reasonField(),
+        ],
+        run: (form) => set(limitKey, { ...readSettings(form, KEY_LIMITS), reason: form.get("reason") }),
+      });
+    };
+
+    return runAction(edit, "Saved", () => set(limitKey, settingValues(KEY_LIMITS, own)));
   };
 
   return panel(

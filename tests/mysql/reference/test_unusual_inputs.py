@@ -131,6 +131,10 @@ def test_double_that_rounds_up_to_a_power_of_ten_keeps_its_size(ours: Z4Runner, 
     assert_same_rows(ours, theirs, "SELECT CONCAT(-9.999999999999999e-101)")
 
 
+def test_lowest_double_keeps_its_size_in_a_string(ours: Z4Runner, theirs: MySqlRunner) -> None:
+    assert_same_rows(ours, theirs, "SELECT CONCAT(-1.7976931348623157e308)")
+
+
 def test_unsigned_date_is_a_syntax_error(ours: Z4Runner, theirs: MySqlRunner) -> None:
     sql = "SELECT * FROM JSON_TABLE('1', '$' COLUMNS(a DATE UNSIGNED PATH '$')) j"
     assert str(theirs.run_query(sql)).startswith("error (1064")

@@ -304,9 +304,8 @@ def double_text(number: float, width: int = _WIDEST) -> bytes:
     exponent = f"e{point - 1}"
     mantissa_width = width - len(sign) - len(exponent)
     if len(digits) > 1 and len(digits) + len(".") > mantissa_width:
-        # The first digit and the point take two characters.
-        rounded = float(f"{number:.{mantissa_width - 2}e}")
-        shortened = Decimal(repr(rounded)).normalize()
+        # The first digit and the point take two characters. The rounded number may exceed the largest double.
+        shortened = Decimal(f"{number:.{mantissa_width - 2}e}").normalize()
         digits = shortened.as_tuple().digits
         # Rounding can carry into the next power of ten.
         exponent = f"e{shortened.adjusted()}"

@@ -92,6 +92,7 @@ class Follower:
             deadline = Instant(raft.now + raft.config.election_timeout_us)
             request = raft.forwarded_reads.start_request(deadline)
             if request is not None:
+                # `reply` also sends requests. It only makes a message wait for a durable term and vote.
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))
         return None
 
@@ -158,7 +159,8 @@ class Follower:
         raft = self._raft
         hint_index, hint_term = raft.log.newest_at_most(min(index, raft.log.last), term)
 
-        # A replica that has lost entries withdraws its acknowledgements. See `AppendReply`.
+        # In a rejection, `match` acknowledges nothing and is normally 0. A replica that has lost entries sets
+        # it to the rejected index, which withdraws its earlier acknowledgements. See `AppendReply`.
         withdrawn_index = index if raft.is_repairing else Index(0)
         raft.reply(
             AppendReply(

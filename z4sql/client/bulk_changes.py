@@ -77,9 +77,11 @@ class RemovalOrder:
             own_batch = (scope, task.batch)
             awaited_batch = (scope, task.after_batch)
 
-            # `add(a, b)` sorts `b` before `a`. A callback can be a member of another batch, whose callbacks
-            # must be removed before it. It must in turn be removed before the members that it waits for.
+            # The graph is in the order of removal, and `add(later, earlier)` adds one edge:
+            #     callbacks of own_batch -> own_batch -> waiter -> awaited_batch -> callbacks in awaited_batch
+            # Removing this callback could finish its own batch, so that batch's callbacks go before it.
             self._callbacks.add(waiter, own_batch)
+            # Removing a member of the awaited batch could unblock this callback, so the members go after it.
             self._callbacks.add(awaited_batch, waiter)
         elif task.group:
             self._groups[task.group].append(waiter)
@@ -140,6 +142,7 @@ def plan_redrive(tasks: Iterable[Task]) -> list[str]:
             duplicate_ids.append(task.id)
         else:
             taken_keys.add(key)
+            # `RemovalOrder` ignores finished tasks, so give it the state that the task has after the redrive.
             order.add(replace(task, state="scheduled"))
 
     waiter_ids: list[str] = []
@@ -215,17 +218,22 @@ class BulkChanger:
         return request
 
     async def _find_order_sensitive(self, change: pb.ChangeTasksRequest) -> AsyncIterator[pb.Task]:
-        """Yield the selected tasks that wait in a group or for a batch, or hold a slot, and maybe others."""
+        """Yield the selected tasks that wait in a group or for a batch, or hold a slot, and maybe others.
+
+        A selection by filters is listed to its end. A selection by IDs also starts with the listing, which
+        can be cheaper, but may abandon it and read the remaining tasks individually.
+        """
         filters = {field.name: value for field, value in change.ListFields() if field.name in _FILTERS}
         request = pb.ListTasksRequest(**filters, order_sensitive=True, page_size=1_000, linearizable=True)
         request.states[:] = [state for state in ("scheduled", "leased") if _selects_state(change, state)]
 
-        # Without IDs, the listing is read to its end. With IDs, it is abandoned when few of them remain,
-        # or when it has cost about as much as reading each task by its ID.
         has_ids = bool(change.task_ids)
         unseen_ids = set(map(str.upper, change.task_ids))
-        budget = len(unseen_ids)
-        while not has_ids or (budget > 0 and len(unseen_ids) > _FEW_IDS):
+
+        # With IDs, the listing is abandoned when few of them remain, or when it has cost about as much as
+        # reading each task by its ID. That cost is counted in such lookups.
+        budget_lookups = len(unseen_ids)
+        while not has_ids or (budget_lookups > 0 and len(unseen_ids) > _FEW_IDS):
             page = await self._call(Rpc.LIST_TASKS, request, pb.ListTasksResponse)
             for task in page.tasks:
                 if not has_ids or task.id in unseen_ids:
@@ -235,8 +243,9 @@ class BulkChanger:
             request.page_token = page.next_page_token
             if not request.page_token:
                 return  # The listing is complete, so the order of the unseen tasks does not matter.
-            budget -= _IDS_PER_PAGE
+            budget_lookups -= _IDS_PER_PAGE
 
+        # Only a selection by IDs reaches this point.
         for task_id in unseen_ids:
             with suppress(InvalidArgument, NotFound):
                 lookup = pb.GetTaskRequest(namespace=change.namespace, task_id=task_id, linearizable=True)

@@ -320,6 +320,7 @@ class ClusterConnection(ABC):
             spent_s=spent_s,
             extra_s=extra_s,
         )
+
         while True:
             endpoint = await self.find_peer(retries, address)
             try:

@@ -208,6 +208,7 @@ class BlockingConnection(_SequentialConnection):
         query = urlencode({"prefix": prefix, "shard": shard})
         path = f"/v1/watch?{query}"
         last_id = ""
+
         while True:
             # The timeout starts again after each connection that has delivered an event.
             retries = Retries(self.discovery, Rpc.WATCH_KEYS, timeout_s)
@@ -216,6 +217,7 @@ class BlockingConnection(_SequentialConnection):
                 endpoint = run_blocking(self.find_peer(retries))
                 headers = dict(self.access.metadata(endpoint, self.cluster_id) or ())
                 headers["last-event-id"] = last_id
+
                 try:
                     with self._transport.get(
                         endpoint, path, headers, retries.start_attempt(), _WATCH_IDLE_S

@@ -573,11 +573,13 @@ class LeaseRenewer:
             outcome = await self._delivery.extend()
             if self._delivery._renewer is not self:
                 return
+
             if outcome is Outcome.STALE:
                 self.end()
             elif outcome is Outcome.UNKNOWN:
                 await asyncio.sleep(_RETRY_S)
             elif self._delivery.lost.deadline_s > lease_clock_s():
+                # The lease is extended. If its deadline had already passed, the loop would extend it again.
                 self._timer.cancel()
                 self._timer = self._schedule_extension()
                 self._extending = None

@@ -384,10 +384,13 @@ def _check_schema(schema: Any) -> None:
     """Raise `TypeError` if a pydantic schema requires code, or an arbitrary class that it cannot convert."""
     if isinstance(schema, dict):
         kind = str(schema.get("type"))
+
+        # These parts are accepted without checking the schemas that they contain.
         if kind in ("default", "json-or-python") or kind.startswith("function-") or "serialization" in schema:
             return
         if kind in ("is-instance", "is-subclass", "callable"):
             raise TypeError(f"JSON cannot represent {getattr(schema.get('cls'), '__name__', kind)}")
+
         for name, member in schema.items():
             if name not in ("metadata", "strict_schema"):
                 _check_schema(member)

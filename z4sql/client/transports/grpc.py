@@ -141,7 +141,9 @@ class GrpcTransport:
         return call
 
     async def _finish(self, call: grpc.aio.UnaryUnaryCall, address: str = "") -> bytes:
+        """Wait for the reply to `call`, and convert a failure to `AttemptFailed`."""
         responses = self._responses[address]
+
         try:
             reply: bytes = await call
         except grpc.aio.AioRpcError as error:
@@ -156,6 +158,7 @@ class GrpcTransport:
             if task is not None and task.cancelling():
                 raise
             raise AttemptFailed(Code.CANCELLED, "the connection was closed") from None
+
         self._responses[address] += 1
         return reply
 

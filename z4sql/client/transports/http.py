@@ -273,12 +273,14 @@ class HttpTransport:
         pool = self._pool
         deadline_s = time.monotonic() + min(timeout_s, MAX_TIMEOUT_S)
         data = _format_head("GET", address, path, tuple(headers.items())) + b"\r\n"
+
         connection = pool.take(address)
         try:
             active = self._write(connection, data, deadline_s)
             with _read_head(active, b"", deadline_s) as reply:
                 if reply.status != HTTPStatus.OK:
                     raise decode_failure(reply, reply.read())
+
                 active.settimeout(idle_s or _remaining_s(deadline_s))
                 yield reply
         except (OSError, HTTPException) as error:

@@ -118,7 +118,9 @@ def _find_unique_key(table: TableReference) -> list[BoundColumn]:
 
 def _find_result_key(block: QueryBlock) -> list[exp.Expression]:
     """Return expressions that together identify a result row of ``block``, or [] if none are known."""
-    if aggregates(block.select):
+    has_group_by_or_aggregate = aggregates(block.select)
+    if has_group_by_or_aggregate:
+        # Each result row is a group. The totals of ROLLUP can repeat the keys of a group that has NULL keys.
         return [] if block.has_totals else list_group_keys(block)
 
     # The keys of all joined tables together identify a row.

@@ -553,13 +553,16 @@ def _text(value: str) -> str:
 
 
 def _column(column: ColumnDefinition, *, is_invisible: bool) -> str:
+    """Return the line of SHOW CREATE TABLE that defines `column`."""
     parts = [f"  {quoted(column.name)} {column.column_type}"]
     if column.type.kind is Kind.STRING and column.type.collation is not Collation.AI_CI:
         parts.append(f"CHARACTER SET utf8mb4 COLLATE {column.type.collation.value}")
+
     if not column.nullable:
         parts.append("NOT NULL")
     elif column.column_type not in ("text", "longtext", "longblob"):
         parts.append("DEFAULT NULL")
+
     if is_invisible:
         parts.append("/*!80023 INVISIBLE */")
     if column.comment:

@@ -65,6 +65,10 @@ _SMALL_CLAIM_TOKENS: Final = 256
 """The size up to which a claim never waits."""
 _CLAIM_PAUSE_S: Final = 0.1
 _CLOSES_PER_ITERATION: Final = 200
+_CLAIMED_TOKEN_COST: Final = 2 * VISIT
+"""The cost of checking a claimed token, which is looked up among both the revoked and the open leases."""
+_NO_NAMESPACE: Final = ""
+"""The name under which a job that covers all namespaces takes its turns."""
 
 _log = structlog.get_logger()
 
@@ -228,9 +232,9 @@ class Dispatcher:
         """
         if self._leadership is not None and not self._leadership.effects.is_empty:
             # The caller is a callback of an entry whose changes the queues do not know yet.
-            self.applied(())
+            self._process_effects()
 
-        # A failure in `applied` stops delivery, so read the attribute again.
+        # A failure in `_process_effects` stops delivery, so read the attribute again.
         leadership = self._leadership
         if leadership is None:
             self._log.propose(command, done)
@@ -242,6 +246,10 @@ class Dispatcher:
 
         This method never raises, because the Raft host would treat an exception as a sign of corrupt state.
         """
+        self._process_effects()
+
+    def _process_effects(self) -> None:
+        """Pass the pending effects to the running delivery, or try to start it. A failure stops delivery."""
         try:
             if self._leadership is not None:
                 self._leadership.applied()
@@ -431,7 +439,7 @@ class _Leadership:
             if needs_watching and len(self._claims.get(token, ())) < _MAX_CLAIMS_PER_LEASE:
                 self._claims.setdefault(token, {})[consumer] = None
                 watched.append(token)
-            yield 2 * VISIT
+            yield _CLAIMED_TOKEN_COST
 
         consumer.claim = consumer.claim._replace(held=frozenset(watched))
 
@@ -458,7 +466,7 @@ class _Leadership:
         """Stop leasing, release the tasks that were not sent, and wait until the releases are applied."""
         self._drain_count += 1
         self.context.draining = True
-        self.context.jobs.run(self.leases.release_unsent(), "")
+        self.context.jobs.run(self.leases.release_unsent(), _NO_NAMESPACE)
 
         # Many releases can take longer than the timeout, so keep waiting while their number changes.
         while True:

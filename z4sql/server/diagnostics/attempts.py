@@ -60,6 +60,7 @@ def has_uncounted_attempt(task: Task) -> bool:
     """Return True if an attempt since the last redrive lost its worker, and its number was used again."""
     lost_attempts: set[int] = set()
     is_reused = False
+
     for event in task.events:
         if event.kind == "redriven":
             lost_attempts.clear()
@@ -69,6 +70,7 @@ def has_uncounted_attempt(task: Task) -> bool:
                 is_reused = True
         elif event.cause == ErrorKind.WORKER_LOST:
             lost_attempts.add(event.attempt)
+
     return is_reused
 
 

@@ -103,6 +103,7 @@ def _describe_creator(task: Task, parent: Task | None) -> str:
     if task.created_by:
         preposition = "as" if parent else "by"
         parts.append(f"{preposition} user {task.created_by}")
+
     if task.producer_process:
         parts.append(f"from {task.producer_process}")
     if task.producer_host:

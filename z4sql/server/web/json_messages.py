@@ -242,6 +242,7 @@ def _set(message: Message, ref: _FieldRef, value: object, path: str) -> None:
     """Set a field from its JSON value. The messages of z4's own protocol are filled recursively."""
     field = ref.field
     kind = field.message_type
+
     if kind is None or kind.GetOptions().map_entry or kind.file is not message.DESCRIPTOR.file:
         _set_value(message, ref, value, path)
     elif not field.is_repeated:
@@ -260,6 +261,7 @@ def _set_value(message: Message, ref: _FieldRef, value: object, path: str) -> No
     field = ref.field
     try:
         _check_format(field, value)
+
         if ref.as_text:
             if not isinstance(value, str):
                 raise invalid(path, "must be a string")
@@ -359,6 +361,7 @@ def _add_text_fields(message: Message, encoded: dict[str, Any]) -> None:
         elif field.message_type is not None and field.message_type.file is message.DESCRIPTOR.file:
             if field.message_type.GetOptions().map_entry or field.json_name not in encoded:
                 continue
+
             part = getattr(message, field.name)
             if field.is_repeated:
                 for item, encoded_item in zip(part, encoded[field.json_name], strict=True):

@@ -260,6 +260,7 @@ class Overview:
     ) -> None:
         """Recompute the charts of `view`. On failure, keep the previous ones and record the problem."""
         started_s = time.monotonic()
+
         try:
             charts = await self._chart_queries.run(user, scope, now)
             view.charts = replace(charts, counted=counted)

@@ -48,15 +48,17 @@ class Values:
     planned_ranges: Mapping[TableReference, Sequence[TimeRange]]
     can_list_namespaces: bool = False
 
-    def times(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> Enclosure | None:
-        """Return time bounds for the non-NULL values of a column, or of column ``at`` of a subquery.
+    def find_time_bounds(
+        self, node: exp.Expression, within: _Within = (), *, position: int = 0
+    ) -> Enclosure | None:
+        """Return time bounds for the non-NULL values of a column, or of a subquery's column at ``position``.
 
         Return None if the bounds are unknown.
         """
         times_us = self._collect_values(
             node,
             within,
-            at,
+            position,
             of_column=self._find_column_times,
             of_expression=self._find_expression_times,
             of_constant=self._convert_to_time,
@@ -68,15 +70,17 @@ class Values:
         latest = to_expression(DateTime(max(times_us)))
         return Enclosure(earliest, latest, Order.TIME)
 
-    def names(self, node: exp.Expression, within: _Within = (), *, at: int = 0) -> frozenset[str] | None:
-        """Return the possible non-NULL strings of a column, or of column ``at`` of a subquery.
+    def find_names(
+        self, node: exp.Expression, within: _Within = (), *, position: int = 0
+    ) -> frozenset[str] | None:
+        """Return the possible non-NULL strings of a column, or of a subquery's column at ``position``.
 
         Return None if they are unknown.
         """
         names = self._collect_values(
             node,
             within,
-            at,
+            position,
             of_column=self._find_column_names,
             of_expression=self._find_expression_names,
             of_constant=_convert_to_text,
@@ -87,37 +91,41 @@ class Values:
         self,
         node: exp.Expression,
         within: _Within,
-        at: int,
+        position: int,
         *,
         of_column: Callable[[BoundColumn], Iterable[_T] | None],
         of_expression: Callable[[exp.Expression, _Within], Iterable[_T] | None],
         of_constant: Callable[[Constant | None], _T | None],
-    ) -> list[_T] | None:
-        """Return the possible values of a column or subquery, collected from everything that it selects from.
+    ) -> list[_T]:
+        """Return the possible values of a column or subquery, or an empty list if they are unknown.
 
-        The three callbacks return the values of a table column, an expression and a constant. Return None or
-        an empty list if the values of any source are unknown.
+        The values are collected from each origin of ``node``, such as each SELECT of a UNION.
+
+        Args:
+            position: For a subquery, the position of the column in its select list.
+            of_column: Returns the values of a catalog table's column, or None if they are unknown.
+            of_expression: Returns the values of an item of a select list, or None if they are unknown.
+            of_constant: Converts a result of running the query, or returns None if it cannot.
         """
         column = get_column(node)
         table = None if column is None else column.table
         if table is not None and table in within:
-            return None
+            return []
 
         values: list[_T] = []
-        for origin in origins(node, at) or []:
+        for origin in origins(node, position) or []:
             if isinstance(origin, BoundColumn):
-                origin_values = of_column(origin)
-                if origin_values is None:
-                    return None
+                column_values = of_column(origin)
+                if column_values is None:
+                    return []
+                values += column_values
             else:
-                origin_values = of_expression(origin, (*within, table))
-
-            if origin_values is None:
-                # The last resort is to run the query, which gives the values of all origins together.
-                converted = [of_constant(constant) for constant in self._evaluate_all(node, at)]
-                known = [value for value in converted if value is not None]
-                return known if len(known) == len(converted) else None
-            values += origin_values
+                expression_values = of_expression(origin, (*within, table))
+                if expression_values is None:
+                    # The last resort is to run the query, which gives the values of all origins together.
+                    constants = self._evaluate_all(node, position)
+                    return _convert_all(constants, of_constant)
+                values += expression_values
         return values
 
     def _find_column_times(self, column: BoundColumn) -> list[int] | None:
@@ -161,7 +169,7 @@ class Values:
 
     def _find_expression_times(self, node: exp.Expression, within: _Within) -> list[int] | None:
         """Return the earliest and latest local time of an expression in microseconds, or None if unknown."""
-        enclosures = Enclosures(self.folder, lambda inner: self.times(inner, within))
+        enclosures = Enclosures(self.folder, lambda inner: self.find_time_bounds(inner, within))
         enclosure = enclosures.of(node)
         if enclosure is None:
             return None
@@ -178,7 +186,7 @@ class Values:
         if function_name(node) in SELECTING_AGGREGATES:
             node = strip_parentheses(node.expressions[0])
         if isinstance(node, (exp.Column, exp.Query)):
-            return self.names(node, within)
+            return self.find_names(node, within)
 
         constant = self.folder.fold(node)
         return frozenset({constant.value}) if isinstance(constant, Text) else None
@@ -192,12 +200,12 @@ class Values:
         local_time = self.folder.naive(value)
         return None if local_time is None else local_time.naive_us
 
-    def _evaluate_all(self, node: exp.Expression, at: int) -> list[Constant | None]:
+    def _evaluate_all(self, node: exp.Expression, position: int) -> list[Constant | None]:
         """Evaluate a column or subquery that reads no table and return all of its values.
 
         Return an empty list if it reads a table or has more than `_MAX_LIST_VALUES` values.
         """
-        if at != 0:
+        if position != 0:
             return []  # The evaluator returns only a query's first column.
         query = build_standalone_query(node)
         if query is None:
@@ -208,6 +216,15 @@ class Values:
             query.set("limit", exp.Limit(expression=exp.Literal.number(_MAX_LIST_VALUES + 1)))
         values = self.folder.evaluate_list(query) or []
         return values if len(values) <= _MAX_LIST_VALUES else []
+
+
+def _convert_all(
+    constants: Iterable[Constant | None], convert: Callable[[Constant | None], _T | None]
+) -> list[_T]:
+    """Return the converted constants, or an empty list if ``convert`` returns None for any of them."""
+    converted = [convert(constant) for constant in constants]
+    known = [value for value in converted if value is not None]
+    return known if len(known) == len(converted) else []
 
 
 def _is_namespace_name(column: BoundColumn) -> bool:

@@ -276,8 +276,8 @@ class Predicates:
             return _reduce_balanced([NEVER_TRUE, *equalities], self._union)
 
         if key is not None and key.name == NAMESPACE:
-            return _namespace_bounds(self._values.names(query, at=index))
-        return self._defer_comparison("=", node, self._values.times(query, at=index))
+            return _namespace_bounds(self._values.find_names(query, position=index))
+        return self._defer_comparison("=", node, self._values.find_time_bounds(query, position=index))
 
     def _bound_like(self, node: exp.Expression) -> Bounds:
         """Return the `Bounds` of the rows that can satisfy a LIKE condition.
@@ -433,11 +433,11 @@ class Predicates:
 
     def _bound_namespace_equality(self, namespace: exp.Expression, other: exp.Expression) -> Bounds:
         """Return the bounds for ``namespace = other``, where ``other`` is not a constant."""
-        names = self._values.names(other)
+        names = self._values.find_names(other)
 
         # In a join, both sides are namespace columns, and either one may have known values.
         if names is None and self._parse_key_operand(other) is not None:
-            names = self._values.names(namespace)
+            names = self._values.find_names(namespace)
         return _namespace_bounds(names)
 
     def _compare_branch_value(self, operator: str, constant: exp.Expression, value: exp.Expression) -> Bounds:
@@ -461,7 +461,7 @@ class Predicates:
     def _enclose_column_or_query(self, node: exp.Expression) -> Enclosure | None:
         key = self._find_role(node) if isinstance(node, exp.Column) else None
         if key is None:
-            return self._values.times(node)
+            return self._values.find_time_bounds(node)
         return PERIOD_ENCLOSURE if key.name == DELIVER_AT else None
 
     def _union(self, left: Bounds, right: Bounds) -> Bounds:

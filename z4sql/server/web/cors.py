@@ -118,8 +118,8 @@ class OriginCheck:
         if matched is None:
             return False
 
-        ipv6_address, other_name = matched.groups()
-        name = (ipv6_address or other_name).removesuffix(".")
+        ipv6_address, plain_name = matched.groups()
+        name = (ipv6_address or plain_name).removesuffix(".")
         if name == "localhost" or name.endswith(".localhost") or name in (self._hosts or ()):
             return True
 

@@ -92,7 +92,7 @@ class Follower:
             deadline = Instant(raft.now + raft.config.election_timeout_us)
             request = raft.forwarded_reads.start_request(deadline)
             if request is not None:
-                # `reply` also sends requests. It only makes a message wait for a durable term and vote.
+                # `reply` also sends requests. It makes a message wait for a durable term and vote.
                 raft.reply(ReadRequest(*raft.route_to(raft.leader), request))
         return None
 

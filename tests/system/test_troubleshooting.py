@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 from xml.etree import ElementTree
@@ -168,6 +169,8 @@ class Stage:
             (shop.ids["late"],) = (task.id for task in client.list(shop.namespace, states=["scheduled"]))
         late_at = datetime.now(UTC) + 2 * SECOND
         with self._run_workers("v1"):
+            # A worker that connects long after the pause would be the main cause of the delay.
+            wait_for(partial(self._has_workers, "v1"), "the workers to connect")
             wait_for(lambda: datetime.now(UTC) > late_at, "the tasks to be late")
             for interface, shop in self.shops.items():
                 explanations[interface] = Investigation(self._peer, shop).explain(2, "late")
@@ -218,6 +221,14 @@ class Stage:
                     run_worker(self._peer.service_address, *shop.worker.split(), **variables)
                 )
             yield
+
+    def _has_workers(self, release: str) -> bool:
+        """Return True if a worker of `release` consumes the namespace of each shop."""
+        for shop in self.shops.values():
+            consumers = self._client.namespaces.consumers(shop.namespace)
+            if not any(consumer.name.endswith(f"/{release}") for consumer in consumers):
+                return False
+        return True
 
     def _wait_until_finished(self) -> None:
         # A checkout creates its child before it finishes, so its namespace must be read first.

@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 
 from raftcore.core.codec import decode_group
 from raftcore.core.types import EntryKind
+from tests.samples import more_seeds
 from tests.system.support.releases import LAST, source_of
 from tests.tasks.random_log import RandomLog
 from tests.tasks.task_log import opened
@@ -111,10 +112,7 @@ def list_used_fields(message: Message) -> Iterator[str]:
                     yield from list_used_fields(inner)
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [1, 2, *(pytest.param(n, marks=pytest.mark.long) for n in range(3, 40))],
-)
+@pytest.mark.parametrize("seed", [1, 2, *more_seeds(50)])
 def test_every_command_has_the_same_results_and_state_as_in_the_previous_release(
     tmp_path: Path, previous: PreviousReplica, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

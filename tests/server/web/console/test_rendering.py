@@ -331,6 +331,17 @@ def test_empty_list_leads_to_old_tasks_and_a_search_has_full_pages(browser: Brow
         assert list_all_pages(page) == [newest_first[at : at + 50] for at in range(0, 250, 50)]
 
 
+def test_tasks_of_many_namespaces_are_counted_on_request(browser: Browser) -> None:
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster, open_console(browser, cluster) as page:
+        due = cluster.clock.now() - MINUTE
+        cluster.client.create_many(NewTask(f"tenant{number}", due) for number in range(51))
+
+        open_view(page, "#/tasks")
+        expect(page.get_by_text("The tasks were not counted.")).to_be_visible()
+        page.get_by_role("button", name="Count with a longer timeout").click()
+        expect(page.get_by_role("button", name=re.compile("^All"))).to_contain_text("51")
+
+
 BROKEN_WORDS_JS = """() => {
   const walker = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT);
   const broken = [], range = new Range();

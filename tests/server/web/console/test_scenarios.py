@@ -1445,7 +1445,7 @@ def test_07_and_08_console_survives_leader_loss_and_links_to_live_peer(
     expect(field).to_have_value("half of a word")
     second = next(at for at in range(3) if at not in (first, served))
     peers[second].kill()
-    expect(outage).to_contain_text(re.compile("No leader since .*2 of 3 peers"))
+    expect(outage).to_contain_text(re.compile("No leader since .*2 of 3 voters"))
     open_view(page, "#/namespaces/welcome_emails")
     expect(page.locator("main")).to_contain_text("Only the leader can list consumers")
     for at in (first, second):

@@ -439,7 +439,7 @@ function showError(error, currentRoute) {
 function describeMissingLeader(members) {
   const voters = members.filter(({ voter }) => voter).length;
   const quorum = Math.floor(voters / 2) + 1;
-  return `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${quorum} of ${members.length} peers) is reachable.`;
+  return `No leader since ${formatTime(Date.now())}. Writes and deliveries are stopped until a quorum (${quorum} of ${voters} voters) is reachable.`;
 }
 
 // Report that this peer is unreachable, with links to the current view on the other peers.

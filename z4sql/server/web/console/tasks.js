@@ -501,7 +501,8 @@ function stateTabs(baseFilters, counts) {
   );
 }
 
-function countTimeoutNote(reload) {
+// The count has failed or timed out, or was skipped because the search has too many namespaces.
+function missingCountNote(reload) {
   const retry = () => {
     longTimeoutHash = location.hash;
     reload();
@@ -509,8 +510,8 @@ function countTimeoutNote(reload) {
   return h(
     "p",
     { class: "count-timeout" },
-    "Counting the tasks timed out after 2 s. ",
-    h("button", { type: "button", class: "button quiet", onclick: retry }, "Retry with a longer timeout"),
+    "The tasks were not counted. ",
+    h("button", { type: "button", class: "button quiet", onclick: retry }, "Count with a longer timeout"),
   );
 }
 
@@ -604,7 +605,7 @@ export async function taskListView({ query }, context) {
       };
       return taskHistogram(chart, { height: 120, onSelect });
     }
-    if (counts === null && isSingleQuery && results.length) return countTimeoutNote(reload);
+    if (counts === null && isSingleQuery && results.length) return missingCountNote(reload);
     return h("div", { class: "gap" });
   };
 

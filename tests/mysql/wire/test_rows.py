@@ -159,6 +159,12 @@ def test_binary_rows_match_a_reference_encoder(drawn: tuple[Any, list[SqlType]],
     assert got == expected(binary_payloads(batch, types), sequence)
 
 
+@pytest.mark.parametrize("stored_as", [pa.int64(), pa.decimal128(10, 2), pa.decimal128(38, 10)])
+def test_decimal_has_no_exponent_whatever_type_the_engine_returns(stored_as: pa.DataType) -> None:
+    texts = render_text(pa.array([0, None, -1], stored_as), SqlType(Kind.DECIMAL, 20, 10))
+    assert texts.to_pylist() == [b"0.0000000000", None, b"-1.0000000000"]
+
+
 @pytest.mark.parametrize("repeats", [1, binary_rows.FEW_ROWS])
 def test_binary_rows_encode_a_union_of_signed_and_unsigned_integers(repeats: int) -> None:
     """An integer column is encoded correctly even if DuckDB returns its values as decimals.

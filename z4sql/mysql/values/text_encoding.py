@@ -103,7 +103,7 @@ def _decimals(column: pa.Array, scale: int) -> pa.Array:
     if not is_decimal and not pa.types.is_integer(column.type):
         return column.cast(pa.binary())  # Already strings, each with its own number of digits.
     if not is_decimal or column.type.scale != scale:
-        return column.cast(pa.decimal128(38, scale)).cast(pa.string()).cast(pa.binary())
+        column = column.cast(pa.decimal128(38, scale))
 
     texts = column.cast(pa.string())
     if scale <= 6:

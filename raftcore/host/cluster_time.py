@@ -11,7 +11,8 @@ therefore compares the voters' clocks periodically, and `ClusterTime.correct` ap
 2. From then on, the leader follows the elapsed time that a majority of the uptime clocks has measured. It
    never makes up for a lag that it started with, because that would shorten the delays that it has started.
 3. A voter that has no measurement, because it is unreachable or has restarted, votes for the time that a
-   majority of the wall clocks has reached. This is how time passes while all hosts are stopped.
+   majority of the wall clocks has reached. This is how time passes while all hosts are stopped. After the
+   leader's first comparison, a wall clock that is known to be ahead counts for no more than its uptime clock.
 4. The offset follows the median wall clock.
 
 A clock is corrected only by an error that the network delay cannot explain. Most values in this module are
@@ -221,7 +222,8 @@ class ClusterTime:
         if is_new_leader:
             self._reached_us = max(self._reached_us, last_write_us)
         min_base_us = self._reached_us - own.uptime_us
-        agreed = _agree(votes.values(), walls.values(), len(voters), min_base_us)
+        wall_votes = walls.values() if is_new_leader else self._cap_leading_walls(walls, votes)
+        agreed = _agree(votes.values(), wall_votes, len(voters), min_base_us)
 
         if is_new_leader:
             # Rule 1: keep this host's own estimate only if it is within the majority's bounds.
@@ -266,6 +268,22 @@ class ClusterTime:
                 uptime_gap = reading.to_base(reading.uptime_us)
                 votes[name] = Bounds(base.low_us + uptime_gap.low_us, base.high_us + uptime_gap.high_us)
         return votes
+
+    def _cap_leading_walls(self, walls: Mapping[str, Bounds], votes: Mapping[str, Bounds]) -> list[Bounds]:
+        """Return the wall clocks, and limit each one that is known to be ahead to its own voter's vote.
+
+        Its lead is no elapsed time. If the lead counted, a fast clock that is catching up with such a wall
+        clock would have a majority, and every delay would be shortened until they meet.
+        """
+        capped = []
+        for name, wall in walls.items():
+            is_ahead = self.skewed_clocks.get(name, 0) > 0
+            if is_ahead and name in votes:
+                vote = votes[name]
+                capped.append(Bounds(min(wall.low_us, vote.low_us), min(wall.high_us, vote.high_us)))
+            else:
+                capped.append(wall)
+        return capped
 
     def _update_voter_bases(
         self, readings: Mapping[str, ClockReading], votes: Mapping[str, Bounds], agreed: Bounds

@@ -566,7 +566,11 @@ class MinorityHistory(History):
                 # The only clock that could outvote a wrong one is down, so the lower time has to prevail.
                 down = self.peers[-1]
                 down.is_up = False
-                self.may_be_late |= len(self.peers) == 3 and (wrong.rate_ppm < 0 or by_us < 0)
+
+                # If half of the running clocks are slow, they cannot be told from correct clocks beside fast
+                # ones, whatever their wall clocks read.
+                self.may_be_late |= all(peer.rate_ppm < 0 for peer in self.wrong)
+                self.may_be_late |= len(self.peers) == 3 and by_us < 0
                 wrong.uptime_error_us += by_us
                 wrong.error_us += by_us
                 self.may_be_late |= wrong.clocks.wall_us() < self.now_us
@@ -692,6 +696,36 @@ async def test_catching_up_after_a_lag_shortens_a_delay_by_at_most_the_normal_sk
         assert history.now_us - history.machine.clock_us > lag_us // 2
         leader.uptime_error_us += DAY
         await history.run(6 * SECOND)
+        assert task_id not in history.wanted, "the task must be delivered, and `judge` checks how early"
+
+
+@pytest.mark.parametrize("jitter_us", [200, 2 * MS])
+@pytest.mark.parametrize("wrong", [0, 1], ids=["leader", "follower"])
+async def test_cluster_does_not_follow_a_clock_that_catches_up_while_a_voter_is_down(
+    tmp_path: Path, wrong: int, jitter_us: int
+) -> None:
+    """A slow clock prevails, and chrony then speeds it up. The cluster must not speed up with it."""
+    with checked(MinorityHistory(tmp_path / "state", 1, (3,)), tmp_path / "state", 1) as history:
+        history.jitter_us = jitter_us
+        history.may_be_late = True
+
+        # Two documented errors add up: catching up, and what a fast leader gains between two comparisons.
+        history.tolerance_us = STEP_US
+        if wrong == 0:
+            history.tolerance_us += COMPARED_US * CHRONY_PPM // 1_000_000
+
+        await history.lead(history.peers[0])
+        history.peers[2].is_up = False
+
+        history.peers[wrong].set_rate(-CHRONY_PPM)
+        await history.run(12 * SECOND)
+        history.peers[wrong].set_rate(CHRONY_PPM)
+        await history.run(2 * COMPARED_US)
+
+        await history.create(at_time=False, ahead_us=10 * SECOND)
+        task_id = next(reversed(history.wanted))
+        assert history.now_us - history.machine.clock_us > 10 * STEP_US, "cluster time must lag"
+        await history.run(12 * SECOND)
         assert task_id not in history.wanted, "the task must be delivered, and `judge` checks how early"
 
 

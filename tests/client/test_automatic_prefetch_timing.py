@@ -23,6 +23,7 @@ from z4sql.client.consumer.credit import Credit
 from z4sql.client.workers.health import HealthMonitor, LoopProbe
 from z4sql.client.workers.runner import HandlerRunner
 from z4sql.proto import z4_pb2 as pb
+from z4sql.server.delivery.consumers.sessions import LONG_RECONNECT_TIMEOUT_S
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.tables.namespaces import SettingsChange
@@ -218,6 +219,31 @@ def test_worker_prefetches_nothing_two_seconds_after_its_short_tasks(tmp_path: P
         await asyncio.sleep(0.1)
         assert world.reader.counts("n")[State.LEASED] == CONCURRENCY
         assert len(worker.starts) == SHORT_COUNT + CONCURRENCY
+
+    play(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("slow_count", [1, CONCURRENCY + 1], ids=["unused-credit", "overdue-task"])
+def test_worker_that_stalls_while_it_replaces_its_stream_keeps_its_leases(
+    tmp_path: Path, slow_count: int
+) -> None:
+    """A handler that holds the GIL can delay the new stream for longer than a worker has to reconnect."""
+
+    async def scenario(world: World) -> None:
+        worker = await start_prefetching(world)
+        await world.create(build_tasks(slow_count, 2 * LONG_RECONNECT_TIMEOUT_S))
+        is_stalled = asyncio.Event()
+
+        async def stall(_timeout_s: float) -> None:
+            is_stalled.set()
+            await asyncio.Event().wait()
+
+        # The worker looks up the leader before it opens a stream. A stalled one does not run its monitor.
+        worker.network.leader = stall
+        worker._consumer._monitor_task.cancel()
+        await is_stalled.wait()
+        await asyncio.sleep(LONG_RECONNECT_TIMEOUT_S + 5)
+        assert world.reader.counts("n")[State.LEASED] >= min(slow_count, CONCURRENCY)
 
     play(tmp_path, scenario)
 

@@ -75,6 +75,8 @@ class Outbox:
         """Wakes `write`. Set it after changing `credit`, `is_draining` or `is_closing`."""
         self.is_draining = False
         self.is_closing = False
+        self.is_writer_idle = False
+        """Whether `write` is waiting for something to send, so that canceling it leaves its stream open."""
         self.is_closed = False
         """Whether the last stream has ended, so that nothing can be sent any more."""
         self.pending: dict[int, deque[_Request]] = {}
@@ -156,7 +158,12 @@ class Outbox:
             if self.is_closing and not self.pending:
                 await call.done_writing()
                 return
-            await self.wake.wait()
+
+            self.is_writer_idle = True
+            try:
+                await self.wake.wait()
+            finally:
+                self.is_writer_idle = False
 
     def _add_unsent(self, request: pb.ConsumeRequest) -> None:
         """Move as many queued acks, nacks and extensions into `request` as fit into one message."""

@@ -76,6 +76,9 @@ def full_disk(directory: Path, store: str) -> None:
                 assert victim.is_running()
                 disk.empty()
                 writer.wait_acknowledged(20)
+
+            # If the disk was full for 5 s, the peer has stalled, and rejects reads until it has recovered.
+            cluster.wait_healthy(victim)
             ledger.verify_cluster(cluster.members)
             cluster.stop()
 

@@ -85,7 +85,7 @@ z4_pb2_grpc.AdminStub(channel).SetFaults(z4_pb2.SetFaultsRequest(refuse_clients=
 stub = z4_pb2_grpc.CollectionStub(channel)
 batch = z4_pb2.CreateTasksRequest(tasks=[{"namespace": "large"}])
 calls = [
-    stub.CreateTask.future(z4_pb2.CreateTaskRequest(namespace="large", payload=bytes(20_000))),
+    stub.CreateTask.future(z4_pb2.CreateTaskRequest(namespace="large", payload=bytes(900_000))),
     stub.ChangeTask.future(z4_pb2.ChangeTaskRequest(namespace="large", unique_key="key", cancel={})),
     stub.GetTask.future(z4_pb2.GetTaskRequest(namespace="large", task_id="0" * 20)),
     stub.CreateTasksStream(iter([batch])),

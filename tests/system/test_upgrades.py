@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import subprocess
 import sys
 import threading
@@ -133,6 +134,38 @@ def test_upgrade_and_rollback_under_load_lose_no_tasks_and_keep_replicas_equal(
         cluster.form()
         with Reminders([peer.service_address for peer in cluster.members]) as reminders:
             judge(cluster, seed, faults, replay, tmp_path, after_fault=check_peers)
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("leading", [LAST, RELEASE], ids=["previous", "current"])
+def test_invariants_hold_when_a_cluster_of_two_releases_has_every_fault(tmp_path: Path, leading: str) -> None:
+    """One peer runs the release `leading`, and is the leader whenever a fault starts.
+
+    Both followers run the other release, which therefore takes over after each failure of the leader.
+    """
+    following = RELEASE if leading == LAST else LAST
+    seed = chosen_seed()
+    replay = f"LEDGER_SEED={seed} pytest {HERE} -m '' -k every_fault"
+    print(f"seed {seed}; replay: {replay}")
+
+    faults = sorted(FAULTS)
+    random.Random(seed).shuffle(faults)
+
+    with FaultyCluster(tmp_path, sql=True) as cluster:
+        leader = cluster.members[0]
+        releases = {peer: leading if peer is leader else following for peer in cluster.members}
+        for peer, release in releases.items():
+            run_source(peer, source_of(release, tmp_path))
+        cluster.form()
+        lead_with(cluster, leader)
+
+        def check_peers_and_move_leader() -> None:
+            for peer, release in releases.items():
+                assert wait_for(partial(info_of, peer), f"{peer.name} to respond").version == release
+            assert check(leader.service_address, HANG_TIMEOUT_S) == EQUAL
+            lead_with(cluster, leader)
+
+        judge(cluster, seed, faults, replay, tmp_path, after_fault=check_peers_and_move_leader)
 
 
 def test_retried_create_runs_once_when_a_worker_waits_and_the_leader_is_killed(tmp_path: Path) -> None:

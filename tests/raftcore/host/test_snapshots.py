@@ -270,7 +270,10 @@ async def test_killed_follower_resumes_snapshot_transfer_and_detects_corruption(
     peers: list[Peer],
 ) -> None:
     leader, follower = peers[0], peers[1]
-    slow = {**ENVIRONMENT, "HOST_CONFIG": json.dumps({**SETTINGS, "snapshot_bytes_per_s": 4 << 20})}
+
+    # The leader must keep its snapshot, however long the follower takes to restart.
+    settings = {**SETTINGS, "snapshot_bytes_per_s": 4 << 20, "snapshot_idle_s": UNREACHED_TIMEOUT_S}
+    slow = {**ENVIRONMENT, "HOST_CONFIG": json.dumps(settings)}
     await leader.start(bootstrap=True, **slow)
     await leader.until(lambda status: status["role"] == "LEADER")
     await peers[2].start(**ENVIRONMENT)

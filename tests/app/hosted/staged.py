@@ -23,10 +23,19 @@ def record(stage: str) -> None:
         stages.write(f"{os.getpid()} {stage}\n")
 
 
+def read_action(path: Path) -> str | None:
+    """Return the action in `path`, or None if the file is missing. The test can delete it at any time."""
+    try:
+        return path.read_text()
+    except FileNotFoundError:
+        return None
+
+
 async def disturb(stage: str) -> None:
     role = "worker" if os.getppid() == int(os.environ["TEST_PID"]) else "child"
-    while (path := Path(f"{stage}.{role}")).exists():
-        match path.read_text():
+    path = Path(f"{stage}.{role}")
+    while (action := read_action(path)) is not None:
+        match action:
             case "fail":
                 raise ConnectionError(f"{stage} failed")
             case "crash":

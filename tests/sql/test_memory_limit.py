@@ -13,8 +13,10 @@ import pymysql
 import pytest
 
 from tests.mysql.reference.comparison import MySqlRunner, Z4Runner
-from tests.sql.feeding_peer import sql_process
+from tests.sql.feeding_peer import FeedingPeer, sql_process
+from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.values.signatures import SIGNATURES, Signature
+from z4sql.sql.supervisor import SqlSupervisor
 from z4sql.tasks.formats.model import NewTask
 
 pytestmark = [
@@ -38,6 +40,11 @@ SHARED = "COALESCE(NULLIF(LEFT(id, 0), ''), s)"
 row.
 """
 CASELESS_ID = "id COLLATE utf8mb4_0900_ai_ci"
+LOOKUP = f"SELECT id FROM {TASKS} LIMIT 1"
+UNACCOUNTED = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
+"""A query that only the kernel's limit stops, because the engine does not check its grouping keys."""
+EXHAUSTION_CODES = (1104, 1105, 2006, 2013)
+"""The errors of a query whose allocation fails (1104 and 1105) or whose process aborts (2006 and 2013)."""
 
 
 def nest(pattern: str, inner: str, depth: int) -> str:
@@ -154,25 +161,31 @@ class Server:
         return code, self._status_mb("VmHWM") - before_mb
 
 
+async def prepare(peer: FeedingPeer, supervisor: SqlSupervisor) -> tuple[Server, Server]:
+    """Create the tasks that the attacks read, and return two connections to the SQL process.
+
+    The namespace has 2,048 tasks, which is the number of rows that the engine processes at a time.
+    """
+    for _ in range(4):
+        peer.add([NewTask("n", deliver_at_us=1 << 50)] * 512)
+    peer.add([NewTask("large", payload=b"a" * (1 << 20), deliver_at_us=1 << 50)])
+
+    assert supervisor.process_id is not None
+    server, other = (Server(supervisor.port, supervisor.process_id) for _ in range(2))
+    for sql in (
+        "SET z4_consistency = 'linearizable', max_execution_time = 0, @big = REPEAT('a', 1000000)",
+        f"PREPARE wide FROM 'SELECT {many('?', 2000)}'",
+        f"SELECT MAX(HEX(id)) FROM {TASKS}",
+    ):
+        assert (await server.run(sql))[0] == 0, sql
+    return server, other
+
+
 @asynccontextmanager
 async def serve(folder: Path, limit_mb: int) -> AsyncIterator[tuple[Server, Server]]:
-    """Start a SQL process, and yield two connections to it.
-
-    The process has 2,048 tasks, which is the number of rows that the engine processes at a time.
-    """
+    """Start a SQL process that must not restart, and yield two connections to it."""
     async with sql_process(folder, memory_limit_mb=limit_mb) as (peer, supervisor):
-        for _ in range(4):
-            peer.add([NewTask("n", deliver_at_us=1 << 50)] * 512)
-        peer.add([NewTask("large", payload=b"a" * (1 << 20), deliver_at_us=1 << 50)])
-        assert supervisor.process_id is not None
-        server, other = (Server(supervisor.port, supervisor.process_id) for _ in range(2))
-        for sql in (
-            "SET z4_consistency = 'linearizable', max_execution_time = 0, @big = REPEAT('a', 1000000)",
-            f"PREPARE wide FROM 'SELECT {many('?', 2000)}'",
-            f"SELECT MAX(HEX(id)) FROM {TASKS}",
-        ):
-            assert (await server.run(sql))[0] == 0, sql
-        yield server, other
+        yield await prepare(peer, supervisor)
         assert supervisor.restarts == 0
 
 
@@ -234,20 +247,46 @@ async def test_every_function_stays_within_memory_limit(tmp_path: Path, step: in
     assert not exceeded
 
 
-async def test_unaccounted_allocation_fails_only_its_query(tmp_path: Path) -> None:
-    """A query that exceeds the memory limit in a way that z4 does not track fails without affecting others.
-
-    The engine does not check the memory of grouping keys, so the kernel's limit has to reject the allocation.
-    """
-    sql = f"SELECT COUNT(DISTINCT {SHARED} COLLATE utf8mb4_0900_ai_ci) FROM {MEGABYTE}, {TASKS}"
+async def test_unaccounted_allocation_fails_at_the_kernel_limit(tmp_path: Path) -> None:
+    """The kernel's limit stops a query whose memory z4 does not track, and both connections stay usable."""
     async with serve(tmp_path, SMALL_LIMIT_MB) as (server, other):
-        attack = asyncio.create_task(server.run(sql))
-        while not attack.done():
-            assert await asyncio.to_thread(other.execute, f"SELECT id FROM {TASKS} LIMIT 1") == 0
-        code, growth_mb = attack.result()
+        code, growth_mb = await server.run(UNACCOUNTED)
         assert code == 1104
         assert growth_mb <= SMALL_LIMIT_MB + BACKSTOP_MB + MARGIN_MB
+
+        assert (await other.run(LOOKUP))[0] == 0
         assert (await server.run(f"SELECT MAX(HEX(id)) FROM {TASKS}"))[0] == 0
+
+
+async def test_sql_recovers_when_concurrent_queries_reach_the_kernel_limit(tmp_path: Path) -> None:
+    """No query hangs when the process has no memory left, and SQL is available again afterward.
+
+    The limit applies to the whole process, so the kernel can reject an allocation of any running query. If
+    RocksDB made that allocation, the process aborts and the peer restarts it (docs/reference/limits.md).
+    """
+    async with sql_process(tmp_path, memory_limit_mb=SMALL_LIMIT_MB) as (peer, supervisor):
+        server, other = await prepare(peer, supervisor)
+
+        async with asyncio.timeout(HANG_TIMEOUT_S):
+            attack = asyncio.create_task(asyncio.to_thread(server.execute, UNACCOUNTED))
+            other_code = 0
+            while other_code == 0 and not attack.done():
+                other_code = await asyncio.to_thread(other.execute, LOOKUP)
+            assert other_code in (0, *EXHAUSTION_CODES)
+            assert await attack in EXHAUSTION_CODES
+
+            while not await asyncio.to_thread(can_query, supervisor.port):
+                await asyncio.sleep(0.05)
+        assert supervisor.restarts <= 1
+
+
+def can_query(port: int) -> bool:
+    """Return whether a new connection can read a task."""
+    try:
+        with pymysql.connect(host="127.0.0.1", port=port, user="root", database="z4") as connection:
+            return connection.cursor().execute(LOOKUP) == 1
+    except pymysql.MySQLError:
+        return False
 
 
 @pytest.mark.scenario

@@ -58,6 +58,8 @@ STARTED_FIRST = (
     "tests/system/test_ledger_histories.py",
     "tests/documents/test_quickstart.py",
 )
+SYSTEM_TIER_MARKERS = ("system", "slow")
+"""The markers that move a test from `make test` to `make test-system`."""
 PROCESS_EVENTS = frozenset({"os.fork", "os.forkpty", "os.posix_spawn", "os.system", "subprocess.Popen"})
 
 
@@ -261,11 +263,23 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     tier = config.getoption("--tier")
     if tier is None or not collection_path.match("test_*.py"):
         return None
+
     source = collection_path.read_text()
     if tier == "main":
         markers = read_module_markers(source)
-        return "pytest.mark.system" in markers or "pytest.mark.client" in markers or None
-    return "pytest.mark.system" not in source or None
+        is_ignored = any(f"pytest.mark.{name}" in markers for name in (*SYSTEM_TIER_MARKERS, "client"))
+    else:
+        is_ignored = not any(f"pytest.mark.{name}" in source for name in SYSTEM_TIER_MARKERS)
+
+    # False would override the other plugins and the option ``--ignore``.
+    return True if is_ignored else None
+
+
+def find_tier(item: pytest.Item) -> str:
+    """Return the value of ``--tier`` that selects a test."""
+    if any(item.get_closest_marker(name) for name in SYSTEM_TIER_MARKERS):
+        return "system"
+    return "main"
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -278,18 +292,25 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         function = item.nodeid.partition("[")[0]
         cases[function] += not (item.get_closest_marker("long") or item.get_closest_marker("scenario"))
-        for name in ("long", "scenario"):
+        for name in ("slow", "long", "scenario"):
             if (marker := item.get_closest_marker(f"{name}_after")) and cases[function] > marker.args[0]:
                 item.add_marker(name)
         if item.get_closest_marker("scenario"):
             item.add_marker("long")
     if tier := config.getoption("--tier"):
-        items[:] = [item for item in items if bool(item.get_closest_marker("system")) == (tier == "system")]
+        items[:] = [item for item in items if find_tier(item) == tier]
     if hasattr(config, "workerinput"):
         # In this order, modules that start many processes seldom run at the same time.
         items.sort(key=lambda item: crc32(item.nodeid.partition("::")[0].encode()))
         # These tests take longest, mostly waiting. If they started late, the run would wait for them.
         items.sort(key=lambda item: not item.nodeid.startswith(STARTED_FIRST))
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """Make ``-n auto`` start one more worker than there are cores, because tests also wait."""
+    cores = yield
+    return cores + 1
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

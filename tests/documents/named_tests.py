@@ -60,15 +60,18 @@ def find_target(name: str) -> str:
         return ""
     path = TESTS / file
 
-    def is_marked(marker: str) -> bool:
-        marked = find_marked(path, marker)
+    def is_marked(*markers: str) -> bool:
+        marked = {name for marker in markers for name in find_marked(path, marker)}
         return function in marked if function else marked == names_of(path)
 
     if is_marked("client"):
         return next(target for start, target in _CLIENT_TARGETS.items() if file.startswith(start))
-    for marker, target in (("scenario", "scenarios"), ("long", "long"), ("system", "system")):
-        if is_marked(marker):
-            return target
+    if is_marked("scenario"):
+        return "scenarios"
+    if is_marked("long"):
+        return "long"
+    if is_marked("system", "slow"):
+        return "system"
     return ""
 
 

@@ -83,7 +83,10 @@ def test_make_test_runs_tests_of_every_package() -> None:
     assert [
         folder
         for folder in (TESTS / "h2rpc", *filter(Path.is_dir, folders))
-        if not any(names_of(path) - find_marked(path, "system") for path in folder.rglob("test_*.py"))
+        if not any(
+            names_of(path) - find_marked(path, "system") - find_marked(path, "slow")
+            for path in folder.rglob("test_*.py")
+        )
     ] == []
 
 

@@ -6,25 +6,25 @@ import pytest
 
 from raftcore.core.types import NodeId
 from tests.follower_lag.sitecustomize import LAG_US, LaggingReplica
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 
 @pytest.fixture
-def replicas(monkeypatch: pytest.MonkeyPatch) -> Cluster:
+def replicas(monkeypatch: pytest.MonkeyPatch) -> ReplicaGroup:
     """Provide replicas on a virtual clock, whose followers have not applied the command ``first``."""
     monkeypatch.setattr("tests.raftcore.replica.driver.Replica", LaggingReplica)
-    cluster = Cluster(3)
+    cluster = ReplicaGroup(3)
     cluster.elect(1)
     write(cluster, b"first")
     return cluster
 
 
-def write(cluster: Cluster, command: bytes) -> None:
+def write(cluster: ReplicaGroup, command: bytes) -> None:
     cluster[1].propose(command, Calls().done(command))
     cluster.settle()
 
 
-def test_each_entry_is_delayed_separately(replicas: Cluster) -> None:
+def test_each_entry_is_delayed_separately(replicas: ReplicaGroup) -> None:
     replicas.pass_time(LAG_US - 1)
     write(replicas, b"second")
     assert replicas.nodes[2].applied_commands == []
@@ -34,7 +34,7 @@ def test_each_entry_is_delayed_separately(replicas: Cluster) -> None:
     assert replicas.nodes[2].applied_commands == [b"first", b"second"]
 
 
-def test_linearizable_read_takes_no_time(replicas: Cluster) -> None:
+def test_linearizable_read_takes_no_time(replicas: ReplicaGroup) -> None:
     calls = Calls()
     replicas[2].read(calls.done("read"))
     replicas.settle()
@@ -42,7 +42,7 @@ def test_linearizable_read_takes_no_time(replicas: Cluster) -> None:
     assert replicas.nodes[2].applied_commands == [b"first"]
 
 
-def test_leader_change_takes_no_time(replicas: Cluster) -> None:
+def test_leader_change_takes_no_time(replicas: ReplicaGroup) -> None:
     replicas[1].transfer_leadership(NodeId(2))
     replicas.settle()
     assert replicas[2].state.leader == 2

@@ -13,7 +13,7 @@ import pytest
 
 from tests.api_errors import raises_api_error
 from tests.client.virtual_network import Call, Network, use_virtual_lease_clock
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from tests.waiting import until
 from z4sql.client.consumer.consumer import AsyncConsumer
 from z4sql.client.consumer.credit import Credit
@@ -36,7 +36,7 @@ def virtual_lease_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     use_virtual_lease_clock(monkeypatch)
 
 
-async def measure_release_s(world: World) -> float:
+async def measure_release_s(world: DeliveryWorld) -> float:
     """Return the time until another consumer receives a task."""
     started_s = world.loop.time()
     await world.dispatcher.wait_for_session_recovery()
@@ -51,7 +51,7 @@ def test_consumer_survives_an_outage_but_gives_up_its_task_before_a_rival_receiv
     tmp_path: Path, fault: str, last_contact: str
 ) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         network: Any = Network(world)
         start = pb.ConsumeStart(namespaces=["n"], lease_ms=LEASE_MS)
         consumer = await AsyncConsumer(network, start, Credit(1, None), 10).__aenter__()
@@ -93,7 +93,7 @@ def test_raw_stream_gets_the_long_reconnect_timeout_only_on_request(
     tmp_path: Path, fields: dict[str, Any], confirmed_ms: int, released_s: int
 ) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         await world.create([NewTask("n")])
         call, start = Call(world), pb.ConsumeStart(namespaces=["n"], lease_ms=LEASE_MS, **fields)
         await call.write(pb.ConsumeRequest(start=start, credit=1).SerializeToString())
@@ -108,7 +108,7 @@ def test_raw_stream_gets_the_long_reconnect_timeout_only_on_request(
 
 def test_long_reconnect_is_rejected_without_a_session(tmp_path: Path) -> None:
     async def check() -> None:
-        call = Call(World(tmp_path / "state", seed=1))
+        call = Call(DeliveryWorld(tmp_path / "state", seed=1))
         start = pb.ConsumeStart(namespaces=["n"], long_reconnect=True)
         await call.write(pb.ConsumeRequest(start=start).SerializeToString())
         with raises_api_error(CallError, "INVALID_FIELD", "start.long_reconnect"):
@@ -134,7 +134,7 @@ def test_lease_is_renewed_until_a_partition_and_then_lost_before_a_rival_receive
     tmp_path: Path, disturbance: str
 ) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         consumer, holder = await connect(network := Network(world)), Holder()
         call = await network.opened.get()
         await world.create([NewTask("n")])
@@ -165,7 +165,7 @@ def test_lease_is_renewed_until_a_partition_and_then_lost_before_a_rival_receive
 
 def test_prefetched_task_waits_beyond_its_lease_but_not_beyond_its_expiry(tmp_path: Path) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         consumer = await connect(Network(world), credit=2)
         buffer, now_us = PrefetchBuffer(consumer._leases), world.builder.stamp_us()
         lifetimes_s = (4 * SHORT_LEASE_S, 6 * SHORT_LEASE_S)

@@ -1,4 +1,4 @@
-"""Connects a real consumer to the dispatcher of a `World`, under a virtual clock."""
+"""Connects a real consumer to the dispatcher of a `DeliveryWorld`, under a virtual clock."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.server.delivery.world import World
+from tests.server.delivery.world import DeliveryWorld
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.services.consume import ConsumeStream
 
@@ -23,7 +23,7 @@ def use_virtual_lease_clock(patch: pytest.MonkeyPatch) -> None:
 class Call:
     """One Consume call, as the client sees it."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: DeliveryWorld) -> None:
         self._requests, self._responses = asyncio.Queue[bytes](), asyncio.Queue[bytes | None]()
         context: Any = SimpleNamespace(read=self._requests.get, write=self._responses.put)
         self.handler = asyncio.create_task(
@@ -54,7 +54,7 @@ class Network:
     cluster_id, verified_leader = "cluster", None
     discovery = SimpleNamespace(search_failure="")
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: DeliveryWorld) -> None:
         self._world = world
         self.is_up = True
         self.opened = asyncio.Queue[Call]()

@@ -11,7 +11,7 @@ from datetime import timedelta
 from itertools import count
 from typing import Any
 
-from tests.simulation.cluster import APPLICATION_IP, Cluster
+from tests.simulation.cluster import APPLICATION_IP, SimulatedCluster
 from tests.simulation.virtual.clock import CLOCK
 from tests.simulation.waiting import RECOVERY_S, describe_wait, poll
 from z4sql.client import AsyncClient, Outcome, OutcomeUnknown, Unavailable
@@ -27,7 +27,7 @@ _CLOCK_ERROR_S = 0.3
 class Application:
     """A process with one client, which lives through all faults of a run."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._rng = cluster.rng
         self._numbers = count()

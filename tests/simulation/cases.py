@@ -15,7 +15,7 @@ from raftcore import FIRST_SHARD, ShardId
 from tests.simulation.machine import Machine
 from tests.simulation.plan import Plan
 from tests.simulation.waiting import RECOVERY_S, poll
-from tests.simulation.world import Script, World
+from tests.simulation.world import PeerWorld, Script
 from z4sql.server.cluster.shards import KEYS, REGISTRY
 
 CASES: dict[str, tuple[Plan, Script]] = {}
@@ -63,7 +63,7 @@ def _get_role(observer: Machine, shard: ShardId, machine: Machine) -> str:
     return "absent"
 
 
-async def _move_founder(world: World) -> None:
+async def _move_founder(world: PeerWorld) -> None:
     founder = world.cluster.machines[0]
     await world.operator.move_peer(founder)
     await world.operator.wait_until_healthy()
@@ -72,7 +72,7 @@ async def _move_founder(world: World) -> None:
 
 
 @case()
-async def peer_is_down_while_the_others_move(world: World) -> None:
+async def peer_is_down_while_the_others_move(world: PeerWorld) -> None:
     """The late peer receives heartbeats, but its log has only the leader's old address."""
     *others, late = world.cluster.machines
     for machine in world.cluster.machines:
@@ -86,21 +86,21 @@ async def peer_is_down_while_the_others_move(world: World) -> None:
 
 
 @case(max_append_bytes=1)
-async def new_peer_replays_the_old_address_of_its_leader(world: World) -> None:
+async def new_peer_replays_the_old_address_of_its_leader(world: PeerWorld) -> None:
     """The log arrives in many messages, and its first memberships do not list the new peer."""
     await _move_founder(world)
     await world.operator.replace_disk(world.cluster.machines[1])
 
 
 @case()
-async def new_replica_starts_with_the_old_address_of_its_leader(world: World) -> None:
+async def new_replica_starts_with_the_old_address_of_its_leader(world: PeerWorld) -> None:
     """A replica of the registry or the keys starts with the membership from the creation of its shard."""
     await _move_founder(world)
     await world.operator.replace_disk(world.cluster.machines[1])
 
 
 @case()
-async def shards_elect_different_leaders_after_all_peers_move(world: World) -> None:
+async def shards_elect_different_leaders_after_all_peers_move(world: PeerWorld) -> None:
     """The cluster's leader must reach the other leaders, although their shards list only old addresses."""
     cluster = world.cluster
     await world.operator.move_all_peers(cluster.machines[0])
@@ -114,7 +114,7 @@ async def shards_elect_different_leaders_after_all_peers_move(world: World) -> N
 
 
 @case()
-async def replaced_peer_becomes_the_leader_before_it_has_all_replicas(world: World) -> None:
+async def replaced_peer_becomes_the_leader_before_it_has_all_replicas(world: PeerWorld) -> None:
     """The other shards still list its lost replicas as voters."""
     replaced = world.cluster.machines[1]
     await world.operator.replace_disk(replaced)
@@ -124,7 +124,7 @@ async def replaced_peer_becomes_the_leader_before_it_has_all_replicas(world: Wor
 
 
 @case()
-async def leader_has_a_replica_that_missed_its_removal(world: World) -> None:
+async def leader_has_a_replica_that_missed_its_removal(world: PeerWorld) -> None:
     """A learner never campaigns, so it learns neither of its removal nor of the shard's leader."""
     leader, successor, _ = world.cluster.machines
     host = leader.peer.host
@@ -140,7 +140,7 @@ async def leader_has_a_replica_that_missed_its_removal(world: World) -> None:
 
 
 @case()
-async def founder_is_added_to_a_shard_again_but_never_invited(world: World) -> None:
+async def founder_is_added_to_a_shard_again_but_never_invited(world: PeerWorld) -> None:
     """The founder created its first replica by itself, but needs an invitation for any later one."""
     founder, leader, witness = world.cluster.machines
     assert await world.operator.move_leader(leader)
@@ -154,7 +154,7 @@ async def founder_is_added_to_a_shard_again_but_never_invited(world: World) -> N
 
 
 @case(uses_join=False)
-async def peer_names_the_remedy_after_an_interrupted_addition(world: World) -> None:
+async def peer_names_the_remedy_after_an_interrupted_addition(world: PeerWorld) -> None:
     """The leader has invited the peer, and has rolled the addition back before sending any entry."""
     leader, added = world.cluster.machines[0], world.cluster.add_machine()
     added.start()
@@ -170,7 +170,7 @@ async def peer_names_the_remedy_after_an_interrupted_addition(world: World) -> N
 
 
 @case()
-async def store_opens_while_its_peer_stops(world: World) -> None:
+async def store_opens_while_its_peer_stops(world: PeerWorld) -> None:
     """The peer receives the replica of a new shard while it waits for an older store to stop."""
     machine = world.cluster.machines[1]
     stores = machine.peer._cluster.stores
@@ -181,7 +181,7 @@ async def store_opens_while_its_peer_stops(world: World) -> None:
 
 
 @case(uses_join=False)
-async def peer_is_added_twice_at_the_same_time(world: World) -> None:
+async def peer_is_added_twice_at_the_same_time(world: PeerWorld) -> None:
     """An operator's addition and the peer's own request to join both find that its name is unused."""
     leader, added = world.cluster.machines[0], world.cluster.add_machine()
     added.start()
@@ -199,7 +199,7 @@ async def peer_is_added_twice_at_the_same_time(world: World) -> None:
 
 
 @case()
-async def all_members_move_before_a_replacement_has_joined(world: World) -> None:
+async def all_members_move_before_a_replacement_has_joined(world: PeerWorld) -> None:
     """Neither side knows an address of the other, so the operator must update the peer's ``Z4_JOIN``."""
     *members, replaced = world.cluster.machines
     for machine in world.cluster.machines:
@@ -215,7 +215,7 @@ async def all_members_move_before_a_replacement_has_joined(world: World) -> None
 
 
 @case(uses_join=False)
-async def repeated_addition_is_interrupted_before_its_invitation(world: World) -> None:
+async def repeated_addition_is_interrupted_before_its_invitation(world: PeerWorld) -> None:
     """The peer keeps the replica of the first attempt, so the operator must remove it and add it again."""
     await peer_names_the_remedy_after_an_interrupted_addition(world)
     leader, witness, *_, added = world.cluster.machines

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 
 from raftcore import FIRST_SHARD, ShardId
-from tests.simulation.cluster import BUILT_IN_SHARDS, Cluster
+from tests.simulation.cluster import BUILT_IN_SHARDS, SimulatedCluster
 from tests.simulation.machine import Machine
 from tests.simulation.waiting import describe_wait
 
@@ -15,7 +15,7 @@ TRAILING_ENTRIES = 5
 _MAX_CONNECTIONS_PER_ADDRESS = 3
 
 
-def find_degradation(cluster: Cluster) -> str:
+def find_degradation(cluster: SimulatedCluster) -> str:
     """Check that all peers are ready, and that every shard has its intended members and leader."""
     if (leader := cluster.find_leader()) is None:
         return "the cluster has no leader"
@@ -30,7 +30,7 @@ def find_degradation(cluster: Cluster) -> str:
     return "a peer is draining" if leader.peer._cluster.registry.draining() else ""
 
 
-def _find_misplacement(cluster: Cluster, shard: ShardId, cluster_leader: Machine) -> str:
+def _find_misplacement(cluster: SimulatedCluster, shard: ShardId, cluster_leader: Machine) -> str:
     if (leader := cluster.find_leader(shard)) is None:
         return "has no leader"
     views = {machine: status for machine in cluster.machines if (status := machine.status(shard))}
@@ -54,7 +54,7 @@ def _find_misplacement(cluster: Cluster, shard: ShardId, cluster_leader: Machine
     return "" if len(membership.voters) == voters else f"has {len(membership.voters)} of {voters} voters"
 
 
-def find_lag(cluster: Cluster) -> str:
+def find_lag(cluster: SimulatedCluster) -> str:
     """Check that the replicas of each shard have applied the same entries."""
     for shard in cluster.list_shards():
         replicas = [machine.replicas[shard] for machine in cluster.machines if shard in machine.replicas]
@@ -63,7 +63,7 @@ def find_lag(cluster: Cluster) -> str:
     return ""
 
 
-def assert_equal_replicas(cluster: Cluster) -> None:
+def assert_equal_replicas(cluster: SimulatedCluster) -> None:
     """Compare the rows of all replicas, none of which may lag."""
     for shard in cluster.list_shards():
         # A key-value shard writes its applied index lazily, after the rows that are compared here.
@@ -75,7 +75,7 @@ def assert_equal_replicas(cluster: Cluster) -> None:
             assert first == other, f"the replicas of shard {shard} differ in {sorted(first ^ other)}"
 
 
-def find_leak(cluster: Cluster) -> str:
+def find_leak(cluster: SimulatedCluster) -> str:
     """Check that no peer has accumulated tasks, connections, open stores or log entries."""
     for machine in cluster.machines:
         process, replica = machine.process, machine.replicas[FIRST_SHARD]

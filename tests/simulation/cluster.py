@@ -18,7 +18,7 @@ APPLICATION_IP = "10.1.0.1"
 OPERATOR_IP = "10.1.0.2"
 
 
-class Cluster:
+class SimulatedCluster:
     """The intended members of a cluster. Its queries read the peers' memory, and send no messages."""
 
     def __init__(self, plan: Plan, directory: Path) -> None:

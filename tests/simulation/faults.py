@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from tests.simulation.cluster import APPLICATION_IP, Cluster
+from tests.simulation.cluster import APPLICATION_IP, SimulatedCluster
 from tests.simulation.journal import Event
 from tests.simulation.machine import Machine
 from tests.simulation.virtual.clock import CLOCK
@@ -23,7 +23,7 @@ _STARTUP_S = 0.7
 class Faults:
     """Injects faults. Each kind is a method that returns when the fault has ended."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._rng = cluster.rng
         self._tasks: list[asyncio.Task[None]] = []

@@ -16,13 +16,13 @@ from z4sql.server import config
 from z4sql.server.peer import Peer
 
 if TYPE_CHECKING:
-    from tests.simulation.cluster import Cluster
+    from tests.simulation.cluster import SimulatedCluster
 
 
 class Machine:
     """The name, the address and the files of a peer, and its process while it runs."""
 
-    def __init__(self, cluster: Cluster, name: str) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         self.name = name
         self.ip = cluster.assign_ip(name)
         self.process: Process | None = None

@@ -10,7 +10,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from tests.simulation.checks import find_degradation
-from tests.simulation.cluster import Cluster
+from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.machine import Machine
 from tests.simulation.virtual.clock import CLOCK
 from tests.simulation.waiting import RECOVERY_S, poll
@@ -31,7 +31,7 @@ class Operator:
     The operator repairs only the effects of its own commands. Everything else is the cluster's job.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         self._cluster = cluster
         self._rng = cluster.rng
         self._commanded: set[str] = set()

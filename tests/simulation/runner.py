@@ -15,7 +15,7 @@ from tests.simulation.cases import CASES
 from tests.simulation.plan import choose_plan
 from tests.simulation.virtual.clock import CLOCK, START_S
 from tests.simulation.virtual.substitutes import install_substitutes
-from tests.simulation.world import World, follow_plan
+from tests.simulation.world import PeerWorld, follow_plan
 
 _MAX_CPU_S = 300
 """The CPU time after which a run is considered to be in an endless loop."""
@@ -53,7 +53,7 @@ class Runner:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_VIRTUAL, _MAX_CPU_S)
         plan, script = CASES.get(name) or (choose_plan(int(name)), follow_plan)
-        world = World(plan, self._directory)
+        world = PeerWorld(plan, self._directory)
         world.run(script)
         journal = world.cluster.journal
         # The digest covers the time and the process of each line. The rest can contain sizes of real files.

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftcore import CoreConfig, HostConfig
 from tests.simulation import checks
 from tests.simulation.application import Application
-from tests.simulation.cluster import OPERATOR_IP, Cluster
+from tests.simulation.cluster import OPERATOR_IP, SimulatedCluster
 from tests.simulation.faults import Faults
 from tests.simulation.plan import Plan
 from tests.simulation.procedures import Operator
@@ -22,16 +22,16 @@ from tests.simulation.waiting import describe_wait, wait_until_resolved
 
 _MAX_RUN_S = 900
 
-Script = Callable[["World"], Awaitable[None]]
+Script = Callable[["PeerWorld"], Awaitable[None]]
 
 
-class World:
+class PeerWorld:
     """A cluster and its environment. An operating system process can run only one world."""
 
     def __init__(self, plan: Plan, directory: Path) -> None:
         random.seed(plan.seed)
         _configure_logs(plan)
-        self.cluster = Cluster(plan, directory)
+        self.cluster = SimulatedCluster(plan, directory)
         self.operator = Operator(self.cluster)
         self.faults = Faults(self.cluster)
         self._application = Application(self.cluster)
@@ -78,7 +78,7 @@ class World:
         await wait_until_resolved(partial(checks.find_leak, cluster))
 
 
-async def follow_plan(world: World) -> None:
+async def follow_plan(world: PeerWorld) -> None:
     """Run the rounds of a random plan. A round does not wait for the cluster to recover from the last."""
     rng = world.cluster.rng
     for each in world.cluster.plan.rounds:

@@ -23,7 +23,7 @@ from tests.mysql.reference.comparison import CorpusCatalog, Z4Runner, rows_of_co
 from tests.mysql.reference.reference_server import ReferenceServer
 from tests.samples import sampled
 from tests.sql.corpus import TASKS
-from tests.sql.planner.world import HOUR, World
+from tests.sql.planner.world import HOUR, PlannerWorld
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.values.temporal import EPOCH, naive_text, to_utc_us, transitions
@@ -101,7 +101,7 @@ def engine_us(zone: ZoneInfo, calls: Sequence[str]) -> list[int]:
 @pytest.mark.parametrize("name", ZONES)
 def test_unix_timestamp_of_a_column_is_exact_across_dst_changes(name: str, tmp_path: Path) -> None:
     starts = [start for start, _ in transitions(ZoneInfo(name))[1:]] or [1_650_000_000 * SECOND_US]
-    world = World(tmp_path, starts[-1])
+    world = PlannerWorld(tmp_path, starts[-1])
     context = StatementContext(starts[-1], ZoneInfo(name))
     where = "namespace IN ('a', 'b', 'ab') AND deliver_at > '1990-01-01'"
     try:

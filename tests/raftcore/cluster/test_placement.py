@@ -65,7 +65,7 @@ def voting(members: Membership) -> str:
     return "".join(sorted(member.name for member in members.members if member.id in members.voters))
 
 
-class Cluster:
+class PlacementModel:
     """A model of a cluster that applies each planned placement change and checks that it is safe."""
 
     def __init__(self, voting: str, learners: str = "", **desired: int) -> None:
@@ -272,27 +272,31 @@ class Cluster:
             self.desired = replace(self.desired, hosts={**self.desired.hosts, name: host})
 
 
-EVENTS: list[Callable[[Cluster, str], None]] = [
-    Cluster.fail,
-    Cluster.recover_host,
-    Cluster.drain,
-    Cluster.undrain,
-    Cluster.become_a_reader,
-    Cluster.join,
-    Cluster.set_voter_count,
-    Cluster.set_replica_count,
-    Cluster.add_replica_on,
-    Cluster.remove_replica_from,
-    Cluster.add_reader_on,
-    Cluster.wait,
+EVENTS: list[Callable[[PlacementModel, str], None]] = [
+    PlacementModel.fail,
+    PlacementModel.recover_host,
+    PlacementModel.drain,
+    PlacementModel.undrain,
+    PlacementModel.become_a_reader,
+    PlacementModel.join,
+    PlacementModel.set_voter_count,
+    PlacementModel.set_replica_count,
+    PlacementModel.add_replica_on,
+    PlacementModel.remove_replica_from,
+    PlacementModel.add_reader_on,
+    PlacementModel.wait,
 ]
 HISTORIES = st.lists(st.tuples(st.sampled_from(EVENTS), st.sampled_from(NAMES)), max_size=12)
 
 
-def live(history: list[tuple[Callable[[Cluster, str], None], str]]) -> None:
-    cluster = Cluster("abc", "d")
+def live(history: list[tuple[Callable[[PlacementModel, str], None], str]]) -> None:
+    cluster = PlacementModel("abc", "d")
     for event, name in history:
-        if name in cluster.names or event in (Cluster.join, Cluster.set_voter_count, Cluster.wait):
+        if name in cluster.names or event in (
+            PlacementModel.join,
+            PlacementModel.set_voter_count,
+            PlacementModel.wait,
+        ):
             event(cluster, name)
         cluster.settle()
     cluster.wait("")
@@ -307,7 +311,7 @@ def live(history: list[tuple[Callable[[Cluster, str], None], str]]) -> None:
 
 @given(HISTORIES)
 def test_steps_reach_the_desired_state_and_terminate(
-    history: list[tuple[Callable[[Cluster, str], None], str]],
+    history: list[tuple[Callable[[PlacementModel, str], None], str]],
 ) -> None:
     live(history)
 
@@ -347,7 +351,11 @@ def remove_a_copy_before_another_host_has_one(patch: pytest.MonkeyPatch) -> None
 def test_planted_placement_bug_is_detected(
     plant: Callable[[pytest.MonkeyPatch], None], description: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    history = [(Cluster.set_voter_count, "d"), (Cluster.set_replica_count, "d"), (Cluster.drain, "b")]
+    history = [
+        (PlacementModel.set_voter_count, "d"),
+        (PlacementModel.set_replica_count, "d"),
+        (PlacementModel.drain, "b"),
+    ]
     live(history)
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=description):
@@ -355,7 +363,7 @@ def test_planted_placement_bug_is_detected(
 
 
 def test_unreachable_voter_keeps_its_vote_when_no_host_can_replace_it() -> None:
-    cluster = Cluster("abcde")
+    cluster = PlacementModel("abcde")
     cluster.fail("e")
     cluster.wait("")
     cluster.settle()
@@ -365,7 +373,7 @@ def test_unreachable_voter_keeps_its_vote_when_no_host_can_replace_it() -> None:
 
 
 def test_unreachable_voter_is_replaced_after_the_announced_delay() -> None:
-    cluster = Cluster("abc", "d", voters=3)
+    cluster = PlacementModel("abc", "d", voters=3)
     cluster.fail("b")
     cluster.now += REPLACE_AFTER_US - 60_000_000
     cluster.settle()
@@ -382,7 +390,7 @@ def test_unreachable_voter_is_replaced_after_the_announced_delay() -> None:
 
 
 def test_voters_are_spread_across_zones() -> None:
-    cluster = Cluster("ab", "cde", voters=3)
+    cluster = PlacementModel("ab", "cde", voters=3)
     hosts = {name: DesiredHost(frozenset({zone})) for name, zone in ZONES}
     cluster.desired = replace(cluster.desired, hosts=hosts)
     cluster.settle()
@@ -392,13 +400,13 @@ def test_voters_are_spread_across_zones() -> None:
     assert voting(cluster.observed.first) == "bce"
 
 
-@pytest.mark.parametrize("leave", [Cluster.drain, Cluster.fail])
+@pytest.mark.parametrize("leave", [PlacementModel.drain, PlacementModel.fail])
 @pytest.mark.parametrize("name", "abc")
 def test_departing_host_is_replaced_from_the_same_zone(
-    leave: Callable[[Cluster, str], None], name: str
+    leave: Callable[[PlacementModel, str], None], name: str
 ) -> None:
     zones = dict(zip("abcdef", "123123", strict=True))
-    cluster = Cluster("abc", "def", voters=3)
+    cluster = PlacementModel("abc", "def", voters=3)
     hosts = {each: DesiredHost(frozenset({f"zone={zone}"})) for each, zone in zones.items()}
     cluster.desired = replace(cluster.desired, hosts=hosts)
     cluster.set_replica_count("d")
@@ -411,7 +419,7 @@ def test_departing_host_is_replaced_from_the_same_zone(
 
 
 def test_failed_step_does_not_block_other_steps() -> None:
-    cluster = Cluster("abc", "de", voters=3)
+    cluster = PlacementModel("abc", "de", voters=3)
     cluster.drain("a")
     cluster.observe()
     first = next_step(cluster.desired, cluster.observed, cluster.now)
@@ -423,7 +431,7 @@ def test_failed_step_does_not_block_other_steps() -> None:
 
 
 def test_replicas_are_spread_replaced_and_placed_as_requested() -> None:
-    cluster = Cluster("abc", "de", voters=3)
+    cluster = PlacementModel("abc", "de", voters=3)
     hosts = {name: DesiredHost(frozenset({zone})) for name, zone in ZONES}
     cluster.desired = replace(cluster.desired, hosts=hosts)
     cluster.set_replica_count("d")
@@ -443,7 +451,7 @@ def test_replicas_are_spread_replaced_and_placed_as_requested() -> None:
 
 
 def test_replicas_stay_on_tagged_hosts_and_a_shortfall_is_reported() -> None:
-    cluster = Cluster("abc")
+    cluster = PlacementModel("abc")
     cluster.desired = replace(
         cluster.desired,
         hosts={**cluster.desired.hosts, "b": DesiredHost(frozenset({"ssd"}))},
@@ -456,7 +464,7 @@ def test_replicas_stay_on_tagged_hosts_and_a_shortfall_is_reported() -> None:
 
 
 def test_replicas_are_assigned_in_host_name_order() -> None:
-    cluster = Cluster("cba")
+    cluster = PlacementModel("cba")
     cluster.desired = replace(
         cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: DesiredShard("sessions", 2)}
     )
@@ -471,7 +479,7 @@ def test_reducing_the_replica_count_keeps_pinned_replicas(named: str) -> None:
     The leader's host is not among the requested ones, so the leader must give up its replica. Otherwise the
     planner would add and remove another replica forever.
     """
-    cluster = Cluster("abc")
+    cluster = PlacementModel("abc")
     wanted = DesiredShard("sessions", 1)
     cluster.desired = replace(cluster.desired, shards={KEYS: DesiredShard(), SESSIONS: wanted})
     cluster.settle()
@@ -489,7 +497,7 @@ def test_replica_is_removed_from_the_named_host(named: str) -> None:
     This is true even if that host is the leader, or if removing another replica would balance the cluster
     equally well.
     """
-    cluster = Cluster("abc")
+    cluster = PlacementModel("abc")
     cluster.set_replica_count("c")
     cluster.settle()
     for change in (cluster.add_replica_on, cluster.remove_replica_from):
@@ -499,7 +507,7 @@ def test_replica_is_removed_from_the_named_host(named: str) -> None:
 
 
 def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
-    cluster = Cluster("abc", "de")
+    cluster = PlacementModel("abc", "de")
     cluster.set_replica_count("b")
     for host, want in (("d", cluster.add_replica_on), ("e", cluster.add_reader_on)):
         cluster.fail(host)
@@ -510,7 +518,7 @@ def test_plan_reports_replicas_that_wait_for_an_unreachable_host() -> None:
 
 
 def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:
-    cluster = Cluster("abc", voters=5)
+    cluster = PlacementModel("abc", voters=5)
     cluster.settle()
     assert plan(cluster.desired, cluster.observed, cluster.now).obstacles == (
         "the cluster has only 3 of 5 voters: no other peer is eligible",
@@ -518,7 +526,7 @@ def test_plan_reports_when_there_are_fewer_voters_than_desired() -> None:
 
 
 def test_sole_replica_is_moved_before_its_host_is_removed() -> None:
-    cluster = Cluster("abc")
+    cluster = PlacementModel("abc")
     cluster.set_replica_count("b")
     cluster.settle()
     (only,) = voting(cluster.observed.others[SESSIONS])
@@ -536,7 +544,7 @@ def test_unknown_shard_is_left_unchanged_and_stray_replicas_are_stopped() -> Non
     The shard may be missing only because the leader's information is out of date. A replica that is not a
     member of the shard is still stopped.
     """
-    cluster = Cluster("abc")
+    cluster = PlacementModel("abc")
     cluster.observed = replace(
         cluster.observed,
         created={KEYS, SESSIONS},

@@ -16,7 +16,7 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import RaftError
 from raftcore.core.messages import Message
 from raftcore.core.types import AddLearner, EntryId, NodeId, Promote, Remove, Role
-from tests.raftcore.core.cluster import Cluster, Node, recovered_of
+from tests.raftcore.core.cluster import CoreGroup, Node, recovered_of
 from tests.samples import first_seed, sampled
 
 SMALL = CoreConfig(
@@ -30,7 +30,7 @@ SMALL = CoreConfig(
 )
 
 
-class World(Cluster):
+class ChaoticCoreGroup(CoreGroup):
     """A cluster with an unreliable network and nodes that crash at random."""
 
     def __init__(self, seed: int, voters: int) -> None:
@@ -181,7 +181,7 @@ def test_cluster_is_safe_for_many_seeds(first: int) -> None:
 
 
 def run(seed: int) -> None:
-    world = World(seed, voters=3 + 2 * (seed % 2))
+    world = ChaoticCoreGroup(seed, voters=3 + 2 * (seed % 2))
     for step in range(600):
         if step % 50 == 0:
             world.partition()

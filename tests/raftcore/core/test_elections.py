@@ -26,7 +26,7 @@ from tests.raftcore.core.cluster import (
     CONFIG,
     SHARD,
     START,
-    Cluster,
+    CoreGroup,
     config_entry,
     core_of,
     drain,
@@ -59,7 +59,7 @@ def candidate_of(node: int, *voters: int) -> RaftCore:
 
 
 def test_three_voters_elect_one_leader() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.advance(5 * TIMEOUT)
     leader = cluster.leader.core
     assert all(node.core.state.leader == leader.state.node for node in cluster.nodes.values())
@@ -67,7 +67,7 @@ def test_three_voters_elect_one_leader() -> None:
 
 
 def test_single_voter_elects_itself() -> None:
-    cluster = Cluster(1)
+    cluster = CoreGroup(1)
     cluster.advance(3 * TIMEOUT)
     assert cluster.leader.core.state.commit == 2
 
@@ -224,7 +224,7 @@ def test_pre_vote_from_the_current_leader_is_granted() -> None:
 
 
 def test_remaining_voters_elect_a_leader_when_the_leader_is_isolated() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(1)
     cluster.advance(6 * TIMEOUT)
@@ -232,7 +232,7 @@ def test_remaining_voters_elect_a_leader_when_the_leader_is_isolated() -> None:
 
 
 def test_longer_log_wins_against_a_shorter_log_with_a_higher_current_term() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.nodes.clear()
     first = config_entry(1, 1, membership_of(1, 2, 3))
     cluster.start(recovered_of(1, term=2, entries=[first, *entries_of(2, 2, 2)]))
@@ -242,7 +242,7 @@ def test_longer_log_wins_against_a_shorter_log_with_a_higher_current_term() -> N
 
 
 def test_leader_steps_down_without_a_quorum() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.isolate(1)
     cluster.advance(TIMEOUT + 2 * CONFIG.heartbeat_interval_us)
@@ -312,9 +312,9 @@ def test_election_timeouts_are_randomized_per_replica_and_round() -> None:
     assert len(waits) > 100
 
 
-def start_mixed_cluster(old_ids: set[int], seed: int) -> Cluster:
+def start_mixed_cluster(old_ids: set[int], seed: int) -> CoreGroup:
     """Return a cluster that replica 1 leads. The replicas `old_ids` have the timeout of release 0.8.0."""
-    cluster = Cluster(1, 2, 3, config=DEFAULT)
+    cluster = CoreGroup(1, 2, 3, config=DEFAULT)
     for id, node in cluster.nodes.items():
         config = replace(DEFAULT, election_timeout_us=600_000) if id in old_ids else DEFAULT
         recovered = node.store.recover(SHARD, NodeId(id), Index(0), 1 << 30)
@@ -419,7 +419,7 @@ def test_unknown_candidate_with_a_longer_log_is_granted_a_pre_vote() -> None:
 
 
 def test_uncommitted_membership_change_does_not_block_elections() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda message: isinstance(message, Append) and message.dst == 3
     leader.change_membership(AddLearner("peer4", "127.0.0.1:1"), leader.state.membership_index)
@@ -452,7 +452,7 @@ def test_replica_that_receives_no_messages_does_not_depose_the_leader() -> None:
 
     The other replicas ignore its pre-vote requests as long as they have a leader.
     """
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     term = leader.state.term
     cluster.cuts = {(1, 3), (2, 3)}
@@ -479,7 +479,7 @@ def test_pre_vote_is_granted_in_the_requested_term() -> None:
 @pytest.mark.parametrize("cut", [{(1, 2), (2, 1)}, {(1, 2)}, {(2, 1)}, {(1, 3), (2, 3)}, {(3, 1), (3, 2)}])
 def test_leadership_stabilizes_under_a_partial_partition(cut: set[tuple[int, int]]) -> None:
     """The cluster settles on one leader when a single link or one direction of traffic fails."""
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.elect(1)
     cluster.cuts = cut
     cluster.advance(30 * TIMEOUT)

@@ -32,7 +32,7 @@ from raftcore.core.raft import RaftCore
 from raftcore.core.types import AddLearner, Index, Instant, Member, Membership, NodeId, Promote, Remove, Role
 from tests.raftcore.core.cluster import (
     CONFIG,
-    Cluster,
+    CoreGroup,
     ack,
     config_entry,
     core_of,
@@ -172,7 +172,7 @@ def test_invalid_changes_are_rejected() -> None:
 
 
 def test_adding_an_unreachable_peer_does_not_block_writes() -> None:
-    cluster = Cluster(1)
+    cluster = CoreGroup(1)
     leader = cluster.elect(1).core
     leader.change_membership(NEW, leader.state.membership_index)
     for n in range(5):
@@ -181,7 +181,7 @@ def test_adding_an_unreachable_peer_does_not_block_writes() -> None:
 
 
 def test_cluster_grows_to_three_voters_and_survives_losing_the_first() -> None:
-    cluster = Cluster(1)
+    cluster = CoreGroup(1)
     leader = cluster.elect(1).core
     cluster.propose(b"before")
     ids = []
@@ -228,7 +228,7 @@ def test_removed_leader_commits_without_its_own_ack_and_transfers_leadership() -
 
 
 def test_removing_the_leader_elects_another_immediately() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     leader.change_membership(Remove(NodeId(1)), leader.state.membership_index)
     cluster.settle()
@@ -239,7 +239,7 @@ def test_removing_the_leader_elects_another_immediately() -> None:
 
 
 def test_removed_replica_does_not_disrupt_the_cluster() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.isolate(3)
     leader.change_membership(Remove(NodeId(3)), leader.state.membership_index)
@@ -256,7 +256,7 @@ def test_two_consecutive_leader_removals_complete() -> None:
 
     A removed replica may still be needed to vote (Raft thesis §4.2.2, figure 4.6).
     """
-    cluster = Cluster(1, 2, 3, 4)
+    cluster = CoreGroup(1, 2, 3, 4)
     leader = cluster.elect(1).core
     leader.change_membership(Remove(NodeId(1)), leader.state.membership_index)
     cluster.settle()

@@ -15,7 +15,7 @@ from raftcore.core.ready import ReadConfirmed
 from raftcore.core.types import Index, Instant, NodeId, Remove, Role
 from tests.raftcore.core.cluster import (
     CONFIG,
-    Cluster,
+    CoreGroup,
     ack,
     config_entry,
     core_of,
@@ -190,7 +190,7 @@ def test_read_request_ids_differ_after_a_restart() -> None:
 
 
 def test_isolated_leader_serves_no_reads() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     old = cluster.elect(1)
     cluster.isolate(1)
     read = old.core.read()
@@ -200,7 +200,7 @@ def test_isolated_leader_serves_no_reads() -> None:
 
 
 def test_reads_on_every_replica_see_earlier_commits() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.propose(b"a")
     reads = {id: node.core.read() for id, node in cluster.nodes.items()}
@@ -211,7 +211,7 @@ def test_reads_on_every_replica_see_earlier_commits() -> None:
 
 def test_reads_and_leadership_transfers_do_not_block_each_other() -> None:
     """Pending reads do not delay a transfer, and a transfer to an unreachable target fails no read."""
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     leader.transfer_leadership(NodeId(2))
     reads = [leader.read() for _ in range(5)]

@@ -7,11 +7,11 @@ from dataclasses import replace
 from raftcore.core.messages import Snapshot
 from raftcore.core.ready import InstallSnapshot
 from raftcore.core.types import Index, NodeId, SnapshotMeta, Term
-from tests.raftcore.replica.driver import CONFIG, SHARD, Cluster
+from tests.raftcore.replica.driver import CONFIG, SHARD, ReplicaGroup
 
 
 def test_snapshot_lost_at_its_source_is_replaced_by_one_with_the_same_index() -> None:
-    cluster = Cluster(3)
+    cluster = ReplicaGroup(3)
     core = cluster[2].core
     first = SnapshotMeta(Index(40), Term(3), core.state.membership, core.state.membership_index, "lost")
     second = replace(first, id="made again")
@@ -35,7 +35,7 @@ def test_newer_snapshot_is_offered_when_the_log_is_compacted_during_a_transfer()
 
     The simulator found this bug with seeds 144 and 237.
     """
-    cluster = Cluster(3)
+    cluster = ReplicaGroup(3)
     cluster.elect(1)
     cluster.cut = {3}
     core = cluster[1].core

@@ -13,7 +13,7 @@ from raftcore.core.types import Index, LogEnd, Role, SnapshotMeta
 from tests.raftcore.core.cluster import (
     CONFIG,
     SHARD,
-    Cluster,
+    CoreGroup,
     config_entry,
     core_of,
     drain,
@@ -47,7 +47,7 @@ def test_repairing_replica_neither_votes_nor_campaigns() -> None:
 def test_idle_leader_resends_entries_that_a_follower_acknowledged_and_lost(
     is_detected: bool, is_compacted: bool
 ) -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core.state
     for number in range(5):
         cluster.propose(b"%d" % number)
@@ -72,7 +72,7 @@ def test_diverged_follower_stops_and_the_leader_continues(
 
     In the scenario, replicas 2 and 3 have lost entries that replica 1 committed, without noticing the loss.
     """
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     for node in (2, 3):
         cluster.start(recovered_of(node, term=2, commit=1, entries=[FIRST]))
     entries = [FIRST, *entries_of(2, *[2] * own_count)]

@@ -31,7 +31,7 @@ from raftcore.core.ready import CreateSnapshot, LoadEntries, Ready
 from raftcore.core.types import EntryKind, Index, Instant, Range, Role, SnapshotMeta
 from tests.raftcore.core.cluster import (
     CONFIG,
-    Cluster,
+    CoreGroup,
     ack,
     config_entry,
     core_of,
@@ -107,7 +107,7 @@ def test_figure_3_7_uncommitted_entry_is_overwritten_by_a_new_leader() -> None:
     As in figure 3.7 of the Raft thesis, server 1 replicates entry 2 to server 2 and fails. Server 5 then
     becomes the leader and overwrites that entry.
     """
-    cluster = Cluster(1, 2, 3, 4, 5)
+    cluster = CoreGroup(1, 2, 3, 4, 5)
     cluster.elect(1)
     for id in (3, 4, 5):
         cluster.cuts |= {(1, id), (id, 1)}
@@ -194,7 +194,7 @@ def test_heartbeat_commit_index_never_exceeds_the_peer_match_index() -> None:
 
 def test_heartbeats_recover_lost_appends_when_the_window_is_full() -> None:
     config = replace(CONFIG, max_inflight_messages=2, max_append_bytes=1)
-    cluster = Cluster(1, 2, 3, config=config)
+    cluster = CoreGroup(1, 2, 3, config=config)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, Append) and m.dst == 2
     for _ in range(6):
@@ -205,7 +205,7 @@ def test_heartbeats_recover_lost_appends_when_the_window_is_full() -> None:
 
 
 def test_heartbeats_recover_a_lost_append_when_the_cluster_is_idle() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, Append)
     cluster.propose()
@@ -607,7 +607,7 @@ def test_installed_snapshot_replaces_the_log_and_keeps_the_term() -> None:
 
 
 def test_lagging_replica_catches_up_by_snapshot() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(3)
     for n in range(20):
@@ -623,7 +623,7 @@ def test_lagging_replica_catches_up_by_snapshot() -> None:
 
 
 def test_restarted_cluster_keeps_all_committed_entries() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.elect(1)
     for n in range(5):
         cluster.propose(b"%d" % n)
@@ -637,7 +637,7 @@ def test_restarted_cluster_keeps_all_committed_entries() -> None:
 
 
 def test_leadership_transfers_to_an_up_to_date_voter() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     leader.transfer_leadership(2)
     cluster.settle()
@@ -655,7 +655,7 @@ def test_transfer_waits_for_a_lagging_target_and_rejects_proposals() -> None:
 
 
 def test_failed_transfer_is_aborted_after_an_election_timeout() -> None:
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     leader = cluster.elect(1).core
     cluster.is_lost = lambda m: isinstance(m, TimeoutNow)
     leader.transfer_leadership(2)
@@ -715,7 +715,7 @@ def test_unpersisted_entries_stay_in_memory_beyond_the_tail_limit() -> None:
 
 def test_in_memory_log_tail_is_bounded() -> None:
     config: CoreConfig = replace(CONFIG, max_tail_bytes=10_000)
-    cluster = Cluster(1, 2, 3, config=config)
+    cluster = CoreGroup(1, 2, 3, config=config)
     cluster.elect(1)
     for _ in range(200):
         cluster.propose(b"x" * 1000)

@@ -13,7 +13,7 @@ from raftcore.core.ready import CreateSnapshot, InstallSnapshot
 from raftcore.core.types import AddLearner, Index, Instant, Membership, NodeId, Role, SnapshotMeta, Term
 from tests.raftcore.core.cluster import (
     CONFIG,
-    Cluster,
+    CoreGroup,
     ack,
     core_of,
     drain,
@@ -192,7 +192,7 @@ def test_learner_added_while_unreachable_catches_up_by_snapshot() -> None:
     The leader compacts the log entry that adds the learner before the learner has received any message
     (openraft #1828).
     """
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     core = cluster.elect(1).core
     for n in range(10):
         cluster.propose(b"%d" % n)
@@ -216,7 +216,7 @@ def test_lagging_peer_catches_up_despite_continuous_compaction() -> None:
 
     The peer must not get stuck in a loop in which it needs one snapshot after another (hashicorp/raft #212).
     """
-    cluster = Cluster(1, 2, 3)
+    cluster = CoreGroup(1, 2, 3)
     cluster.elect(1)
     cluster.isolate(3)
     for n in range(30):

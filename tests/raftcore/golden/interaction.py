@@ -46,7 +46,7 @@ from raftcore.core.types import (
     Remove,
 )
 from tests.raftcore.core.cluster import (
-    Cluster,
+    CoreGroup,
     Node,
     config_entry,
     entries_of,
@@ -101,7 +101,7 @@ def run(path: Path) -> str:
     return "\n".join(parts)
 
 
-class Interaction(Cluster):
+class Interaction(CoreGroup):
     """A cluster that executes script commands and collects the output of each."""
 
     def __init__(self) -> None:

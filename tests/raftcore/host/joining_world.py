@@ -57,7 +57,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 @dataclass
-class Cluster:
+class ModeledCluster:
     id: str
     members: dict[NodeId, Member] = field(default_factory=dict)
     voters: set[NodeId] = field(default_factory=set)
@@ -74,7 +74,7 @@ class Cluster:
 class SimHost:
     """A simulated host whose stored replica survives crashes and restarts."""
 
-    def __init__(self, world: World, name: str, address: str, join: tuple[str, ...]) -> None:
+    def __init__(self, world: JoiningWorld, name: str, address: str, join: tuple[str, ...]) -> None:
         self.world = world
         self.address = address
         self.config = HostConfig(
@@ -87,7 +87,7 @@ class SimHost:
             secrets=lambda: ("s",),
         )
         self.policy = DefaultPolicy()
-        self.replica: tuple[Cluster, NodeId] | None = None
+        self.replica: tuple[ModeledCluster, NodeId] | None = None
         self.view: Membership | None = None
         self.tasks: list[asyncio.Task[None]] = []
         self.runs = False
@@ -188,7 +188,7 @@ class SimHost:
     async def form(self) -> None:
         if self.replica is None:
             member = Member(NodeId(1), self.config.name, self.address)
-            cluster = Cluster(f"c{len(self.world.clusters) + 1}", {member.id: member}, {member.id})
+            cluster = ModeledCluster(f"c{len(self.world.clusters) + 1}", {member.id: member}, {member.id})
             self.world.clusters.append(cluster)
             self.replica = cluster, member.id
             self.world.note(f"{self.config.name} forms {cluster.id}")
@@ -214,7 +214,7 @@ class SimMembers:
     def __init__(self, host: SimHost) -> None:
         self._host = host
 
-    def _led(self) -> Cluster:
+    def _led(self) -> ModeledCluster:
         if self._host.replica is None or self._host.world.leader(self._host.replica[0]) is not self._host:
             raise NotLeader
         return self._host.replica[0]
@@ -259,10 +259,10 @@ class SimMembers:
         cluster.voters.add(node)
 
 
-class World:
+class JoiningWorld:
     def __init__(self, seed: int) -> None:
         self.rng = rng = Random(seed)
-        self.clusters: list[Cluster] = []
+        self.clusters: list[ModeledCluster] = []
         self.history: list[str] = []
         self.cut: set[frozenset[str]] = set()
         names = [f"peer{number}" for number in range(1, rng.choice((1, 2, 3, 3, 3, 4, 5)) + 1)]
@@ -297,17 +297,17 @@ class World:
             raise Unreachable(f"{address} cannot be reached")
         return host
 
-    def holder(self, cluster: Cluster, node: NodeId) -> SimHost | None:
+    def holder(self, cluster: ModeledCluster, node: NodeId) -> SimHost | None:
         """Return the running host that holds replica ``node`` of ``cluster``, or None."""
         return next((host for host in self.hosts if host.runs and host.replica == (cluster, node)), None)
 
-    def leader(self, cluster: Cluster) -> SimHost | None:
+    def leader(self, cluster: ModeledCluster) -> SimHost | None:
         present = [
             host for node in sorted(cluster.voters) if (host := self.holder(cluster, node)) is not None
         ]
         return present[0] if 2 * len(present) > len(cluster.voters) else None
 
-    def can_lead(self, cluster: Cluster) -> bool:
+    def can_lead(self, cluster: ModeledCluster) -> bool:
         """Return True if a majority of the voters still have their data, even if they are not running."""
         retained = [host for host in self.hosts if host.replica and host.replica[0] is cluster]
         return 2 * sum(host.replica[1] in cluster.voters for host in retained) > len(cluster.voters)
@@ -340,7 +340,7 @@ class World:
         """
         for host in self.rng.sample(self.hosts, self.rng.randint(1, min(2, len(self.hosts)))):
             member = Member(NodeId(1), host.config.name, host.address)
-            cluster = Cluster(f"old{host.config.name[-1]}", {member.id: member}, {member.id})
+            cluster = ModeledCluster(f"old{host.config.name[-1]}", {member.id: member}, {member.id})
             cluster.index = self.rng.randint(1, 9)
             self.clusters.append(cluster)
             host.replica = cluster, member.id
@@ -401,14 +401,14 @@ class World:
         return len(clusters) == 1 and cluster is not None and len(cluster[0].voters) == len(self.hosts)
 
 
-def run(seed: int) -> World:
+def run(seed: int) -> JoiningWorld:
     """Run the simulation for ``seed`` and return its final state.
 
     Raises:
         AssertionError: If an invariant is violated. The message includes the event history and the command
             that reproduces the failure.
     """
-    world = World(seed)
+    world = JoiningWorld(seed)
     try:
         with capture_logs(), asyncio.Runner(loop_factory=VirtualLoop) as runner:
             runner.run(world.live())

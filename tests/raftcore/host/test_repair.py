@@ -50,7 +50,7 @@ def rows_of(machine: Any) -> dict[bytes, bytes]:
     return dict(machine.table.scan(b"row", b"rox"))
 
 
-class Cluster:
+class CompactedCluster:
     """A test cluster whose logs are compacted, so that a damaged state cannot be rebuilt from the log."""
 
     def __init__(self, directory: Path, count: int, **settings: float) -> None:
@@ -85,8 +85,8 @@ class Cluster:
 
 
 @asynccontextmanager
-async def cluster_of(directory: Path, count: int, **settings: float) -> AsyncIterator[Cluster]:
-    cluster = Cluster(directory, count, **settings)
+async def cluster_of(directory: Path, count: int, **settings: float) -> AsyncIterator[CompactedCluster]:
+    cluster = CompactedCluster(directory, count, **settings)
     hosts = cluster.hosts
     try:
         for host in hosts:

@@ -18,7 +18,7 @@ import pytest
 
 from raftcore.kv.client import KvClient
 from raftcore.sim.linearizability import CallKind, Operation, check
-from tests.raftcore.kv.jepsen.cluster import ISOLATED, STABLE_TIMEOUT_MS, Cluster, Network, NodeProcess
+from tests.raftcore.kv.jepsen.cluster import ISOLATED, STABLE_TIMEOUT_MS, KvCluster, Network, NodeProcess
 from tests.raftcore.kv.jepsen.nemesis import Nemesis
 from tests.raftcore.kv.jepsen.workload import Recorder
 from tests.samples import first_seed
@@ -37,8 +37,8 @@ async def kv_cluster(tmp_path: Path):
     """Yield a function that starts clusters, and stop them after the test."""
     ends = []
 
-    async def make(size: int, election_timeout_ms: int = FAILOVER_TIMEOUT_MS) -> Cluster:
-        cluster = Cluster(tmp_path, size, election_timeout_ms=election_timeout_ms)
+    async def make(size: int, election_timeout_ms: int = FAILOVER_TIMEOUT_MS) -> KvCluster:
+        cluster = KvCluster(tmp_path, size, election_timeout_ms=election_timeout_ms)
         ends.append(cluster.stop)
         await cluster.start()
         return cluster
@@ -48,7 +48,7 @@ async def kv_cluster(tmp_path: Path):
         await end()
 
 
-async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str) -> None:
+async def inject_faults(cluster: KvCluster, seed: int, seconds: float, replay: str) -> None:
     """Run the clients with fault injection, then heal the cluster and check the history.
 
     Raises:
@@ -98,7 +98,7 @@ async def inject_faults(cluster: Cluster, seed: int, seconds: float, replay: str
     print(f"seed {seed}: {recorder.counts}; the nemesis: {nemesis.done}")
 
 
-async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
+async def read_everything(cluster: KvCluster, recorder: Recorder) -> None:
     """Read every key on every node, so that the history reveals any lost acknowledged write."""
     for node in cluster.nodes:
         async with KvClient([node.address], timeout_s=HANG_TIMEOUT_S) as client:
@@ -107,7 +107,7 @@ async def read_everything(cluster: Cluster, recorder: Recorder) -> None:
                 await recorder.read_pair(f"last at {node.name}", client, f"pair{generation}/")
 
 
-async def assert_same_state(cluster: Cluster) -> None:
+async def assert_same_state(cluster: KvCluster) -> None:
     """Assert that all replicas hold the same items and report the same changes, each exactly once."""
     async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         last = await client.set(b"last", b"")
@@ -165,7 +165,7 @@ async def inject_partitions(directory: str, size: str, seed: str, replay: str) -
     """Check a history with partitions. This is the program that runs in a network of its own."""
     network = Network(int(size))
     await network.start()
-    cluster = Cluster(Path(directory), network.size, network, election_timeout_ms=FAILOVER_TIMEOUT_MS)
+    cluster = KvCluster(Path(directory), network.size, network, election_timeout_ms=FAILOVER_TIMEOUT_MS)
     try:
         await cluster.start()
         await inject_faults(cluster, int(seed), seconds_or(60), replay)

@@ -17,7 +17,7 @@ from raftcore.kv.client import KvClient
 from raftcore.kv.errors import BadRequest, Unavailable
 from raftcore.kv.node import CALL, KvNode
 from tests.ports import free_address
-from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
+from tests.raftcore.kv.jepsen.cluster import KvCluster, NodeProcess
 from tests.waiting import HANG_TIMEOUT_S
 
 pytestmark = pytest.mark.system
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.system
 
 @pytest.fixture
 async def cluster(tmp_path: Path):
-    created = Cluster(tmp_path, 3)
+    created = KvCluster(tmp_path, 3)
     try:
         await created.start()
         yield created
@@ -36,7 +36,7 @@ async def cluster(tmp_path: Path):
 @pytest.fixture
 async def nodes(tmp_path: Path):
     """Yield three nodes that have not been started."""
-    created = Cluster(tmp_path, 3)
+    created = KvCluster(tmp_path, 3)
     yield created.nodes
     await created.stop()
 
@@ -54,7 +54,7 @@ def command(capfd):
     return run
 
 
-async def test_every_command_returns_its_documented_exit_code(cluster: Cluster, command) -> None:
+async def test_every_command_returns_its_documented_exit_code(cluster: KvCluster, command) -> None:
     at = ("--endpoints", ",".join(reversed(cluster.endpoints)), "--timeout-s", str(HANG_TIMEOUT_S))
 
     async def expect(code: int, *arguments: str) -> str:
@@ -129,7 +129,7 @@ async def test_client_can_run_many_concurrent_calls_on_one_connection(tmp_path: 
         await node.stop()
 
 
-async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -> None:
+async def test_write_retried_on_a_new_leader_is_applied_once(cluster: KvCluster) -> None:
     async with KvClient(cluster.endpoints, timeout_s=HANG_TIMEOUT_S) as client:
         first = await client.set(b"k", b"1", request_id=b"the first")
         await client.set(b"k", b"2", request_id=b"the second")
@@ -140,7 +140,7 @@ async def test_write_retried_on_a_new_leader_is_applied_once(cluster: Cluster) -
             await client.set(b"k", b"v" * (2 << 20))
 
 
-async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(cluster: Cluster) -> None:
+async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(cluster: KvCluster) -> None:
     expected = [b"%d" % number for number in range(60)]
 
     async def watched() -> list[bytes]:
@@ -164,7 +164,7 @@ async def test_watch_delivers_every_change_once_and_in_order_when_nodes_die(clus
         assert await watching == expected
 
 
-async def test_watch_fails_over_when_its_node_is_removed(cluster: Cluster) -> None:
+async def test_watch_fails_over_when_its_node_is_removed(cluster: KvCluster) -> None:
     _, removed, other = cluster.nodes
     seen = []
 
@@ -231,7 +231,7 @@ async def test_node_without_a_cluster_is_unavailable(
 
 
 async def test_node_stops_cleanly_on_sigterm_and_reports_an_address_in_use(
-    cluster: Cluster, tmp_path: Path
+    cluster: KvCluster, tmp_path: Path
 ) -> None:
     leader = await cluster.wait_for_leader()
     other = NodeProcess("n4", tmp_path / "n4", leader.address, [])

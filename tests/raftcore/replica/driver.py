@@ -57,7 +57,7 @@ class DrivenReplica:
         self.replica.applied(entries[-1].index, results)
 
 
-class Cluster:
+class ReplicaGroup:
     def __init__(
         self,
         count: int = 3,

@@ -8,10 +8,10 @@ from raftcore.core.config import CoreConfig
 from raftcore.core.errors import InvariantViolation
 from raftcore.core.types import Index
 from raftcore.replica import ReplicaLimits
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 
-def commands(cluster: Cluster, calls: Calls, count: int) -> list[bytes]:
+def commands(cluster: ReplicaGroup, calls: Calls, count: int) -> list[bytes]:
     created = [b"command %03d" % n for n in range(count)]
     for command in created:
         cluster[1].propose(command, calls.done(command))
@@ -20,7 +20,7 @@ def commands(cluster: Cluster, calls: Calls, count: int) -> list[bytes]:
 
 
 def test_every_replica_applies_all_commands_in_order() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     created = commands(cluster, calls, 30)
     cluster.pass_time(200_000, 1)
@@ -29,7 +29,7 @@ def test_every_replica_applies_all_commands_in_order() -> None:
 
 
 def test_entries_handed_to_the_state_machine_are_bounded_in_bytes() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(max_apply_bytes=40)), Calls()
+    cluster, calls = ReplicaGroup(1, ReplicaLimits(max_apply_bytes=40)), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     created = commands(cluster, calls, 20)
@@ -42,7 +42,7 @@ def test_entries_handed_to_the_state_machine_are_bounded_in_bytes() -> None:
 
 
 def test_entries_can_be_reported_as_applied_one_at_a_time() -> None:
-    cluster, calls = Cluster(1), Calls()
+    cluster, calls = ReplicaGroup(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     commands(cluster, calls, 5)
@@ -53,7 +53,7 @@ def test_entries_can_be_reported_as_applied_one_at_a_time() -> None:
 
 
 def test_entries_evicted_from_memory_are_loaded_from_the_log() -> None:
-    cluster, calls = Cluster(3, config=CoreConfig(max_tail_bytes=1)), Calls()
+    cluster, calls = ReplicaGroup(3, config=CoreConfig(max_tail_bytes=1)), Calls()
     cluster.elect(1)
     for driven in cluster.nodes.values():
         driven.applies = False
@@ -68,7 +68,7 @@ def test_entries_evicted_from_memory_are_loaded_from_the_log() -> None:
 
 
 def test_result_count_must_match_the_command_count() -> None:
-    cluster, calls = Cluster(1), Calls()
+    cluster, calls = ReplicaGroup(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     commands(cluster, calls, 1)
@@ -78,7 +78,7 @@ def test_result_count_must_match_the_command_count() -> None:
 
 
 def test_reporting_an_entry_that_was_not_handed_out_raises() -> None:
-    cluster, calls = Cluster(1), Calls()
+    cluster, calls = ReplicaGroup(1), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     commands(cluster, calls, 1)

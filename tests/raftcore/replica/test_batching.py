@@ -10,11 +10,11 @@ import pytest
 from raftcore.core.config import CoreConfig
 from raftcore.core.errors import Busy, NotLeader, PayloadTooLarge
 from raftcore.replica import ReplicaLimits
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 
 def test_single_command_is_appended_immediately() -> None:
-    cluster, calls = Cluster(1), Calls()
+    cluster, calls = ReplicaGroup(1), Calls()
     cluster.elect(1)
     before = cluster[1].core.state.last_index
     cluster[1].propose(b"a", calls.done("a"))
@@ -24,7 +24,7 @@ def test_single_command_is_appended_immediately() -> None:
 
 
 def test_commands_proposed_together_share_one_entry() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     for n in range(100):
         cluster[1].propose(b"c%d" % n, calls.done(n))
@@ -34,7 +34,7 @@ def test_commands_proposed_together_share_one_entry() -> None:
 
 
 def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
-    cluster, calls = Cluster(3, ReplicaLimits(max_rounds_in_flight=2)), Calls()
+    cluster, calls = ReplicaGroup(3, ReplicaLimits(max_rounds_in_flight=2)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
     for n in range(10):
@@ -51,7 +51,7 @@ def test_commands_queued_behind_in_flight_rounds_form_the_next_group() -> None:
 
 @pytest.mark.parametrize("discard", [False, True])
 def test_held_commands_reach_the_log_only_if_they_are_released(discard: bool) -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster[1].hold_commands()
@@ -67,7 +67,7 @@ def test_held_commands_reach_the_log_only_if_they_are_released(discard: bool) ->
 
 def test_groups_respect_their_limits_and_preserve_order() -> None:
     limits = ReplicaLimits(max_group_commands=3, max_group_bytes=10, max_rounds_in_flight=1)
-    cluster, calls = Cluster(3, limits), Calls()
+    cluster, calls = ReplicaGroup(3, limits), Calls()
     cluster.elect(1)
     commands = [b"1", b"2", b"3", b"4", b"567890", b"x" * 50, b"y"]
     for command in commands:
@@ -78,7 +78,7 @@ def test_groups_respect_their_limits_and_preserve_order() -> None:
 
 
 def test_queue_is_bounded_by_count_and_by_bytes() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(max_queued_commands=2, max_queued_bytes=100)), Calls()
+    cluster, calls = ReplicaGroup(1, ReplicaLimits(max_queued_commands=2, max_queued_bytes=100)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster[1].propose(b"b", calls.done("b"))
@@ -93,7 +93,7 @@ def test_queue_is_bounded_by_count_and_by_bytes() -> None:
 
 
 def test_oversized_command_is_rejected_immediately() -> None:
-    cluster, calls = Cluster(1, ReplicaLimits(max_command_bytes=10)), Calls()
+    cluster, calls = ReplicaGroup(1, ReplicaLimits(max_command_bytes=10)), Calls()
     cluster.elect(1)
     with pytest.raises(PayloadTooLarge):
         cluster[1].propose(b"x" * 11, calls.done("x"))
@@ -101,7 +101,7 @@ def test_oversized_command_is_rejected_immediately() -> None:
 
 
 def test_group_above_the_core_entry_limit_fails_with_payload_too_large() -> None:
-    cluster, calls = Cluster(1, config=CoreConfig(max_entry_bytes=50)), Calls()
+    cluster, calls = ReplicaGroup(1, config=CoreConfig(max_entry_bytes=50)), Calls()
     cluster.elect(1)
     cluster[1].propose(b"x" * 60, calls.done("large"))
     cluster.settle()
@@ -111,7 +111,7 @@ def test_group_above_the_core_entry_limit_fails_with_payload_too_large() -> None
 
 
 def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
-    cluster, calls = Cluster(3, config=CoreConfig(max_uncommitted_bytes=100)), Calls()
+    cluster, calls = ReplicaGroup(3, config=CoreConfig(max_uncommitted_bytes=100)), Calls()
     cluster.elect(1)
     cluster.cut = {2, 3}
     for n in range(4):
@@ -126,7 +126,7 @@ def test_uncommitted_byte_limit_delays_commands_without_losing_them() -> None:
 
 def test_slow_state_machine_applies_backpressure() -> None:
     limits = ReplicaLimits(max_unapplied_bytes=100, max_queued_commands=3)
-    cluster, calls = Cluster(1, limits), Calls()
+    cluster, calls = ReplicaGroup(1, limits), Calls()
     cluster.elect(1)
     cluster.nodes[1].applies = False
     for n in range(4):
@@ -143,7 +143,7 @@ def test_slow_state_machine_applies_backpressure() -> None:
 
 
 def test_follower_rejects_proposals_and_names_the_leader() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     with pytest.raises(NotLeader) as rejection:
         cluster[2].propose(b"a", calls.done("a"))
@@ -151,7 +151,7 @@ def test_follower_rejects_proposals_and_names_the_leader() -> None:
 
 
 def test_callback_can_propose_another_command() -> None:
-    cluster, calls = Cluster(1), Calls()
+    cluster, calls = ReplicaGroup(1), Calls()
     cluster.elect(1)
 
     def again(outcome: object) -> None:
@@ -169,6 +169,6 @@ def test_limits_are_validated() -> None:
 
 
 def test_turn_returns_none_when_there_is_no_work() -> None:
-    cluster = Cluster(1)
+    cluster = ReplicaGroup(1)
     cluster.elect(1)
     assert cluster[1].take_actions() is None

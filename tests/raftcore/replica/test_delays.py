@@ -7,22 +7,22 @@ import pytest
 from raftcore.core.config import CoreConfig
 from raftcore.core.messages import Append, Message
 from raftcore.core.types import NodeId
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 CONFIG = CoreConfig()
 APPLY_DELAY_US = 20_000
 COMMANDS = [b"command %d" % n for n in range(5)]
 
 
-def start_cluster() -> Cluster:
+def start_cluster() -> ReplicaGroup:
     """Return a cluster whose followers have just applied a batch."""
-    cluster = Cluster(3, config=CONFIG, apply_delay_us=APPLY_DELAY_US)
+    cluster = ReplicaGroup(3, config=CONFIG, apply_delay_us=APPLY_DELAY_US)
     cluster.elect(1)
     cluster.pass_time(APPLY_DELAY_US, 1)
     return cluster
 
 
-def write(cluster: Cluster, commands: list[bytes]) -> None:
+def write(cluster: ReplicaGroup, commands: list[bytes]) -> None:
     calls = Calls()
     for command in commands:
         cluster[1].propose(command, calls.done(command))

@@ -7,17 +7,17 @@ import pytest
 from raftcore.core.errors import ChangePending, MembershipError, NotLeader, StaleMembership
 from raftcore.core.types import AddLearner, Index, NodeId, Remove, Role, SnapshotMeta, Term
 from raftcore.replica import ReplicaLimits
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 ELECTION_US = 1_200_000
 
 
-def cut_off_leader_with_a_proposal(limits: ReplicaLimits | None = None) -> tuple[Cluster, Calls]:
+def cut_off_leader_with_a_proposal(limits: ReplicaLimits | None = None) -> tuple[ReplicaGroup, Calls]:
     """Return a cluster whose leader, replica 1, is isolated, and the collector of its call outcomes.
 
     The command ``in log`` is only in the leader's log, and the command ``queued`` is still in its queue.
     """
-    cluster, calls = Cluster(3, limits or ReplicaLimits(max_rounds_in_flight=1)), Calls()
+    cluster, calls = ReplicaGroup(3, limits or ReplicaLimits(max_rounds_in_flight=1)), Calls()
     cluster.elect(1)
     cluster.cut = {1}
     cluster[1].propose(b"in log", calls.done("in log"))
@@ -52,7 +52,7 @@ def test_overwritten_command_is_rejected_once_its_replacement_is_applied() -> No
 
 
 def test_command_that_survives_a_leader_change_returns_its_result() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster.drops = lambda message: message.dst == 1
     cluster[1].propose(b"survives", calls.done("survives"))
@@ -139,7 +139,7 @@ def test_command_covered_by_a_snapshot_has_an_unknown_outcome() -> None:
 
 
 def test_membership_change_returns_the_index_of_its_committed_entry() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     based_on = cluster[1].core.state.membership_index
     cluster[1].change_membership(AddLearner("peer4", "127.0.0.1:7004"), based_on, calls.done("add"))
@@ -157,7 +157,7 @@ def test_membership_change_returns_the_index_of_its_committed_entry() -> None:
 
 
 def test_commands_are_rejected_during_a_leadership_transfer() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster.cut = {2}
     cluster[1].transfer_leadership(NodeId(2))

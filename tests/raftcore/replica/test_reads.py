@@ -7,11 +7,11 @@ import pytest
 from raftcore.core.errors import Busy
 from raftcore.core.messages import ReadReply
 from raftcore.replica import ReplicaLimits
-from tests.raftcore.replica.driver import Calls, Cluster
+from tests.raftcore.replica.driver import Calls, ReplicaGroup
 
 
 def test_read_completes_once_its_index_is_applied_locally() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster.settle()
@@ -26,7 +26,7 @@ def test_read_completes_once_its_index_is_applied_locally() -> None:
 
 
 def test_follower_reads_through_its_leader() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster[1].propose(b"a", calls.done("a"))
     cluster.settle()
@@ -36,7 +36,7 @@ def test_follower_reads_through_its_leader() -> None:
 
 
 def test_concurrent_reads_share_one_confirmation() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     requests = []
     original = cluster[1].core.read
@@ -48,14 +48,14 @@ def test_concurrent_reads_share_one_confirmation() -> None:
 
 
 def test_read_fails_when_there_is_no_leader() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster[1].read(calls.done("read"))
     cluster.settle()
     assert calls.kinds() == {"read": "NotLeader"}
 
 
 def test_isolated_leader_confirms_no_reads() -> None:
-    cluster, calls = Cluster(3), Calls()
+    cluster, calls = ReplicaGroup(3), Calls()
     cluster.elect(1)
     cluster.cut = {1}
     cluster[1].read(calls.done("read"))
@@ -66,7 +66,7 @@ def test_isolated_leader_confirms_no_reads() -> None:
 
 
 def test_read_times_out_when_its_reply_is_lost() -> None:
-    cluster, calls = Cluster(3, ReplicaLimits(undecided_wait_us=50_000)), Calls()
+    cluster, calls = ReplicaGroup(3, ReplicaLimits(undecided_wait_us=50_000)), Calls()
     cluster.elect(1)
     cluster.drops = lambda message: isinstance(message, ReadReply)
     cluster[2].read(calls.done("read"))
@@ -78,7 +78,7 @@ def test_read_times_out_when_its_reply_is_lost() -> None:
 
 
 def test_waiting_reads_are_bounded() -> None:
-    cluster, calls = Cluster(3, ReplicaLimits(max_reads=2)), Calls()
+    cluster, calls = ReplicaGroup(3, ReplicaLimits(max_reads=2)), Calls()
     cluster.elect(1)
     cluster[1].read(calls.done(1))
     cluster[1].read(calls.done(2))

@@ -19,7 +19,7 @@ _LONG_US = 12 * STALL_TIMEOUT_US
 _TAKEOVER_US = STALL_TIMEOUT_US + 5 * ELECTION_TIMEOUT_US
 
 
-class Cluster(World):
+class ScriptedWorld(World):
     """A cluster with a leader and no random faults, which a test drives step by step."""
 
     def __init__(self, seed: int = 1, voter_count: int = 3) -> None:
@@ -62,7 +62,7 @@ def slow_down(host: SimHost, sync_us: Callable[[], int]) -> None:
 
 @pytest.mark.parametrize("kind", StallKind)
 def test_stalled_leader_is_replaced_in_one_election(kind: StallKind) -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     cluster.leader.hang(kind)
     cluster.write_for(_TAKEOVER_US)
     assert not cluster.leader.is_leader
@@ -78,7 +78,7 @@ def test_stalled_leader_is_replaced_in_one_election(kind: StallKind) -> None:
 
 
 def test_idle_leader_is_not_stalled() -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     cluster._run_for(_LONG_US)
     assert cluster.leader.monitor.stall is None
     assert cluster.term == cluster.first_term
@@ -87,7 +87,7 @@ def test_idle_leader_is_not_stalled() -> None:
 @pytest.mark.parametrize("kind", StallKind)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_leadership_moves_to_the_only_healthy_successor(kind: StallKind, seed: int) -> None:
-    cluster = Cluster(seed)
+    cluster = ScriptedWorld(seed)
     cluster.followers[seed % 2].hang(StallKind.STATE)
     cluster.write_for(_TAKEOVER_US)
     cluster.leader.hang(kind)
@@ -98,7 +98,7 @@ def test_leadership_moves_to_the_only_healthy_successor(kind: StallKind, seed: i
 
 @pytest.mark.parametrize("kind", StallKind)
 def test_stalled_follower_ignores_a_transfer(kind: StallKind) -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     follower = cluster.followers[0]
     follower.hang(kind)
     assert cluster.write_for(_TAKEOVER_US) > 10
@@ -111,7 +111,7 @@ def test_stalled_follower_ignores_a_transfer(kind: StallKind) -> None:
 
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_healthy_follower_wins_the_election_after_a_crash(seed: int) -> None:
-    cluster = Cluster(seed)
+    cluster = ScriptedWorld(seed)
     stalled, healthy = cluster.followers
     stalled.hang(StallKind.STATE)
     cluster.write_for(_TAKEOVER_US)
@@ -122,7 +122,7 @@ def test_healthy_follower_wins_the_election_after_a_crash(seed: int) -> None:
 
 
 def test_stalled_follower_passes_on_a_log_that_no_other_voter_has() -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     stalled, lagging = cluster.followers
     stalled.hang(StallKind.STATE)
     lagging.crash()
@@ -137,7 +137,7 @@ def test_stalled_follower_passes_on_a_log_that_no_other_voter_has() -> None:
 @pytest.mark.parametrize("sync_us", [STALL_TIMEOUT_US // 2, STALL_TIMEOUT_US, 2 * STALL_TIMEOUT_US])
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_equally_slow_disks_cause_no_election(sync_us: int, seed: int) -> None:
-    cluster = Cluster(seed)
+    cluster = ScriptedWorld(seed)
     for host in cluster.hosts.values():
         slow_down(host, lambda: cluster.rng.randint(sync_us // 2, 2 * sync_us))
     assert cluster.write_for(2 * _LONG_US) > 0
@@ -145,7 +145,7 @@ def test_equally_slow_disks_cause_no_election(sync_us: int, seed: int) -> None:
 
 
 def test_slow_disk_of_the_leader_causes_no_election() -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     slow_down(cluster.leader, lambda: STALL_TIMEOUT_US * 3 // 4)
     assert cluster.write_for(_LONG_US) > 50
     assert cluster.leader.monitor.stall is None
@@ -153,7 +153,7 @@ def test_slow_disk_of_the_leader_causes_no_election() -> None:
 
 
 def test_disk_whose_syncs_all_time_out_is_stalled_continuously() -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     slow_down(cluster.leader, lambda: 2 * STALL_TIMEOUT_US)
     cluster.write_for(_TAKEOVER_US)
     for _ in range(50):
@@ -165,7 +165,7 @@ def test_disk_whose_syncs_all_time_out_is_stalled_continuously() -> None:
 @pytest.mark.parametrize("kind", StallKind)
 @pytest.mark.parametrize("voter_count", [1, 3])
 def test_leader_stays_when_all_hosts_are_stalled(kind: StallKind, voter_count: int) -> None:
-    cluster = Cluster(voter_count=voter_count)
+    cluster = ScriptedWorld(voter_count=voter_count)
     for host in cluster.hosts.values():
         host.hang(kind)
     assert cluster.write_for(_LONG_US) == 0
@@ -180,7 +180,7 @@ def test_leader_stays_when_all_hosts_are_stalled(kind: StallKind, voter_count: i
 
 @pytest.mark.parametrize("was_leader", [True, False])
 def test_replies_do_not_pile_up_behind_a_hung_disk(was_leader: bool) -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     host = cluster.leader if was_leader else cluster.followers[0]
     host.hang(StallKind.LOG)
     cluster.write_for(_LONG_US)
@@ -190,7 +190,7 @@ def test_replies_do_not_pile_up_behind_a_hung_disk(was_leader: bool) -> None:
 
 
 def test_sync_that_hung_does_not_finish_after_a_crash() -> None:
-    cluster = Cluster()
+    cluster = ScriptedWorld()
     follower = cluster.followers[0]
     follower.hang(StallKind.LOG)
     assert cluster.write_for(ELECTION_TIMEOUT_US)

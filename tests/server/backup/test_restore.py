@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from tests.tasks.audit import audit
 from z4sql.server.backup import restore
 from z4sql.server.delivery.consumers.consumer import MAX_LEASE_MS, SessionClaim
@@ -20,7 +20,7 @@ from z4sql.tasks.transitions.changes import ChangeKind
 def test_lease_in_a_backup_does_not_block_its_group(
     tmp_path: Path, change: ChangeKind | None, scopes: tuple[str, str]
 ) -> None:
-    async def count_deliveries(world: World) -> int:
+    async def count_deliveries(world: DeliveryWorld) -> int:
         claim = SessionClaim(is_unary=True)
         consumer = world.dispatcher.register(["n.a"], "", Listener(), lease_ms=MAX_LEASE_MS, claim=claim)
         consumer.add_credit(2)
@@ -30,7 +30,7 @@ def test_lease_in_a_backup_does_not_block_its_group(
         return count
 
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         running, _ = await world.create([NewTask("n.a", group="g", scope=scope) for scope in scopes])
         assert await count_deliveries(world) == 1
         if change is not None:

@@ -18,14 +18,14 @@ from z4sql.tasks.formats.model import MemberAddresses
 OWN = MemberAddresses("peer1", "h:1", "h:2", "h:3", "h:4", "1.2.3")
 
 
-class Cluster:
+class FakeMemberTable:
     """A fake replicated state with one member row. It raises the errors queued in ``failures``."""
 
     def __init__(self) -> None:
         self.row: MemberAddresses | None = None
         self.failures: list[BaseException] = []
 
-    def reader(self) -> Cluster:
+    def reader(self) -> FakeMemberTable:
         return self
 
     def member(self, _name: str) -> MemberAddresses | None:
@@ -51,7 +51,7 @@ class Cluster:
             raise self.failures.pop(0)
 
 
-async def registered(cluster: Cluster) -> None:
+async def registered(cluster: FakeMemberTable) -> None:
     async with asyncio.timeout(HANG_TIMEOUT_S):
         while cluster.row != OWN:
             await asyncio.sleep(0.001)
@@ -62,7 +62,7 @@ async def test_addresses_are_registered_after_failures_and_when_lost(
 ) -> None:
     monkeypatch.setattr(registration, "REGISTER_PAUSE_S", 0.001)
     monkeypatch.setattr(registration, "REGISTERED_POLL_S", 0.001)
-    cluster = Cluster()
+    cluster = FakeMemberTable()
     running = asyncio.create_task(Registration(OWN, cluster, cluster, cluster).run())  # type: ignore[arg-type]
     for failure in (StorageError("is closed"), InvariantViolation("the machine is open"), OSError("gone")):
         for row in (None, MemberAddresses("peer1", "h:1", "h:2", "h:3", "elsewhere:4")):

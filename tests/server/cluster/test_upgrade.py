@@ -21,7 +21,7 @@ from z4sql.versions import NEWEST, RELEASE
 PREVIOUS = NEWEST - 1
 
 
-class Cluster:
+class FakeUpgradingCluster:
     """A fake cluster of this peer and two others, whose responses are in ``responses`` by name."""
 
     def __init__(self) -> None:
@@ -70,7 +70,7 @@ async def test_upgrade_waits_for_unreachable_older_or_misidentified_member(
 ) -> None:
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
     monkeypatch.setattr(upgrade, "_REPLACED_S", 0)
-    cluster = Cluster()
+    cluster = FakeUpgradingCluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
     running = asyncio.create_task(watched.run())
@@ -99,7 +99,7 @@ async def test_upgrade_waits_for_older_member_that_is_being_replaced(
     A peer that lost its disk is briefly not a member, between its removal and its readmission.
     """
     monkeypatch.setattr(upgrade, "_POLL_S", 0.001)
-    cluster = Cluster()
+    cluster = FakeUpgradingCluster()
     builder = CommandBuilder(lambda: 1, lambda: 0, lambda: cluster.version)
     watched = Upgrade(cluster, cluster, cluster, builder)  # type: ignore[arg-type]
     cluster.responses = {"peer2": reported("peer2"), "peer3": reported("peer3", "0.2.0", PREVIOUS)}

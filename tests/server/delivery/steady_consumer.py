@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.server.delivery.world import Listener, World
+from tests.server.delivery.world import DeliveryWorld, Listener
 from z4sql.server.delivery.consumers.consumer import Consumer
 
 
 class SteadyConsumer:
     """A consumer that acks its tasks in order, and requests one more task for each one that it acks."""
 
-    def __init__(self, world: World, namespaces: list[str], credit: int) -> None:
+    def __init__(self, world: DeliveryWorld, namespaces: list[str], credit: int) -> None:
         self.received_tasks: list[str] = []
         self._wake = asyncio.Event()
         self._consumer: Consumer = world.dispatcher.register(

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 from tests.server.delivery.attempts import LEASE_S, Stream, fail, play, read
-from tests.server.delivery.world import World
+from tests.server.delivery.world import DeliveryWorld
 from z4sql.proto.fields import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, Extra
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.formats.record import Record
@@ -16,7 +16,7 @@ from z4sql.tasks.transitions.settlement import SettleKind
 
 
 def test_first_and_two_most_recent_distinct_failures_are_retained(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.execute_command(world.builder.set_quota("n", max_bytes=1 << 20))
         await world.create([NewTask("n")])
         for number, error in enumerate(["first", "b", "c", "b", "first", "d", "d"]):
@@ -44,7 +44,7 @@ def test_first_and_two_most_recent_distinct_failures_are_retained(tmp_path: Path
 
 
 def test_full_quota_drops_the_log_but_not_the_failure(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.execute_command(world.builder.set_quota("n", max_bytes=50))
         await world.create([NewTask("n")])
         await fail(world, "first", "trace", "fits")
@@ -57,7 +57,7 @@ def test_full_quota_drops_the_log_but_not_the_failure(tmp_path: Path) -> None:
 
 
 def test_largest_failures_leave_space_for_other_fields(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n", group="g" * 255, unique_key="u" * 255, batch="b" * 255)])
         for letter in "äöüßß":
             task = await fail(world, *[letter * 9_000] * 5)
@@ -70,7 +70,7 @@ def test_largest_failures_leave_space_for_other_fields(tmp_path: Path) -> None:
 
 
 def test_timeouts_and_lost_workers_are_failures(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         stream = Stream(world, credit=1)
         await asyncio.sleep(LEASE_S * 20)

@@ -12,7 +12,7 @@ import pytest
 
 from raftcore.storage.kv import Store
 from tests.server.delivery.steady_consumer import SteadyConsumer
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from z4sql.server.delivery.consumers.consumer import SessionClaim
 from z4sql.server.delivery.queues import subscriptions
 from z4sql.tasks.formats.model import NewTask
@@ -26,7 +26,7 @@ BACKLOG = 150
 @pytest.mark.parametrize("names", [["a", "b"], ["b", "idle", "a", "c"]])
 def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: int, names: list[str]) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", credit)
+        world = DeliveryWorld(tmp_path / "state", credit)
         busy = [name for name in names if name != "idle"]
         for name in busy:
             await world.create([NewTask(name) for _ in range(BACKLOG)])
@@ -40,7 +40,7 @@ def test_no_namespace_waits_for_the_backlog_of_another(tmp_path: Path, credit: i
 
 def test_idle_consumers_alternate_when_one_has_also_served_another_namespace(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         consumers = [SteadyConsumer(world, ["busy", "shared"], 1), SteadyConsumer(world, ["shared"], 1)]
         workers = [asyncio.create_task(consumer.wait_for_tasks(BACKLOG)) for consumer in consumers]
 
@@ -56,7 +56,7 @@ def test_idle_consumers_alternate_when_one_has_also_served_another_namespace(tmp
     run(play())
 
 
-async def leased_by_call(world: World, namespace: str) -> str:
+async def leased_by_call(world: DeliveryWorld, namespace: str) -> str:
     """Lease one task in the way that the `Lease` RPC does.
 
     Return the task's namespace, or an empty string if no task was leased.
@@ -79,7 +79,7 @@ async def leased_by_call(world: World, namespace: str) -> str:
 
 def test_unary_calls_lease_from_namespaces_round_robin(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 3)
+        world = DeliveryWorld(tmp_path / "state", 3)
         for name in ("mail.a", "mail.b", "mail.c"):
             await world.create([NewTask(name) for _ in range(4)])
         received_tasks = [await leased_by_call(world, "mail.*") for _ in range(12)]
@@ -101,7 +101,7 @@ def test_unary_calls_with_pattern_do_not_rescan_namespaces(
     monkeypatch.setattr(subscriptions, "namespaces_in", counting)
 
     async def play() -> None:
-        world = World(tmp_path / "state", 5)
+        world = DeliveryWorld(tmp_path / "state", 5)
         await world.create([NewTask("mail.a") for _ in range(20)])
         assert [await leased_by_call(world, "mail.*") for _ in range(10)] == ["mail.a"] * 10
         # This namespace is created while no consumer is connected.
@@ -117,7 +117,7 @@ def test_unary_calls_with_pattern_do_not_rescan_namespaces(
 
 def test_pattern_matches_existing_and_future_namespaces(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 2)
+        world = DeliveryWorld(tmp_path / "state", 2)
         await world.create([NewTask("mail.a") for _ in range(9)] + [NewTask("mailbox"), NewTask("other")])
         consumer = SteadyConsumer(world, ["mail.*", "named"], 4)
         await consumer.wait_for_tasks(9)
@@ -132,7 +132,7 @@ def test_pattern_matches_existing_and_future_namespaces(tmp_path: Path) -> None:
 
 def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 3)
+        world = DeliveryWorld(tmp_path / "state", 3)
         await world.create([NewTask("mail.a")])
         consumer = SteadyConsumer(world, ["mail.*"], 0)
         await world.create([NewTask("mail.b")])
@@ -144,7 +144,7 @@ def test_consumer_without_initial_credit_receives_tasks_of_new_namespaces(tmp_pa
 
 def test_idle_namespace_does_not_accumulate_share(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         await world.create([NewTask("a") for _ in range(2 * BACKLOG)])
         consumer = SteadyConsumer(world, ["a", "b"], 4)
         await consumer.wait_for_tasks(BACKLOG)
@@ -174,7 +174,7 @@ def test_registering_pattern_defers_reading_its_namespaces(
 
     async def play() -> None:
         nonlocal iteration
-        world = World(tmp_path / "state", 4)
+        world = DeliveryWorld(tmp_path / "state", 4)
         await world.create([NewTask(f"mail.{number}") for number in range(100)])
         iteration = 1
         consumer = SteadyConsumer(world, ["mail.*"], 10)

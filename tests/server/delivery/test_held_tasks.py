@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from z4sql import client
 from z4sql.proto.fields import HOLD_KEY
 from z4sql.tasks.formats.model import NewTask
@@ -24,7 +24,7 @@ def test_retention_passes_held_tasks_and_deletes_them_after_their_release(
     tmp_path: Path, retention_s: int, dead_retention_s: int
 ) -> None:
     async def scenario() -> None:
-        world, held = World(tmp_path, 0), NewTask("n", {HOLD_KEY: ""})
+        world, held = DeliveryWorld(tmp_path, 0), NewTask("n", {HOLD_KEY: ""})
         dead, done = SettleKind.DEAD, SettleKind.ACK
         endings = [(held, dead, b""), (held, dead, b""), (NewTask("n"), dead, b""), (held, done, b"")]
         for task, kind, result in [*endings, (held, done, b"note")]:

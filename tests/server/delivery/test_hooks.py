@@ -9,7 +9,7 @@ import pytest
 
 from raftcore import decode_group
 from tests.server.delivery.attempts import LEASE_S, Stream, play
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from z4sql.proto.fields import HOLD_KEY
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.formats.model import NewTask
@@ -23,7 +23,7 @@ from z4sql.tasks.transitions.settlement import SettleKind
     "cause", ["dead", "nack", "snooze", "lease", "timeout", "disconnect", "cancel", "ack"]
 )
 def test_waiting_consumer_receives_one_hook_for_each_cause_of_death(tmp_path: Path, cause: str) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         timeout_ms = 5_000 if cause == "timeout" else 0
         change = SettingsChange(on_dead=True, max_attempts=1, max_snoozes=0, attempt_timeout_ms=timeout_ms)
@@ -45,7 +45,7 @@ def test_waiting_consumer_receives_one_hook_for_each_cause_of_death(tmp_path: Pa
 
 
 def test_hook_is_delivered_only_to_a_consumer_that_names_it(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.configure("n", SettingsChange(on_dead=True))
         await world.create([NewTask("n")])
         earlier = Stream(world, "n*", credit=5)
@@ -61,7 +61,7 @@ def test_hook_is_delivered_only_to_a_consumer_that_names_it(tmp_path: Path) -> N
 
 
 def test_many_deaths_are_spread_over_commands_by_the_bytes_that_they_copy(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.configure("n", SettingsChange(on_dead=True, max_attempts=1))
         for _ in range(20):
             await world.create([NewTask("n", payload=bytes(400_000))])
@@ -78,7 +78,7 @@ def test_many_deaths_are_spread_over_commands_by_the_bytes_that_they_copy(tmp_pa
 
 def test_hold_that_release_0_6_0_stored_for_a_hook_has_no_effect(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 1)
+        world = DeliveryWorld(tmp_path, 1)
         await world.configure("n", SettingsChange(retention_seconds=1, dead_retention_seconds=1))
         await world.create([NewTask("n", {HOLD_KEY: value}) for value in ("on_dead", "on_dead2", "celery")])
         stream = Stream(world)

@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from z4sql.server.delivery.maintenance import due_counter
 from z4sql.server.delivery.maintenance.due_counter import DueCounter
 from z4sql.tasks.formats.model import NewTask
@@ -27,7 +27,7 @@ from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 
 def test_large_due_count_is_finished_in_the_background(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 0)
+        world = DeliveryWorld(tmp_path, 0)
         for _ in range(5):
             await world.create([NewTask("n")] * 900 + [NewTask("n", tts_seconds=3_600)] * 100)
         counter, now_us = DueCounter(world), world.monotonic_us()
@@ -40,7 +40,7 @@ def test_large_due_count_is_finished_in_the_background(tmp_path: Path) -> None:
 
 def test_retention_passes_many_dead_tasks_and_deletes_them_after_a_failover(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 0)
+        world = DeliveryWorld(tmp_path, 0)
         for kind in (SettleKind.DEAD, SettleKind.DEAD, SettleKind.ACK):
             await world.create([NewTask("n")] * 700)
             dues = DueReader(world.store()).due(b"n", after=None, until_us=world.stamp_us(), limit=700)
@@ -61,7 +61,7 @@ def test_retention_passes_many_dead_tasks_and_deletes_them_after_a_failover(tmp_
 
 def test_leader_discards_the_scan_positions_of_a_deleted_namespace(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 0)
+        world = DeliveryWorld(tmp_path, 0)
         await world.create([NewTask("kept"), NewTask("temporary")])
         for due in DueReader(world.store()).due(b"temporary", after=None, until_us=world.stamp_us(), limit=1):
             command = world.commands.lease("w", world.stamp_us() + 60_000_000, [due])
@@ -99,7 +99,7 @@ def test_idle_leader_does_not_reread_a_backlog_but_notices_due_and_expired_tasks
         return items
 
     async def scenario() -> None:
-        world = World(tmp_path, 0)
+        world = DeliveryWorld(tmp_path, 0)
         clock_us = world.clock().to_wall_clock(world.stamp_us())
         await world.create([NewTask("n", expire_at_us=clock_us + 100_000_000), NewTask("n", tts_seconds=50)])
         for _ in range(count // 600):
@@ -123,7 +123,7 @@ def test_idle_leader_does_not_reread_a_backlog_but_notices_due_and_expired_tasks
 
 def test_idle_leader_visits_many_namespaces_rarely_and_still_expires_tasks(tmp_path: Path) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 0)
+        world = DeliveryWorld(tmp_path, 0)
         expiring = NewTask("n0", expire_at_us=world.clock().to_wall_clock(world.stamp_us()) + 30_000_000)
         await world.create([expiring, *(NewTask(f"n{n}", tts_seconds=3_600) for n in range(100))])
         await asyncio.sleep(5)

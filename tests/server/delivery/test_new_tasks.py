@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from tests.tasks.audit import audit
 from z4sql.server.delivery.consumers.consumer import NO_SESSION, Consumer, SessionClaim
 from z4sql.server.delivery.consumers.sessions import FAILOVER_RECONNECT_TIMEOUT_S
@@ -19,7 +19,7 @@ TASK = NewTask("n")
 SESSION = b"s" * 16
 
 
-async def connect(world: World, credit: int = 10, claim: SessionClaim = NO_SESSION) -> Consumer:
+async def connect(world: DeliveryWorld, credit: int = 10, claim: SessionClaim = NO_SESSION) -> Consumer:
     await world.configure("n", SettingsChange())
     await world.dispatcher.wait_for_session_recovery()
     consumer = world.dispatcher.register(
@@ -56,7 +56,7 @@ def test_create_leases_the_tasks_that_may_start(
     tmp_path: Path, settings: SettingsChange, tasks: list[NewTask], expected: list[int]
 ) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         await world.configure("n", settings)
         consumer = await connect(world, 3)
         ids = await world.create(tasks)
@@ -70,7 +70,7 @@ def test_create_leases_the_tasks_that_may_start(
 
 def test_consecutive_creates_are_leased_in_their_entries(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         consumer = await connect(world, claim=SessionClaim(is_unary=True))
         ids = [task_id for _ in range(5) for task_id in await world.create([TASK])]
         assert world.leased_in_create == 5
@@ -83,7 +83,7 @@ def test_duplicate_or_rejected_create_leases_nothing(tmp_path: Path) -> None:
     """The retry shares its entry and its due time with another create, whose task must not be mistaken."""
 
     async def play() -> None:
-        world, task = World(tmp_path / "state", 1), replace(TASK, deliver_at_us=1)
+        world, task = DeliveryWorld(tmp_path / "state", 1), replace(TASK, deliver_at_us=1)
         await world.execute_command(world.builder.set_quota("n", max_tasks=2))
         consumer = await connect(world)
         first = await world.create([task], "request")
@@ -100,7 +100,7 @@ def test_duplicate_or_rejected_create_leases_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize("earlier", ["stored", "in flight", "waiting for its key"])
 def test_new_task_does_not_overtake_an_earlier_task(tmp_path: Path, earlier: str) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         await world.configure("n", SettingsChange(max_concurrency_per_key=1))
         consumer, task = await connect(world, 0), TASK
         if earlier == "waiting for its key":
@@ -120,7 +120,7 @@ def test_new_task_does_not_overtake_an_earlier_task(tmp_path: Path, earlier: str
 
 def test_task_is_delivered_if_its_lease_is_in_the_next_entry(tmp_path: Path) -> None:
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         consumer = await connect(world, 20)
         world.split_share = 1.0
         for _ in range(20):
@@ -135,7 +135,7 @@ def test_next_leader_releases_a_task_that_was_never_sent(tmp_path: Path, is_resu
     """The lease lasts an hour, so the task arrives only if the next leader finds the lease's session."""
 
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         await connect(world, claim=SessionClaim(SESSION, 1))
         ids = await world.create([TASK])
         assert world.leased_in_create == 1

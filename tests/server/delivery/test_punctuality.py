@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from tests.server.delivery.world import Worker, World, run
+from tests.server.delivery.world import DeliveryWorld, Worker, run
 from z4sql.tasks.formats.model import NewTask
 
 LOG_S = 0.003
@@ -19,7 +19,7 @@ def test_lateness_is_bounded_by_two_commits(tmp_path: Path) -> None:
     """
 
     async def play() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         world.log_delay_s = (LOG_S, LOG_S)
         begin_us = world.clock_us() + 200_000
         worker = Worker(world, ["n"], credit=2 * TASKS, reliable=True)

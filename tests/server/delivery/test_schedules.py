@@ -13,7 +13,7 @@ from typing import cast
 import pytest
 from structlog.testing import capture_logs
 
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from tests.server.services.contexts import build_context
 from tests.tasks.audit import audit
 from z4sql.proto import z4_pb2 as api_pb
@@ -33,12 +33,12 @@ MINUTE_US = 60_000_000
 IN_TIME_US = 200_000
 
 
-async def set_schedule(world: World, name: str, plan: pb.Schedule) -> None:
+async def set_schedule(world: DeliveryWorld, name: str, plan: pb.Schedule) -> None:
     commands = ScheduleCommands(world.builder)
     await world.execute_command(commands.set("n", name, validate_plan(plan, None, world.clock_us())))
 
 
-def created(world: World, name: str) -> list[Task]:
+def created(world: DeliveryWorld, name: str) -> list[Task]:
     """Return the tasks that the named schedule created, in order of delivery time."""
     tasks = TaskReader(world.machine.store).page("n", 0, 1 << 62, limit=100_000).tasks
     return [task for task in tasks if task.metadata["schedule"] == name]
@@ -48,7 +48,7 @@ def created(world: World, name: str) -> list[Task]:
 @pytest.mark.long_after(1)
 def test_each_occurrence_creates_one_task_across_leader_changes(tmp_path: Path, seed: int) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", seed)
+        world = DeliveryWorld(tmp_path / "state", seed)
         world.busy_share = 0.1
         started_us = world.clock_us()
         for number in range(20):
@@ -80,7 +80,7 @@ def test_forward_clock_step_is_an_outage_and_backward_step_repeats_nothing(
     tmp_path: Path,
 ) -> None:
     async def history() -> None:
-        world, names = World(tmp_path / "state", 1), ("last", "none", "all")
+        world, names = DeliveryWorld(tmp_path / "state", 1), ("last", "none", "all")
         for catch_up in names:
             plan = pb.Schedule(cron="*/5 * * * *", overlap="all", catch_up=catch_up)
             await set_schedule(world, catch_up, plan)
@@ -112,7 +112,7 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
     """
 
     async def history() -> None:
-        world, year_us = World(tmp_path / "state", 1), 366 * 86_400_000_000
+        world, year_us = DeliveryWorld(tmp_path / "state", 1), 366 * 86_400_000_000
         plans = {
             "cron": pb.Schedule(cron="*/5 * * * *", overlap="all"),
             "every": pb.Schedule(every_ms=300_000, overlap="all"),
@@ -139,7 +139,7 @@ def test_schedules_resume_when_clock_that_was_years_ahead_is_corrected(tmp_path:
 
 def test_full_disk_is_an_outage_and_skipped_occurrences_are_counted(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 3)
+        world = DeliveryWorld(tmp_path / "state", 3)
         for overlap in ("skip", "all"):
             await set_schedule(world, overlap, pb.Schedule(every_ms=300_000, overlap=overlap))
         await asyncio.sleep(301)
@@ -163,7 +163,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
     """
 
     async def history() -> None:
-        world = World(tmp_path / "state", 4)
+        world = DeliveryWorld(tmp_path / "state", 4)
         plan = pb.Schedule(every_ms=1_000, time_zone="Europe/Atlantis", overlap="all")
         command = pb.SetSchedule(
             namespace="n", name="lost", plan=plan.SerializeToString(), next_us=world.clock_us()
@@ -182,7 +182,7 @@ def test_unreadable_schedule_does_not_block_others(tmp_path: Path) -> None:
 
 def test_thousand_simultaneous_schedules_create_tasks_on_time(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 2)
+        world = DeliveryWorld(tmp_path / "state", 2)
         for number in range(1_000):
             await set_schedule(world, str(number), pb.Schedule(cron="* * * * *"))
         await asyncio.sleep(60)
@@ -194,7 +194,7 @@ def test_thousand_simultaneous_schedules_create_tasks_on_time(tmp_path: Path) ->
     run(history())
 
 
-class SlowWorld(World):
+class SlowWorld(DeliveryWorld):
     """A simulation in which running code takes time: each clock read advances the time by 0.25 ms."""
 
     spent_us = 0
@@ -210,7 +210,7 @@ class Calls:
     The object also stands in for the service's request forwarder and for the gRPC call context.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: DeliveryWorld) -> None:
         self._world = world
         state = SimpleNamespace(reader=lambda: world.reader)
         self.service = Schedules(build_context(forwarding=self, builder=world.builder, state=state))
@@ -259,7 +259,7 @@ def test_schedule_misses_no_occurrence_when_set_again_at_its_due_time(tmp_path: 
 
 def test_pause_survives_concurrent_schedule_updates(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         calls = Calls(world)
         await calls.set()
         for number in range(20):
@@ -274,7 +274,9 @@ def test_pause_survives_concurrent_schedule_updates(tmp_path: Path) -> None:
     run(history())
 
 
-async def store_unchecked(world: World, namespace: str, name: str, plan: pb.Schedule, late_s: int) -> None:
+async def store_unchecked(
+    world: DeliveryWorld, namespace: str, name: str, plan: pb.Schedule, late_s: int
+) -> None:
     """Store a schedule without validating it, as an earlier release could have done.
 
     The schedule's next occurrence is ``late_s`` seconds in the past, as it would be after an outage.
@@ -295,7 +297,7 @@ def test_backlogs_delay_no_other_schedule(
     tmp_path: Path, count: int, payload_bytes: int, late_s: int
 ) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         world.has_disk_space = False
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all", payload=bytes(payload_bytes))
         for number in range(count):
@@ -316,7 +318,7 @@ def test_backlogs_delay_no_other_schedule(
 
 def test_many_schedules_of_one_namespace_do_not_delay_another_namespace(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         commands = ScheduleCommands(world.builder)
         plan = validate_plan(pb.Schedule(every_ms=2_000, payload=bytes(4_000)), None, world.clock_us())
         sets = [commands.set("a", str(number), plan) for number in range(500)]
@@ -342,7 +344,7 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
     tmp_path: Path, plan: pb.Schedule, field: str, change: str
 ) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         world.log_delay_s = (0.5, 0.5)
         calls = Calls(world)
         with capture_logs() as logs:
@@ -368,7 +370,7 @@ def test_failing_or_late_schedule_is_reported_and_can_be_changed(
 
 def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         calls = Calls(world)
         plan = pb.Schedule(every_ms=1_000, overlap="all", catch_up="all")
         await store_unchecked(world, "n", "n", plan, 900)
@@ -386,7 +388,7 @@ def test_backlog_is_kept_when_a_schedule_is_set_again(tmp_path: Path) -> None:
 
 def test_full_quota_is_an_outage_for_a_schedule(tmp_path: Path) -> None:
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         calls = Calls(world)
         await calls.set()
         await world.execute_command(world.builder.set_quota("n*", max_tasks=3))
@@ -408,7 +410,7 @@ def test_next_leader_finishes_measuring_a_quota(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(table, "MAX_MEASURED_TASKS", 2)
 
     async def history() -> None:
-        world = World(tmp_path / "state", 1)
+        world = DeliveryWorld(tmp_path / "state", 1)
         await world.create([NewTask("n", payload=bytes(8))] * 100)
         assert await world.execute_command(world.builder.set_quota("*", max_bytes=1)) == b"\1"
         world.depose()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from tests.tasks.audit import audit
 from tests.waiting import until
 from z4sql.server.delivery.consumers.consumer import CloseReason, Consumer, SessionClaim
@@ -32,7 +32,7 @@ class Client:
 
     def __init__(
         self,
-        world: World,
+        world: DeliveryWorld,
         session: bytes = b"",
         *,
         is_unary: bool = False,
@@ -78,7 +78,7 @@ class Client:
             self.received.append(delivery.task_id)
 
 
-async def deliver(world: World, client: Client, *, count: int, received: int) -> list[str]:
+async def deliver(world: DeliveryWorld, client: Client, *, count: int, received: int) -> list[str]:
     """Create ``count`` tasks, lease them to ``client``, and return the IDs of all of them.
 
     The client reads only ``received`` of the tasks, so the rest are still in flight.
@@ -91,11 +91,11 @@ async def deliver(world: World, client: Client, *, count: int, received: int) ->
     return ids
 
 
-def attempts(world: World, task_ids: Iterable[str]) -> set[int | None]:
+def attempts(world: DeliveryWorld, task_ids: Iterable[str]) -> set[int | None]:
     return {task and task.attempts for task in (world.reader.get("n", task_id) for task_id in task_ids)}
 
 
-async def in_flight_tasks_are_redelivered_and_held_leases_remain(world: World) -> None:
+async def in_flight_tasks_are_redelivered_and_held_leases_remain(world: DeliveryWorld) -> None:
     """Check that after a failover, tasks lost in flight are redelivered and received ones stay leased."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     ids = await deliver(world, own, count=40, received=25)
@@ -112,7 +112,7 @@ async def in_flight_tasks_are_redelivered_and_held_leases_remain(world: World) -
     assert len(other.received) == 40
 
 
-async def leases_survive_failover_until_reconnect_timeout(world: World) -> None:
+async def leases_survive_failover_until_reconnect_timeout(world: DeliveryWorld) -> None:
     """Check that a new leader reserves a consumer's leases for `FAILOVER_RECONNECT_TIMEOUT_S` seconds."""
     gone, other = Client(world, b"g" * 16), Client(world, b"o" * 16)
     await deliver(world, gone, count=20, received=10)
@@ -126,7 +126,7 @@ async def leases_survive_failover_until_reconnect_timeout(world: World) -> None:
     assert len(other.received) == 20
 
 
-async def leases_survive_broken_stream_until_reconnect_timeout(world: World) -> None:
+async def leases_survive_broken_stream_until_reconnect_timeout(world: DeliveryWorld) -> None:
     """Check that a consumer keeps its leases if it reconnects within `RECONNECT_TIMEOUT_S` seconds."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     await deliver(world, own, count=20, received=10)
@@ -143,7 +143,7 @@ async def leases_survive_broken_stream_until_reconnect_timeout(world: World) -> 
     assert len(other.received) == 20
 
 
-async def newer_stream_takes_over_and_older_is_rejected(world: World) -> None:
+async def newer_stream_takes_over_and_older_is_rejected(world: DeliveryWorld) -> None:
     """Check that a newer stream takes over its session and that an older stream is rejected."""
     own, other = Client(world, b"m" * 16), Client(world, b"o" * 16)
     await deliver(world, own, count=20, received=10)
@@ -167,7 +167,7 @@ async def newer_stream_takes_over_and_older_is_rejected(world: World) -> None:
     assert not set(other.received) & set(own.received)
 
 
-async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> None:
+async def unary_leases_persist_and_lost_tasks_are_redelivered(world: DeliveryWorld) -> None:
     """Check that leases from the `Lease` RPC remain valid after the call has returned.
 
     If the response to a call is lost, the next call of the same session must return its tasks again.
@@ -194,7 +194,7 @@ async def unary_leases_persist_and_lost_tasks_are_redelivered(world: World) -> N
     assert attempts(world, lost) == {1}, "an undelivered task must not count as an attempt"
 
 
-async def unary_leases_persist_without_session(world: World) -> None:
+async def unary_leases_persist_without_session(world: DeliveryWorld) -> None:
     """Check that leases from a unary call without a session last until they expire."""
     own, other = Client(world, is_unary=True), Client(world)
     await deliver(world, own, count=20, received=10)
@@ -208,7 +208,7 @@ async def unary_leases_persist_without_session(world: World) -> None:
     assert set(own.received) < set(other.received)
 
 
-async def leases_without_session_keep_their_deadlines(world: World) -> None:
+async def leases_without_session_keep_their_deadlines(world: DeliveryWorld) -> None:
     """Check that leases without a session last until they expire, even after a failover."""
     old, other = Client(world), Client(world)
     await deliver(world, old, count=20, received=10)
@@ -223,7 +223,7 @@ async def leases_without_session_keep_their_deadlines(world: World) -> None:
     assert len(other.received) == 20
 
 
-async def started_lease_is_renewed_while_connected(world: World) -> None:
+async def started_lease_is_renewed_while_connected(world: DeliveryWorld) -> None:
     """Check that tasks that a consumer has started stay leased while it is connected but sends nothing.
 
     The leases of tasks that the consumer has not started must expire without using an attempt, because the
@@ -248,7 +248,7 @@ async def started_lease_is_renewed_while_connected(world: World) -> None:
     assert attempts(world, started) == {2}
 
 
-async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None:
+async def started_lease_is_renewed_through_repeated_stalls(world: DeliveryWorld) -> None:
     """Check that tasks that a consumer has started stay leased while the consumer stalls repeatedly.
 
     Between the stalls, the consumer sends occasional messages but never extends its leases.
@@ -267,7 +267,7 @@ async def started_lease_is_renewed_through_repeated_stalls(world: World) -> None
     assert len(other.received) == 1, "a late start must not revive the lease"
 
 
-async def stalled_consumer_is_served_last(world: World) -> None:
+async def stalled_consumer_is_served_last(world: DeliveryWorld) -> None:
     """Check that a consumer that has not read its tasks gets no more while other consumers can take them."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await deliver(world, own, count=5, received=5)
@@ -285,7 +285,7 @@ async def stalled_consumer_is_served_last(world: World) -> None:
     assert len(own.received) > 5, "the consumer must be served after it resumes"
 
 
-async def unstarted_task_does_not_count_as_attempt(world: World) -> None:
+async def unstarted_task_does_not_count_as_attempt(world: DeliveryWorld) -> None:
     """Check that unstarted tasks do not use an attempt when their consumer leaves cleanly."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await deliver(world, own, count=20, received=20)
@@ -302,7 +302,7 @@ async def unstarted_task_does_not_count_as_attempt(world: World) -> None:
     assert [task.id for task in tasks if task and task.last_error] == started
 
 
-async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
+async def started_task_is_redelivered_when_stream_breaks(world: DeliveryWorld) -> None:
     """Check that both started and unstarted tasks are redelivered after the stream breaks."""
     own, other = Client(world, b"m" * 16, report_start=True), Client(world, b"o" * 16)
     await deliver(world, own, count=20, received=20)
@@ -334,9 +334,11 @@ async def started_task_is_redelivered_when_stream_breaks(world: World) -> None:
     ],
     ids=lambda history: history.__name__,
 )
-def test_sessions(tmp_path: Path, history: Callable[[World], Coroutine[object, object, None]]) -> None:
+def test_sessions(
+    tmp_path: Path, history: Callable[[DeliveryWorld], Coroutine[object, object, None]]
+) -> None:
     async def reported() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         await history(world)
         assert not audit(world.machine.store)
 
@@ -356,7 +358,7 @@ def test_session_is_unaffected_by_the_same_id_in_another_namespace(
     """
 
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         owner = Client(world, b"m" * 16, is_unary=is_unary, namespaces=namespaces)
         intruder, other = Client(world, b"m" * 16, namespaces=("x",)), Client(world)
         intruder.stream = 1_000
@@ -381,7 +383,7 @@ def test_session_is_unaffected_by_the_same_id_in_another_namespace(
 
 def test_session_keeps_its_leases_when_it_adds_a_namespace(tmp_path: Path) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         owner = Client(world, b"m" * 16)
         await deliver(world, owner, count=10, received=10)
         owner.namespaces = ("m", "n*")
@@ -405,7 +407,7 @@ def test_every_leader_honors_the_confirmed_reconnect_timeout(
     tmp_path: Path, events: str, released_s: int
 ) -> None:
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         own, other = Client(world, b"m" * 16), Client(world)
         own.long_reconnect = True
         await deliver(world, own, count=3, received=3)
@@ -435,7 +437,7 @@ def test_attempt_of_a_disconnected_worker_times_out_only_if_the_worker_returns(
     """A crash costs the tasks of a worker no attempt, even if their timeout is shorter than its session."""
 
     async def check() -> None:
-        world = World(tmp_path / "state", seed=1)
+        world = DeliveryWorld(tmp_path / "state", seed=1)
         own = Client(world, b"m" * 16)
         own.long_reconnect, own.timeout_ms = True, 10_000
         ids = await deliver(world, own, count=3, received=3)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.server.delivery.attempts import LEASE_S, Stream, fail, play, read, revoke
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.fields import MAX_STEP_BYTES, MAX_STEPS
 from z4sql.server.delivery.consumers.consumer import Delivery
@@ -23,7 +23,7 @@ from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 SLEEP_S = 600
 
 
-async def lease(world: World) -> tuple[Stream, Delivery]:
+async def lease(world: DeliveryWorld) -> tuple[Stream, Delivery]:
     stream = Stream(world, credit=1)
     await asyncio.sleep(1)
     (delivery,) = stream.deliveries
@@ -39,7 +39,7 @@ async def sleep(stream: Stream, delivery: Delivery, name: str) -> SettleOutcome:
 
 
 def test_step_costs_one_entry_and_is_delivered_after_a_failover(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         stream, delivery = await lease(world)
         await stream.settle(delivery, SettleKind.EXTEND, progress=b"half")
@@ -60,7 +60,7 @@ def test_step_costs_one_entry_and_is_delivered_after_a_failover(tmp_path: Path) 
 
 @pytest.mark.parametrize("loss", ["expiry", "cancel", "timeout"])
 def test_lost_lease_stores_no_step_or_sleep(tmp_path: Path, loss: str) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         stream, delivery = await lease(world)
         if loss == "expiry":
@@ -78,7 +78,7 @@ def test_lost_lease_stores_no_step_or_sleep(tmp_path: Path, loss: str) -> None:
 
 @pytest.mark.parametrize("event", ["failover", "redrive", "run now"])
 def test_only_run_now_ends_a_sleep_early(tmp_path: Path, event: str) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         strict = SettingsChange(max_attempts=1, max_snoozes=0, min_backoff_ms=1, max_backoff_ms=1)
         await world.configure("n", strict)
         await world.create([NewTask("n")])
@@ -110,7 +110,7 @@ def test_only_run_now_ends_a_sleep_early(tmp_path: Path, event: str) -> None:
 
 
 def test_steps_are_bounded_count_toward_quotas_and_can_be_discarded(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         def count_bytes() -> int:
             return world.reader.quotas_covering("n")[0].used_bytes
 
@@ -142,7 +142,7 @@ def test_annotations_have_space_even_in_the_largest_record(
     tmp_path: Path, value_bytes: int, count: int
 ) -> None:
     async def scenario() -> None:
-        world = World(tmp_path, 1)
+        world = DeliveryWorld(tmp_path, 1)
         await world.create([NewTask("n", group="g" * 255, unique_key="u" * 255, batch="b" * 255)])
         for letter in "äöü":
             await fail(world, *[letter * 9_000] * 5)

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from tests.server.delivery.attempts import Stream, play, read
 from tests.server.delivery.scaling import create_suspects
-from tests.server.delivery.world import World
+from tests.server.delivery.world import DeliveryWorld
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.transitions.changes import ChangeKind
 from z4sql.tasks.transitions.settlement import SettleKind
 
 
 def test_canceling_a_withheld_suspect_returns_its_credit(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await create_suspects(world, 2)
         stream = Stream(world, credit=2)
         await asyncio.sleep(5)
@@ -32,7 +32,7 @@ def test_canceling_a_withheld_suspect_returns_its_credit(tmp_path: Path) -> None
 
 
 def test_suspect_is_blamed_for_a_crash_after_another_suspect_has_finished(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await create_suspects(world, 2)
         stream = Stream(world, credit=2)
         await asyncio.sleep(5)

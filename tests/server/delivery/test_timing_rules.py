@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.server.delivery.attempts import LEASE_S, Stream, play, read
-from tests.server.delivery.world import World
+from tests.server.delivery.world import DeliveryWorld
 from z4sql.tasks.formats.model import NewTask
 from z4sql.tasks.tables.namespaces import SettingsChange
 from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
@@ -22,7 +22,7 @@ from z4sql.tasks.transitions.settlement import SettleKind, SettleOutcome
 def test_extended_lease_expires_at_its_new_deadline(tmp_path: Path, lease_s: int) -> None:
     """An extension without a duration renews the lease for its original duration."""
 
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         worker = Stream(world, credit=1)
         await asyncio.sleep(LEASE_S - 1)
@@ -38,7 +38,7 @@ def test_extended_lease_expires_at_its_new_deadline(tmp_path: Path, lease_s: int
 
 
 def test_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.configure("n", SettingsChange(ack_deadline_seconds=LEASE_S))
         ids = await world.create([NewTask("n") for _ in range(50)])
         await asyncio.sleep(2 * LEASE_S)
@@ -53,7 +53,7 @@ def test_backlog_older_than_ack_deadline_is_delivered_once(tmp_path: Path) -> No
 
 
 def test_pause_takes_effect_after_earlier_timed_pause_expired(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.configure("n", SettingsChange(paused_until_us=world.clock_us() + 30_000_000))
         await world.create([NewTask("n")])
         worker = Stream(world)
@@ -75,7 +75,7 @@ def test_pause_takes_effect_after_earlier_timed_pause_expired(tmp_path: Path) ->
 
 
 def test_former_leader_leaves_no_background_job_running(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await asyncio.sleep(5)
         earlier = asyncio.all_tasks()
         world.depose()
@@ -88,7 +88,7 @@ def test_former_leader_leaves_no_background_job_running(tmp_path: Path) -> None:
 def test_backlog_is_delivered_by_due_time_across_lease_commands(tmp_path: Path) -> None:
     """Each task needs its own command, and older tasks are inserted before the leader's scan position."""
 
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         worker, now_us, expected = Stream(world, credit=0), world.builder.stamp_us(), []
         for ages_s in ([3, 1, 5, 2, 4], [8, 6, 10, 7, 9]):
             ids = await world.create([NewTask("n", deliver_at_us=now_us - age_s * 10**6) for age_s in ages_s])
@@ -102,7 +102,7 @@ def test_backlog_is_delivered_by_due_time_across_lease_commands(tmp_path: Path) 
 
 
 def test_task_is_reported_as_slow_after_ten_leases(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")])
         worker = Stream(world, credit=1)
         for _ in range(2 * 10):
@@ -116,7 +116,7 @@ def test_task_is_reported_as_slow_after_ten_leases(tmp_path: Path) -> None:
 
 
 def test_connected_consumer_keeps_a_lease_when_another_lease_or_consumer_ends(tmp_path: Path) -> None:
-    async def scenario(world: World) -> None:
+    async def scenario(world: DeliveryWorld) -> None:
         await world.create([NewTask("n")] * 3)
         worker, leaver = Stream(world, credit=2), Stream(world, credit=1)
         await asyncio.sleep(1)

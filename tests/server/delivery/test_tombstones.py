@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftcore.storage import kv
-from tests.server.delivery.world import Listener, World, run
+from tests.server.delivery.world import DeliveryWorld, Listener, run
 from z4sql.server.delivery.maintenance.due_counter import DueCounter
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.commands.schedules import ScheduleCommands
@@ -31,7 +31,7 @@ DELETED = 2_000
 SECOND_US = 1_000_000
 
 
-class CountingWorld(World):
+class CountingWorld(DeliveryWorld):
     """A cluster whose consumer acks every task, and whose store counts the keys that scans skip."""
 
     def __init__(self, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

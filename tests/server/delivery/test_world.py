@@ -11,7 +11,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.samples import more_seeds
-from tests.server.delivery.world import LEASE_MS, Caller, Worker, World, run
+from tests.server.delivery.world import LEASE_MS, Caller, DeliveryWorld, Worker, run
 from tests.tasks.audit import audit
 from z4sql.server.delivery import jobs
 from z4sql.server.delivery.consumers.renewal import MAX_AUTO_RENEWAL_S
@@ -35,7 +35,7 @@ SEEDS = [*range(10), 127]
 
 async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Counter[str]:
     """Run one simulation, and count the tasks that creates leased, in total and during failovers."""
-    world = World(path, seed, NEWEST if seed % 3 else OLDEST)
+    world = DeliveryWorld(path, seed, NEWEST if seed % 3 else OLDEST)
     random = world.random
     if random.random() < 0.8:
         await world.set_clock(random.choice([-3_600_000_000, 3_600_000_000]))
@@ -72,7 +72,7 @@ async def chaos(path: Path, seed: int, worker_kind: type[Worker] = Worker) -> Co
     return counts + Counter(total=world.leased_in_create)
 
 
-async def create_during_failover(world: World, created: dict[str, str]) -> int:
+async def create_during_failover(world: DeliveryWorld, created: dict[str, str]) -> int:
     """Create due tasks while the leader may change, and retry the request until it has a result.
 
     Return the number of tasks that the create leased without the old leader learning of it.
@@ -93,7 +93,7 @@ async def create_during_failover(world: World, created: dict[str, str]) -> int:
 
 
 async def take_random_step(
-    world: World, created: dict[str, str], workers: list[Worker], worker_kind: type[Worker]
+    world: DeliveryWorld, created: dict[str, str], workers: list[Worker], worker_kind: type[Worker]
 ) -> None:
     """Create or change tasks, start or stop a worker, or inject a fault."""
     random = world.random
@@ -143,7 +143,7 @@ async def take_random_step(
             await asyncio.sleep(random.choice([0.001, 0.1, 2.0, 5.0]))
 
 
-def new_task(world: World, namespace: str) -> NewTask:
+def new_task(world: DeliveryWorld, namespace: str) -> NewTask:
     random = world.random
     now_us = world.clock_us()
     offset_us = random.choice([-3_600_000_000, -1_000_000, 0, 50, 3_000, 400_000, 5_000_000])
@@ -162,7 +162,7 @@ def new_task(world: World, namespace: str) -> NewTask:
     )
 
 
-async def run_until_idle(world: World, created: dict[str, str]) -> None:
+async def run_until_idle(world: DeliveryWorld, created: dict[str, str]) -> None:
     """Wait until every task has finished, and check the final states.
 
     The timeout is long enough for several lease durations, retry delays and clock changes. It also includes

@@ -16,7 +16,7 @@ import pytest
 from raftcore import Batch, JobGuard
 from tests.api_errors import raises_api_error
 from tests.server.delivery.scaling import Client
-from tests.server.delivery.world import World
+from tests.server.delivery.world import DeliveryWorld
 from tests.server.services.contexts import build_context
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
@@ -37,21 +37,21 @@ ADA, BOB = {"customer": "ada"}, {"customer": "bob"}
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
+async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DeliveryWorld]:
     monkeypatch.setattr(bulk_run, "_PART_S", 0)
     for module in (bulk_writer, selection_change):
         monkeypatch.setattr(module, "IDS_PER_STEP", 2)
     monkeypatch.setattr(reader, "_MAX_SEARCHED", 7)
     monkeypatch.setattr(task_search, "_MIN_TASKS", 0)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
-    world = World(tmp_path, 1)
+    world = DeliveryWorld(tmp_path, 1)
     world.log_delay_s = (0, 0)
     yield world
     await world.dispatcher.close()
     world.machine.close()
 
 
-async def change_all(world: World, interfere: Callable[[], Awaitable[object]], **fields: Any) -> int:
+async def change_all(world: DeliveryWorld, interfere: Callable[[], Awaitable[object]], **fields: Any) -> int:
     """Send each part of a bulk change to a new service, as after a change of the leader."""
 
     async def execute(build: Callable[[], bytes], *_: object) -> object:
@@ -71,14 +71,16 @@ async def change_all(world: World, interfere: Callable[[], Awaitable[object]], *
         await interfere()
 
 
-async def move(world: World, *ids: str) -> None:
+async def move(world: DeliveryWorld, *ids: str) -> None:
     """Move tasks to random times before or after their original ones."""
     times_us = {task_id: world.clock_us() + random.randint(-(10**12), 10**12) for task_id in ids}
     await asyncio.gather(*(world.change("n", one, ChangeKind.RESCHEDULE, times_us[one]) for one in ids))
 
 
 @pytest.mark.parametrize("path", ["ids", "scan", "index"])
-async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: World, path: str) -> None:
+async def test_selected_tasks_are_changed_once_although_they_keep_moving(
+    world: DeliveryWorld, path: str
+) -> None:
     if path == "index":
         await world.execute_command(world.builder.start_index(b"secret"))
         world.reader.search_ids = lambda *_: pytest.fail("the change must not scan")
@@ -92,7 +94,9 @@ async def test_selected_tasks_are_changed_once_although_they_keep_moving(world: 
 
 
 @pytest.mark.parametrize("field", ["states", "metadata", "task_name"])
-async def test_task_that_stops_matching_before_its_change_is_not_purged(world: World, field: str) -> None:
+async def test_task_that_stops_matching_before_its_change_is_not_purged(
+    world: DeliveryWorld, field: str
+) -> None:
     ids = await world.create([NewTask("n", ADA | {"task": "send"})] * 2)
     kind = ChangeKind.CANCEL if field == "states" else ChangeKind.UPDATE
     command = world.commands.change_task(TaskChange(id_key("n", ids[0]), kind, metadata=BOB))
@@ -105,7 +109,7 @@ async def test_task_that_stops_matching_before_its_change_is_not_purged(world: W
     assert [one for one in ids if world.reader.get("n", one)] == ids[:1]
 
 
-async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -> None:
+async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: DeliveryWorld) -> None:
     await world.execute_command(world.builder.start_index(b"secret"))
     ids = await world.create([NewTask("n", metadata, bytes(100_000)) for metadata in (ADA, ADA, BOB)])
     candidates = await task_search.TaskSearch(build_context(reader=world.reader)).find_values(
@@ -122,7 +126,7 @@ async def test_listing_reads_tasks_and_payloads_as_of_its_lookup(world: World) -
 @pytest.mark.parametrize("has_summaries", [True, False])
 @pytest.mark.parametrize("fields", [{}, {"task_name": "n"}])
 async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
-    world: World, monkeypatch: pytest.MonkeyPatch, has_summaries: bool, fields: dict[str, Any]
+    world: DeliveryWorld, monkeypatch: pytest.MonkeyPatch, has_summaries: bool, fields: dict[str, Any]
 ) -> None:
     monkeypatch.setattr(bulk_writer, "BULK_STEP_ITEMS", 2)
     monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
@@ -142,7 +146,9 @@ async def test_redrive_skips_to_the_dead_tasks_and_misses_none(
     assert (world.applied_index() - before < 10) == bool(has_summaries or fields)
 
 
-async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_history(world: World) -> None:
+async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_history(
+    world: DeliveryWorld,
+) -> None:
     """Both removals receive the same page tokens, which are offsets into their IDs."""
     ids = await world.create([NewTask("n")] * 12)
     calls: list[bytes] = []
@@ -169,7 +175,7 @@ async def test_interleaved_removals_by_one_user_remain_separate_calls_in_the_his
 
 
 async def test_slow_check_of_summaries_runs_once_and_blocks_no_call(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DeliveryWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With a million failures on a busy leader, the check takes longer than the timeout of a call."""
     await world.execute_command(world.builder.start_index(b"secret"))
@@ -188,7 +194,7 @@ async def test_slow_check_of_summaries_runs_once_and_blocks_no_call(
 
 
 async def test_failed_check_of_summaries_is_reported_and_repeated(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DeliveryWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
     monkeypatch.setattr(JobGuard, "on_failure", on_failure := Mock())
@@ -203,7 +209,7 @@ async def test_failed_check_of_summaries_is_reported_and_repeated(
 
 
 async def test_checks_of_summaries_do_not_accumulate_for_deleted_namespaces(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: DeliveryWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_search, "_CHECK_WAIT_S", HANG_TIMEOUT_S)
     await world.execute_command(world.builder.start_index(b"secret"))
@@ -221,7 +227,9 @@ async def test_checks_of_summaries_do_not_accumulate_for_deleted_namespaces(
         assert name not in world.reader.namespace_names("", 10)
 
 
-async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(world: World) -> None:
+async def test_change_that_needs_the_etag_retries_and_then_fails_instead_of_skipping(
+    world: DeliveryWorld,
+) -> None:
     ids = await world.create([NewTask("n")])
     fields, moves = {"change": "cancel", "task_ids": ids, "task_name": "n"}, iter([ids] * 3)
     with raises_api_error(CallError, "WRONG_ETAG"):

@@ -28,7 +28,7 @@ NAMES = ("cut off", "leader", "between")
 REQUEST = pb.SetKeyRequest(key="k", value=b"v")
 
 
-class Cluster:
+class FakeKvPeers:
     """Three fake peers, each with a replica of one key-value store.
 
     The first peer is cut off from the store's leader, and last had contact with it ``contact_gap_us``
@@ -96,7 +96,7 @@ def _error(code: StatusCode, details: str) -> grpc.aio.AioRpcError:
 
 
 async def test_write_is_relayed_through_peer_that_reaches_leader() -> None:
-    cluster = Cluster(contact_gap_us=10_000_000)
+    cluster = FakeKvPeers(contact_gap_us=10_000_000)
     response = await cluster.peers["cut off"].set(REQUEST, LocalCall((), 10))
     assert response.version == 7
     assert cluster.written == [b"k"]
@@ -109,7 +109,7 @@ async def test_write_is_not_relayed_during_election() -> None:
     A short loss of contact usually means that an election is in progress. Forwarding then would make the
     peers pass every waiting call to each other.
     """
-    cluster = Cluster(contact_gap_us=1_000_000)
+    cluster = FakeKvPeers(contact_gap_us=1_000_000)
     with pytest.raises(CallError) as rejection:
         await cluster.peers["cut off"].set(REQUEST, LocalCall((), 0.2))
     assert rejection.value.code is StatusCode.UNAVAILABLE

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.server.delivery.world import World, run
+from tests.server.delivery.world import DeliveryWorld, run
 from tests.server.services.contexts import build_context
 from z4sql.proto import z4_pb2 as pb
 from z4sql.server.services.leasing import Leasing
@@ -24,7 +24,7 @@ def test_call_returns_every_task_that_was_leased_for_it(
     monkeypatch.setattr("z4sql.fairness.time_slices.SLICE_S", 0)
 
     async def scenario() -> None:
-        world = World(tmp_path / "state", seed)
+        world = DeliveryWorld(tmp_path / "state", seed)
         world.split_share = 0.5
         forwarding = SimpleNamespace(unary=lambda *_: asyncio.sleep(0))
         metrics = SimpleNamespace(record_streamed=lambda *_: None)

@@ -26,7 +26,7 @@ from h2rpc.sockets import listening_sockets, socket_name
 from raftcore import StoreSnapshot
 from tests.celery_payloads import celery_payload
 from tests.mysql.front_driver import rows_of
-from tests.sql.scan.search_world import FIRST_US, SECOND_US, World
+from tests.sql.scan.search_world import FIRST_US, SECOND_US, SearchWorld
 from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import DirectCopy, run_query
 from tests.tasks.search_index import catch_up
@@ -80,7 +80,7 @@ ORDERS = (
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SearchWorld]:
     async def echo_tasks(
         _replica: object, _table: str, request: Sequence[str], _timeout_s: float
     ) -> LiveRows:
@@ -91,12 +91,12 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     monkeypatch.setattr(DirectCopy, "fetch_rows", echo_tasks)
     monkeypatch.setattr(runs, "RUN_SLOTS", 16)
     prefer_index(monkeypatch)
-    with closing(World(tmp_path)) as created:
+    with closing(SearchWorld(tmp_path)) as created:
         catch_up(created.machine, created.log)
         yield created
 
 
-def run_task(world: World, choose: random.Random, text: str) -> str:
+def run_task(world: SearchWorld, choose: random.Random, text: str) -> str:
     """Create a task that has ``text``, end its first attempt in any way, and return its ID."""
     number = choose.choice((7, 7.0, -7, True, "07700900123", 7700900123))
     task = NewTask(
@@ -158,7 +158,7 @@ async def respond(
 @pytest.mark.long_after(1)
 @pytest.mark.system
 async def test_lookup_equals_the_engine_for_any_user_value_and_change(
-    world: World, monkeypatch: pytest.MonkeyPatch, seed: int
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     choose, seen, ids = random.Random(seed), Counter[str](), list[str]()
     for form in FORMS * 5:
@@ -241,7 +241,7 @@ LARGE_FORMS = (
 @pytest.mark.long_after(1)
 @pytest.mark.system
 async def test_lookup_equals_the_engine_around_its_limits_over_both_protocols(
-    world: World, tmp_path: Path, seed: int
+    world: SearchWorld, tmp_path: Path, seed: int
 ) -> None:
     choose = random.Random(seed)
     max_tasks, max_bytes = lookup_scan.MAX_LOOKUP_TASKS, lookup_scan.MAX_LOOKUP_BYTES
@@ -300,7 +300,7 @@ async def test_lookup_equals_the_engine_around_its_limits_over_both_protocols(
     ],
 )
 async def test_prepared_lookup_is_compiled_once_and_needs_no_engine(
-    world: World, monkeypatch: pytest.MonkeyPatch, form: str
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
     ids = world.log.create(world.machine, [NewTask("a", {"k": one}, unique_key=one) for one in "xyz"]).ids
     front = Front(world.service, Z4Catalog(), ConnectionRegistry(), lambda: world.log.now_us)
@@ -318,7 +318,7 @@ async def test_prepared_lookup_is_compiled_once_and_needs_no_engine(
         monkeypatch.setattr(world.service, "run", None)
 
 
-async def test_engine_takes_over_for_many_or_large_tasks_and_is_cached_too(world: World) -> None:
+async def test_engine_takes_over_for_many_or_large_tasks_and_is_cached_too(world: SearchWorld) -> None:
     groups = {
         "few": [b""],
         "many": [b""] * 257,
@@ -338,7 +338,7 @@ async def test_engine_takes_over_for_many_or_large_tasks_and_is_cached_too(world
         assert (AccessPath.DIRECT_LOOKUP in result.batches.limits.used_paths) == (name == "few"), name
 
 
-async def test_abandoned_lookup_releases_its_snapshots_without_garbage_collection(world: World) -> None:
+async def test_abandoned_lookup_releases_its_snapshots_without_garbage_collection(world: SearchWorld) -> None:
     def count_snapshots() -> int:
         return sum(type(one) is StoreSnapshot for one in gc.get_objects())
 
@@ -353,7 +353,7 @@ async def test_abandoned_lookup_releases_its_snapshots_without_garbage_collectio
 
 
 async def test_slow_lookup_does_not_block_other_queries(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world.create(NewTask("a", {"k": "x"}))
     started, released = threading.Event(), threading.Event()

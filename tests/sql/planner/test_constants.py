@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from tests.samples import examples
 from tests.sql.planner.time_functions import times
-from tests.sql.planner.world import NAMES, World
+from tests.sql.planner.world import NAMES, PlannerWorld
 from tests.sql.planner_tables import us
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.errors import InvalidTemporal, SqlError, Unbounded
@@ -42,8 +42,8 @@ BAD_TIMESTAMPS = ("2022-02-30", "garbage", "", "2022-10-30 24:00:00", "2022-13-0
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    created = World(tmp_path_factory.mktemp("constants"), us(NIGHT))
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlannerWorld]:
+    created = PlannerWorld(tmp_path_factory.mktemp("constants"), us(NIGHT))
     yield created
     created.close()
 
@@ -170,7 +170,7 @@ def questions(draw: st.DrawFn) -> tuple[str, StatementContext]:
 
 
 def outcome(
-    world: World, sql: str, context: StatementContext, *, planned: bool
+    world: PlannerWorld, sql: str, context: StatementContext, *, planned: bool
 ) -> list[tuple[object, ...]] | int:
     """Run ``sql`` and return its rows in a deterministic order, or the error code."""
     try:
@@ -183,7 +183,7 @@ def outcome(
 
 
 @pytest.mark.randomized
-def test_every_notation_of_a_bound_matches_a_full_scan(world: World) -> None:
+def test_every_notation_of_a_bound_matches_a_full_scan(world: PlannerWorld) -> None:
     results = []
 
     @examples(60)
@@ -209,7 +209,7 @@ def test_every_notation_of_a_bound_matches_a_full_scan(world: World) -> None:
     st.sampled_from(["<", ">=", "BETWEEN"]),
 )
 def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - the parts of a statement
-    world: World, name: str, one: datetime, other: datetime, zone: tzinfo, operator: str
+    world: PlannerWorld, name: str, one: datetime, other: datetime, zone: tzinfo, operator: str
 ) -> None:
     condition = "BETWEEN ? AND ?" if operator == "BETWEEN" else f"{operator} ? AND deliver_at <> ?"
     text = (
@@ -234,7 +234,7 @@ def test_bound_parameters_behave_like_literals(  # noqa: PLR0917 - the parts of 
     ],
 )
 def test_invalid_timestamp_constant_is_an_error_not_an_empty_result(
-    world: World, bad: str, form: str
+    world: PlannerWorld, bad: str, form: str
 ) -> None:
     where = f"namespace = 'a' AND deliver_at > '2022-10-01' AND {form.format(bad)}"
     with pytest.raises(InvalidTemporal):

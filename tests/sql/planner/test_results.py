@@ -14,15 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.samples import examples
-from tests.sql.planner.world import NAMES, World
+from tests.sql.planner.world import NAMES, PlannerWorld
 from z4sql.mysql.errors import Unbounded
 
 pytestmark = pytest.mark.system
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    created = World(tmp_path_factory.mktemp("answers"))
+def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PlannerWorld]:
+    created = PlannerWorld(tmp_path_factory.mktemp("answers"))
     yield created
     created.close()
 
@@ -278,17 +278,17 @@ def event_queries(draw: st.DrawFn) -> str:
 
 @examples(100)
 @given(event_queries())
-def test_event_query_bounded_by_task_ids_matches_a_full_scan(world: World, sql: str) -> None:
+def test_event_query_bounded_by_task_ids_matches_a_full_scan(world: PlannerWorld, sql: str) -> None:
     _check(world, sql)
 
 
 @examples(150)
 @given(queries())
-def test_planned_query_matches_a_full_scan(world: World, sql: str) -> None:
+def test_planned_query_matches_a_full_scan(world: PlannerWorld, sql: str) -> None:
     _check(world, sql)
 
 
-def _check(world: World, sql: str) -> None:
+def _check(world: PlannerWorld, sql: str) -> None:
     for number, task_id in enumerate(world.ids):
         sql = sql.replace(f"'@{number}'", f"'{task_id}'")
     try:

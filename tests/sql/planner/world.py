@@ -36,7 +36,7 @@ class Unplanned(Planner):
         return Plan(wide, has_listed_namespaces=plan.has_listed_namespaces)
 
 
-class World:
+class PlannerWorld:
     def __init__(self, folder: Path, day_us: int = DAY) -> None:
         self.machine = open_machine(folder / "state")
         self.ids: list[str] = []

@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
     used_index: bool
 
 
-class World:
+class SearchWorld:
     """A store with one query service that may use the index, and one that only scans."""
 
     def __init__(self, directory: Path) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.sql.scan.search_world import FIRST_US, World
+from tests.sql.scan.search_world import FIRST_US, SearchWorld
 from tests.sql.searches import SCALARS, VALUES, prefer_index, quote
 from tests.sql.service import run_query
 from tests.tasks.search_index import catch_up
@@ -29,14 +29,14 @@ from z4sql.tasks.reading.search import count_pending
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> Iterator[World]:
-    with closing(World(tmp_path)) as created:
+def world(tmp_path: Path) -> Iterator[SearchWorld]:
+    with closing(SearchWorld(tmp_path)) as created:
         yield created
 
 
 @pytest.fixture(scope="module")
-def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    with closing(World(tmp_path_factory.mktemp("orders"))) as created:
+def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SearchWorld]:
+    with closing(SearchWorld(tmp_path_factory.mktemp("orders"))) as created:
         created.create_orders()
         created.create(NewTask("c", {"k": "x" * 900}, b'[-7, -2.5, true, ""]', FIRST_US, request_id="Once"))
         yield created
@@ -46,7 +46,7 @@ def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 @pytest.mark.long_after(1)
 @pytest.mark.system
 async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_change(
-    world: World, monkeypatch: pytest.MonkeyPatch, seed: int
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """The store first has no index, then an incomplete one, and then a complete one."""
     prefer_index(monkeypatch)
@@ -118,7 +118,7 @@ async def test_search_equals_a_scan_of_keywords_and_keys_for_any_grant_and_chang
     ],
     ids=lambda condition: condition[:40],
 )
-async def test_search_reads_only_its_task(orders: World, condition: str) -> None:
+async def test_search_reads_only_its_task(orders: SearchWorld, condition: str) -> None:
     ((task_id,),) = await run_query(orders.service, "SELECT id FROM search WHERE value = 'Ana7'")
     rows, scanned_rows, used_index = await orders.compare(
         f"SELECT * FROM search WHERE {condition.format(id=task_id)}"
@@ -155,7 +155,9 @@ SPELLINGS: dict[str, list[object]] = {
 """The arguments that each comparison finds among those of all comparisons."""
 
 
-async def test_search_finds_each_spelling_of_a_value(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_search_finds_each_spelling_of_a_value(
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
     prefer_index(monkeypatch)
     for payload in {json.dumps([value]) for values in SPELLINGS.values() for value in values}:
         world.create(NewTask("a", payload=payload.encode()))
@@ -166,7 +168,7 @@ async def test_search_finds_each_spelling_of_a_value(world: World, monkeypatch: 
         assert outcome.used_index == comparison.startswith("=")
 
 
-async def test_search_for_a_user_variable_reads_only_its_task(orders: World) -> None:
+async def test_search_for_a_user_variable_reads_only_its_task(orders: SearchWorld) -> None:
     ((task_id,),) = await run_query(orders.service, "SELECT id FROM search WHERE value = 'Ana7'")
     for value in ("ANA7", 7, task_id):
         context = StatementContext(0, user_variables={"who": value})
@@ -219,7 +221,7 @@ async def test_search_for_a_user_variable_reads_only_its_task(orders: World) -> 
         ),
     ],
 )
-async def test_search_works_in_any_form_of_query(orders: World, sql: str, expected: list[Any]) -> None:
+async def test_search_works_in_any_form_of_query(orders: SearchWorld, sql: str, expected: list[Any]) -> None:
     assert await run_query(orders.service, sql) == expected
 
 
@@ -240,13 +242,13 @@ async def test_search_works_in_any_form_of_query(orders: World, sql: str, expect
         "LEFT JOIN namespaces ON value = 'r7'",
     ],
 )
-async def test_search_without_a_usable_condition_shows_an_example(orders: World, clauses: str) -> None:
+async def test_search_without_a_usable_condition_shows_an_example(orders: SearchWorld, clauses: str) -> None:
     with pytest.raises(Unbounded) as caught:
         await run_query(orders.service, f"SELECT value FROM search {clauses}")
     assert await run_query(orders.service, re.findall("SELECT .*?'.*?'", str(caught.value))[0]) == []
 
 
-async def test_star_has_eight_columns_and_explains_at_most_a_thousand_tasks(orders: World) -> None:
+async def test_star_has_eight_columns_and_explains_at_most_a_thousand_tasks(orders: SearchWorld) -> None:
     sql = "SELECT * FROM search WHERE value = 'free'"
     columns = await orders.service.describe(parse(sql), sql, StatementContext(0))
     assert [column.name for column in columns] == [
@@ -258,7 +260,7 @@ async def test_star_has_eight_columns_and_explains_at_most_a_thousand_tasks(orde
 
 
 async def test_search_for_a_common_value_fails_with_remedies_that_work(
-    orders: World, monkeypatch: pytest.MonkeyPatch
+    orders: SearchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_lowering, "_MAX_SORTED_MATCHES", 300)
     sql = "SELECT * FROM search WHERE value = 'FREE'"
@@ -276,7 +278,7 @@ async def test_search_for_a_common_value_fails_with_remedies_that_work(
 
 
 async def test_search_finds_a_task_that_waits_for_the_index(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: SearchWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prefer_index(monkeypatch)
     catch_up(world.machine, world.log)

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.mysql.front_driver import rows_of
-from tests.sql.scan.search_world import FIRST_US, SECOND_US, World
+from tests.sql.scan.search_world import FIRST_US, SECOND_US, SearchWorld
 from tests.tasks.search_index import catch_up
 from z4sql.mysql.context import StatementContext
 from z4sql.mysql.parser.grammar import parse
@@ -22,7 +22,7 @@ from z4sql.tasks.transitions.settlement import SettleKind, Settlement
 DASHBOARD = "SELECT attempts, COUNT(*) FROM all_tasks WHERE state = '{}' GROUP BY 1"
 
 
-async def find_used_paths(world: World, sql: str) -> set[AccessPath]:
+async def find_used_paths(world: SearchWorld, sql: str) -> set[AccessPath]:
     first = await world.compare(sql)  # This run also fills the column cache.
     result = await world.service.run(parse(sql), sql, StatementContext(world.log.now_us))
     assert len(await rows_of(result)) == len(first.rows) > 0
@@ -31,7 +31,7 @@ async def find_used_paths(world: World, sql: str) -> set[AccessPath]:
 
 
 async def test_filter_uses_the_column_cache_when_its_state_has_no_index(tmp_path: Path) -> None:
-    with closing(World(tmp_path)) as world:
+    with closing(SearchWorld(tmp_path)) as world:
         ids = world.log.create(world.machine, [NewTask("a")] * 100).ids
         cancel = TaskChange(id_key("a", ids[0]), ChangeKind.CANCEL)
         world.log.execute_command(world.machine, LifecycleCommands(world.log.builder).change_task(cancel))
@@ -39,7 +39,7 @@ async def test_filter_uses_the_column_cache_when_its_state_has_no_index(tmp_path
 
 
 async def test_filter_avoids_the_index_when_many_tasks_are_dead(tmp_path: Path) -> None:
-    with closing(World(tmp_path)) as world:
+    with closing(SearchWorld(tmp_path)) as world:
         machine, log, life = world.machine, world.log, LifecycleCommands(world.log.builder)
         catch_up(machine, log)
         for _ in range(6):

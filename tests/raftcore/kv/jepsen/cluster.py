@@ -81,7 +81,7 @@ class NodeProcess:
         return (self.directory / "log.txt").read_text(errors="replace")[-2000:]
 
 
-class Cluster:
+class KvCluster:
     """A cluster of ``size`` nodes. The first node bootstraps it, and the others are added."""
 
     def __init__(

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
-from tests.raftcore.kv.jepsen.cluster import Cluster, NodeProcess
+from tests.raftcore.kv.jepsen.cluster import KvCluster, NodeProcess
 
 
 class Nemesis:
@@ -15,7 +15,7 @@ class Nemesis:
     ``done`` lists a description of each fault that it has injected.
     """
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
+    def __init__(self, cluster: KvCluster, seed: int) -> None:
         self.done: list[str] = []
         self.running = True
         self._cluster = cluster

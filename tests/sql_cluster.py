@@ -9,6 +9,7 @@ from typing import Any
 import pymysql
 import pytest
 
+from tests.sql_queries import connect
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.z4t import main
 from z4sql.testing import TestCluster
@@ -23,13 +24,14 @@ def cluster() -> Iterator[TestCluster]:
 
 def is_serving_sql(cluster: TestCluster) -> bool:
     with suppress(pymysql.OperationalError):
-        return bool(query(cluster, "SELECT COUNT(*) FROM namespaces"))
+        return bool(query_dicts(cluster, "SELECT COUNT(*) FROM namespaces"))
     return False
 
 
-def query(cluster: TestCluster, sql: str, *arguments: object) -> list[dict[str, Any]]:
+def query_dicts(cluster: TestCluster, sql: str, *arguments: object) -> list[dict[str, Any]]:
+    """Return the rows of a linearizable query as dictionaries by column name."""
     with (
-        pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
+        connect(cluster.sql_port) as connection,
         connection.cursor(pymysql.cursors.DictCursor) as cursor,
     ):
         cursor.execute("SET z4_consistency = 'linearizable'")

@@ -21,6 +21,7 @@ import pytest
 from tests.server.delivery.streams import TaskStream
 from tests.server.rpc.plain_calls import create
 from tests.server.web.http_requests import send_http
+from tests.sql_queries import query
 from tests.system.support.acknowledged import Ledger, Writer
 from tests.system.support.peers import info_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -45,14 +46,6 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerProcess
 def client(peers: list[PeerProcess]) -> Iterator[Client]:
     with Client([peer.service_address for peer in peers], rpc_timeout=HANG_TIMEOUT_S) as opened:
         yield opened
-
-
-def query(peer: PeerProcess, statement: str) -> tuple[tuple[object, ...], ...]:
-    connection = pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4")
-    with connection, connection.cursor() as cursor:
-        cursor.execute("SET z4_consistency = 'linearizable'")
-        cursor.execute(statement)
-        return cursor.fetchall()
 
 
 def find_leader(peers: list[PeerProcess]) -> PeerProcess | None:
@@ -97,7 +90,7 @@ def test_mysql_client_finds_a_task_on_every_peer(peers: list[PeerProcess], clien
         "AND JSON_EXTRACT(metadata, '$.user_id') = 'ada@example.com'"
     )
     for peer in peers:
-        assert query(peer, statement) == ((task_id,),)
+        assert query(peer.ports.sql, statement) == [(task_id,)]
 
 
 @pytest.mark.parametrize(
@@ -109,7 +102,7 @@ def test_sql_rejects_writes_and_unbounded_queries(
     peers: list[PeerProcess], statement: str, code: int
 ) -> None:
     with pytest.raises(pymysql.MySQLError) as rejected:
-        query(peers[0], statement)
+        query(peers[0].ports.sql, statement)
     assert rejected.value.args[0] == code
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contrib.shop_workers import run_worker
+from tests.contrib.shop_workers import run_shop_worker
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app import App
 from z4sql.app.command import main
@@ -29,7 +29,7 @@ def test_command_runs_the_due_tasks_and_exits(cluster: TestCluster, tmp_path: Pa
         "metadata": {"task": "django_jobs.onboard"},
     }
     ids = [cluster.client.create(namespace, delay=delay, **options) for delay in (0, 0, 0, 3_600)]
-    with run_worker(cluster.address, *command, "--burst", "--concurrency=1") as worker:
+    with run_shop_worker(cluster.address, *command, "--burst", "--concurrency=1") as worker:
         assert worker.wait(HANG_TIMEOUT_S) == 0
     assert [cluster.client.get(namespace, one).last_step for one in ids] == ["trial"] * 3 + [""]
 

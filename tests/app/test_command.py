@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.contrib.shop_workers import run_worker
+from tests.contrib.shop_workers import run_shop_worker
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.app.command import main
 from z4sql.testing import TestCluster
@@ -39,6 +39,6 @@ def test_application_can_override_the_threshold_of_the_garbage_collector(
 ) -> None:
     (tmp_path / "collector.py").write_text(SOURCE)
     task_id = cluster.client.create("collector.describe", payload=b"{}")
-    with run_worker(cluster.address, "z4sql.app", "collector", PYTHONPATH=str(tmp_path)):
+    with run_shop_worker(cluster.address, "z4sql.app", "collector", PYTHONPATH=str(tmp_path)):
         result = cluster.client.wait("collector.describe", task_id, timeout=HANG_TIMEOUT_S)
     assert json.loads(result) == [20_000, 123, True]

@@ -17,7 +17,7 @@ import pytest
 from tests.app.declarations import expire
 from tests.app.secured_peer import TOKENS, address  # noqa: F401 - a fixture
 from tests.app.workers import working
-from tests.contrib.shop_workers import run_worker
+from tests.contrib.shop_workers import run_shop_worker
 from tests.waiting import HANG_TIMEOUT_S, until, wait_for
 from z4sql.app import App, DeadTask
 from z4sql.app.policies import PolicyReconciler
@@ -167,7 +167,7 @@ def test_hook_runs_after_the_crash_of_a_process(cluster: TestCluster, tmp_path: 
         "crashing.crash",
         payload=json.dumps({"path": str(path := tmp_path / "dead")}).encode(),
     )
-    with run_worker(
+    with run_shop_worker(
         cluster.address, "z4sql.app", "crashing:app", PYTHONPATH=str(Path(__file__).parent / "hosted")
     ):
         text = wait_for(lambda: path.exists() and path.read_text(), "the hook")

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.app.workers import working
-from tests.sql_cluster import cluster, query  # noqa: F401 - a fixture
+from tests.sql_cluster import cluster, query_dicts  # noqa: F401 - a fixture
 from tests.waiting import until
 from z4sql.app import App
 from z4sql.client import Dead, InvalidArgument, current_attempt
@@ -55,7 +55,7 @@ async def test_replaced_reminder_is_canceled_after_its_attempt_and_sql_shows_why
         "SELECT task_id, detail FROM task_events "
         "WHERE namespace = 'visits.remind' AND deliver_at > '2000-01-01' AND kind = 'canceled'"
     )
-    rows = query(cluster, sql)
+    rows = query_dicts(cluster, sql)
     assert {row["task_id"] for row in rows} == {handles[one].id for one in ("raise", "sleep", "fail")}
     assert all("unique key" in row["detail"] for row in rows)
     app.client.close()

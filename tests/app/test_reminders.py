@@ -76,7 +76,7 @@ def load(page: Page, cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> I
 
 
 @asynccontextmanager
-async def run_worker(module: Any, **options: Any) -> AsyncIterator[None]:
+async def run_async_worker(module: Any, **options: Any) -> AsyncIterator[None]:
     worker = asyncio.create_task(module.app.run_worker_async(**options))
     try:
         yield
@@ -86,7 +86,7 @@ async def run_worker(module: Any, **options: Any) -> AsyncIterator[None]:
             await worker
 
 
-def query(cluster: TestCluster, *statements: str) -> list[tuple[Any, ...]]:
+def execute_statements(cluster: TestCluster, *statements: str) -> list[tuple[Any, ...]]:
     """Execute statements linearizably, and return the rows of the last one."""
 
     def connect() -> pymysql.Connection | None:
@@ -129,7 +129,9 @@ def test_reminder_is_found_and_canceled_with_everything_of_its_customer(
 
     for cancel in (guide.close_account, cancel_in_shell):
         guide.prepare_reminder(guide.Visit(1, "nora@example.com", starts_at)).enqueue()
-        assert ("clinic.send_reminder", "scheduled") in [row[2:5:2] for row in query(cluster, *search)]
+        assert ("clinic.send_reminder", "scheduled") in [
+            row[2:5:2] for row in execute_statements(cluster, *search)
+        ]
         guide.invite_to_checkup("nora@example.com", starts_at.year)
         assert [cancel("nora@example.com") for _ in range(2)] == [2, 0]
         assert list(list_waiting(cluster)) == ["visit-2"]
@@ -210,7 +212,7 @@ async def test_canceling_and_undoing_keep_the_order_while_a_worker_runs(
             f"{ship.namespace}/{ship.using(after_batch=customer, **options).enqueue('callback').id}",
         ]
     (tmp_path / "mistake.tsv").write_text("\n".join(reversed(tasks["python"] + tasks["shell"])))
-    async with run_worker(guide, only=["ship"]):
+    async with run_async_worker(guide, only=["ship"]):
         await wait_until_idle()
         assert await asyncio.to_thread(guide.close_account, "python") == 3
         assert (await asyncio.to_thread(run_cli, "z4t", "task", "cancel", *tasks["shell"])).returncode == 0
@@ -237,11 +239,14 @@ def test_undoing_a_mistake_restores_only_its_reminders_at_their_due_times(
     sql = sql.replace("NOW()", f"'{cluster.clock.now():%F %T}'")  # SQL uses the machine's clock.
     assert client.change_tasks(namespace, "redrive") == 0
     assert client.change_tasks(namespace, "redrive", states="all", dry_run=True) == 7
-    rows = query(cluster, *sql.split(";"))
+    rows = execute_statements(cluster, *sql.split(";"))
     assert sorted(row[1] for row in rows) == ["visit-1", "visit-3"]
     (tmp_path / "mistake.tsv").write_text("".join("\t".join(map(str, row)) + "\n" for row in rows))
     explain = sql.replace("CONCAT(namespace, '/', id)", "explanation")
-    assert ["when it is due" in text for text, *_ in query(cluster, *explain.split(";"))] == [True, True]
+    assert ["when it is due" in text for text, *_ in execute_statements(cluster, *explain.split(";"))] == [
+        True,
+        True,
+    ]
     assert undo_mistake(tmp_path) == 0
     waiting = {task.unique_key: task.next_attempt_at for task in client.list(namespace, states=["scheduled"])}
     assert waiting == {"visit-1": now + 29 * DAY, "visit-3": now + 89 * DAY}
@@ -291,7 +296,7 @@ async def test_worker_names_its_namespaces_and_gives_a_hook_the_retention_of_its
     @guide.app.task(on_dead=lambda _: None, retention=2 * DAY, dead_retention=3 * DAY, max_attempts=1)
     def call() -> None: ...
 
-    async with run_worker(guide, only=["call"]):
+    async with run_async_worker(guide, only=["call"]):
         await until(lambda: "waiting for tasks in clinic.call, clinic.call.on_dead" in caplog.text)
     hook = cluster.client.namespaces.get("clinic.call.on_dead")
     assert (hook.retention, hook.dead_retention, hook.max_attempts) == (2 * DAY, 3 * DAY, 20)
@@ -332,7 +337,7 @@ async def test_only_the_moved_reminder_is_sent_and_each_period_has_a_task(
         client.reschedule(namespace, deliver_at=now + 40 * DAY, unique_key="visit-1")
     assert list_waiting(cluster) == {"visit-1": now + 36 * DAY}
     cluster.clock.advance(36 * DAY)
-    async with run_worker(guide):
+    async with run_async_worker(guide):
         await until(lambda: client.namespaces.get(namespace).retention == 90 * DAY, "the worker's policy")
         assert client.namespaces.get(namespace).dead_retention == 90 * DAY
         await until(lambda: client.get(namespace, unique_key="visit-1").state == "done", "the reminder")
@@ -387,7 +392,7 @@ async def test_node_client_manages_reminders_and_its_mistakes_are_rejected(
     settings = cluster.client.namespaces.get("clinic.send_reminder")
     assert settings.retention == settings.dead_retention == 90 * DAY
     cluster.clock.advance(36 * DAY)
-    async with run_worker(guide):
+    async with run_async_worker(guide):
         await until(lambda: guide.lines, "the reminder")
     assert guide.lines == ["Reminding nora@example.com of visit 1"]
 
@@ -400,7 +405,7 @@ async def test_recipe_runs_every_second_monday_across_a_clock_change_and_a_53rd_
     assert date(2060, 12, 27).isocalendar().week == 53
     mondays = [datetime(2060, 10, 25, 9, tzinfo=zone) + week * 7 * DAY for week in range(13)]
     cluster.clock.advance_to(mondays[0] - DAY)
-    async with run_worker(schedules, only=["run_payroll"]):
+    async with run_async_worker(schedules, only=["run_payroll"]):
         await until(lambda: list(client.schedules.list(namespace)), "the schedule")
         for monday in mondays:
             cluster.clock.advance_to(monday + timedelta(hours=1))
@@ -436,7 +441,7 @@ async def test_scheduled_task_finishes_its_steps_after_a_sleep_that_outlasts_the
         await until(lambda: any(one.next_times[0] > now for one in list_schedules()), "the next run")
 
     with closing(module.app.client):
-        async with run_worker(module):
+        async with run_async_worker(module):
             await until(list_schedules, "the schedule")
             await advance_a_day()
             await until(lambda: steps, "the first step")

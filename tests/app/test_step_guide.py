@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +12,7 @@ import pytest
 
 from tests.documents.pages import DOCS, Page
 from tests.waiting import wait_for
+from tests.worker_processes import run_worker
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -28,18 +27,16 @@ EXAMPLES = {
 
 
 @contextmanager
-def run_worker(address: str, directory: Path, code: str, is_doomed: bool) -> Iterator[None]:
+def run_guide_worker(address: str, directory: Path, code: str, is_doomed: bool) -> Iterator[None]:
     (directory / "guide.py").write_text(f"from step_services import *\n{code}")
-    variables = {"Z4_ENDPOINT": address, "PYTHONPATH": str(Path(__file__).parent / "hosted")}
-    with subprocess.Popen(
-        [sys.executable, "-B", "-m", "z4sql.app", "guide:app", "--no-apply-policies"],
-        cwd=directory,
-        env=os.environ | variables | {"IS_DOOMED": "1" * is_doomed},
-    ) as worker:
-        try:
-            yield
-        finally:
-            worker.kill()
+    command = [sys.executable, "-B", "-m", "z4sql.app", "guide:app", "--no-apply-policies"]
+    variables = {
+        "Z4_ENDPOINT": address,
+        "PYTHONPATH": str(Path(__file__).parent / "hosted"),
+        "IS_DOOMED": "1" if is_doomed else "",
+    }
+    with run_worker(command, directory=directory, variables=variables):
+        yield
 
 
 def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestCluster, tmp_path: Path) -> None:
@@ -63,10 +60,10 @@ def test_examples_keep_their_path_through_a_sleep_and_a_crash(cluster: TestClust
                 client.run_now(task.namespace, task.id)
         return {task.state for task in tasks}
 
-    with run_worker(cluster.address, tmp_path, old_code, is_doomed=True):
+    with run_guide_worker(cluster.address, tmp_path, old_code, is_doomed=True):
         wait_for(lambda: wake_and_list_states() and len(list(tmp_path.glob("*.hangs"))) == len(ids))
     assert {task_id for task_id, _ in woken} == set(ids.values())
-    with run_worker(cluster.address, tmp_path, code, is_doomed=False):
+    with run_guide_worker(cluster.address, tmp_path, code, is_doomed=False):
         wait_for(lambda: wake_and_list_states() == {"done"}, "the tasks to finish")
     calls = {name: (tmp_path / f"shop.{name}").read_text().splitlines() for name in EXAMPLES}
     # Only the call that the crash has interrupted is repeated, with the same arguments.

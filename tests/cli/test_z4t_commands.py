@@ -15,10 +15,10 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
-import pymysql
 import pytest
 
 from tests.api_errors import raises_api_error
+from tests.sql_queries import query_replica
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli import z4t
 from z4sql.cli.dev.local_cluster import is_serving_sql
@@ -213,22 +213,15 @@ def test_explain_cites_a_rate_limit_only_when_it_is_exhausted(run: Run, client: 
     assert "is blocked: the namespace has reached its rate limit of 36 per hour" in out
 
 
-def query(cluster: TestCluster, sql: str) -> tuple[tuple[object, ...], ...]:
-    with (
-        pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection,
-        connection.cursor() as cursor,
-    ):
-        cursor.execute(sql)
-        return cursor.fetchall()
-
-
 def test_rate_limits_accept_periods_and_bursts(run: Run, client: Client, cluster: TestCluster) -> None:
     _, out, _ = run("namespace", "set", "bursts", "--rate-limit", "100 per day", "--burst", "3")
     assert re.search(r"limits +rate 100 per day, burst 3\n", out)
     limit = client.namespaces.set_limit("bursts", "k", rate_limit="7/hour", burst=2)
     assert (limit.rate_limit, limit.burst) == (7 / 3600, 2)
-    rows = query(cluster, "SELECT rate_limit_text, burst FROM lanes WHERE namespace = 'bursts'")
-    assert rows == (("7 per hour", 2),)
+    rows = query_replica(
+        cluster.sql_port, "SELECT rate_limit_text, burst FROM lanes WHERE namespace = 'bursts'"
+    )
+    assert rows == [("7 per hour", 2)]
     *_, last = (client.create("bursts") for _ in range(4))
     with client.consume("bursts", limit=3) as tasks:
         for delivery in tasks:
@@ -248,10 +241,10 @@ def test_callback_is_explained_and_receives_the_result_of_its_batch(
     callback = client.create("batched", after_batch="import")
     client.cancel("batched", first)
     assert "batch 'import' has unfinished members (1 of 2)" in run("task", "explain", "batched", callback)[1]
-    rows = query(
-        cluster, "SELECT total, canceled, waiting_callbacks FROM batches WHERE namespace = 'batched'"
+    rows = query_replica(
+        cluster.sql_port, "SELECT total, canceled, waiting_callbacks FROM batches WHERE namespace = 'batched'"
     )
-    assert rows == ((2, 1, 1),)
+    assert rows == [(2, 1, 1)]
     received = []
     with client.consume("batched", limit=2) as tasks:
         for delivery in tasks:

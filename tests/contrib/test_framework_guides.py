@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.worker_processes import run_worker
 from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
@@ -41,16 +39,6 @@ def find_opening_blocks(guide: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", opening, re.MULTILINE | re.DOTALL)
 
 
-@contextmanager
-def run_worker(*command: str) -> Iterator[None]:
-    with subprocess.Popen(command, start_new_session=True) as worker:
-        try:
-            yield
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(worker.pid, signal.SIGKILL)
-
-
 def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: TestCluster) -> None:
     module, send = find_opening_blocks("run-celery-on-z4.md", "python")
     _, worker = find_opening_blocks("run-celery-on-z4.md", "bash")
@@ -60,7 +48,7 @@ def test_celery_guide_runs_a_task_manages_a_reminder_and_replaces_beat(cluster: 
     Path("tasks.py").write_text(module + SHARED_TASK)
     Path("beat.py").write_text(f"from tasks import send_report\n{beat}    send_report.delay()\n")
     client, beat_worker = cluster.client, [str(Path(sys.executable).with_name("z4-worker")), "beat:app"]
-    with run_worker(sys.executable, "-m", *shlex.split(worker)), run_worker(*beat_worker):
+    with run_worker([sys.executable, "-m", *shlex.split(worker)]), run_worker(beat_worker):
         subprocess.run([sys.executable, "-c", (send + reminder) * 2], check=True, timeout=HANG_TIMEOUT_S)
         (schedule,) = wait_for(lambda: list(client.schedules.list("beat.greet_the_team")), "the schedule")
         client.schedules.run_now(schedule.namespace)
@@ -78,7 +66,7 @@ def test_django_guide_runs_a_task_in_a_new_project(cluster: TestCluster) -> None
     with Path("shop/settings.py").open("a") as file:
         file.write(settings)
     Path("shop/tasks.py").write_text(module)
-    with run_worker(DJANGO_PYTHON, *shlex.split(worker)[1:]):
+    with run_worker([DJANGO_PYTHON, *shlex.split(worker)[1:]]):
         subprocess.run(
             [DJANGO_PYTHON, "manage.py", "shell", "--command", enqueue], check=True, timeout=HANG_TIMEOUT_S
         )

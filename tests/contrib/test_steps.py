@@ -10,8 +10,8 @@ from pathlib import Path
 import pyarrow.parquet
 import pytest
 
-from tests.contrib.shop_workers import WHERE, run_worker
-from tests.sql_cluster import cluster, query, run_z4t  # noqa: F401 - a fixture
+from tests.contrib.shop_workers import WHERE, run_shop_worker
+from tests.sql_cluster import cluster, query_dicts, run_z4t  # noqa: F401 - a fixture
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import InvalidArgument, Task
 from z4sql.testing import TestCluster
@@ -36,14 +36,14 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
     assert (task.state, task.attempts, task.next_attempt_at) == ("scheduled", 0, task.steps[1].wake_at)
     assert round((task.steps[1].wake_at - task.steps[1].finished_at) / timedelta(days=1), 3) == 14
     sql = f"SELECT last_step, state, COUNT(*) AS tasks FROM tasks {WHERE} GROUP BY 1, 2"
-    assert query(peer, sql, namespace) == [{"last_step": "trial", "state": "scheduled", "tasks": 1}]
+    assert query_dicts(peer, sql, namespace) == [{"last_step": "trial", "state": "scheduled", "tasks": 1}]
     peer.client.run_now(namespace, task_id)
     wait_for(lambda: get().state == "done", "the task to finish")
     assert (get().result, read_runs(path)) == (b"2030", ["create", "offer", "offer"])
     assert "in step 'offer'" in get().traceback
     assert get().last_error.endswith("mail is down (in step 'offer')")
     sql = f"SELECT name, attempt, value, wake_at > NOW() FROM task_steps {WHERE} ORDER BY finished_at"
-    assert [tuple(row.values()) for row in query(peer, sql, namespace)] == [
+    assert [tuple(row.values()) for row in query_dicts(peer, sql, namespace)] == [
         ("create", 1, '{"number":7,"since":"2030-01-02"}', None),
         ("trial", 1, None, 1),
         ("offer", 2, "2030", None),
@@ -52,7 +52,7 @@ def check_onboarding(peer: TestCluster, namespace: str, path: Path, **options: o
 
 
 def test_typed_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
-    with run_worker(cluster.address, *TYPED):
+    with run_shop_worker(cluster.address, *TYPED):
         for name in ("thread", "coroutine", "process"):
             payload = json.dumps({"path": str(tmp_path / name)}).encode()
             check_onboarding(cluster, f"steps.{name}", tmp_path / name, payload=payload)
@@ -65,7 +65,7 @@ def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
         cluster.client.wait("steps.count", task_id, timeout=HANG_TIMEOUT_S)
         return cluster.client.cluster_info().commit_index - before
 
-    with run_worker(cluster.address, *TYPED):
+    with run_shop_worker(cluster.address, *TYPED):
         # Background commands, such as renewals, can only add to a count.
         plain, stepped = (min(count_commits(steps) for _ in range(4)) for steps in (0, 20))
     assert stepped - plain in range(19, 23)
@@ -73,7 +73,7 @@ def test_step_costs_one_commit(cluster: TestCluster) -> None:  # noqa: F811
 
 def test_django_tasks_resume_after_their_steps(cluster: TestCluster, tmp_path: Path) -> None:  # noqa: F811
     cluster.client.namespaces.set("django.default", min_backoff=0, max_backoff=0)
-    with run_worker(cluster.address, "django", "z4_worker", "--settings=settings"):
+    with run_shop_worker(cluster.address, "django", "z4_worker", "--settings=settings"):
         for name in ("onboard", "onboard_async"):
             payload = json.dumps({"args": [str(tmp_path / name)]}).encode()
             metadata = {"task": f"django_jobs.{name}"}
@@ -90,9 +90,9 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
     def wait_for_runs(*runs: str) -> None:
         wait_for(lambda: all(read_runs(path) == [*runs] for path in paths.values()), str(runs))
 
-    with run_worker(cluster.address, *TYPED):
+    with run_shop_worker(cluster.address, *TYPED):
         wait_for_runs("create", "gate")
-    with run_worker(cluster.address, *TYPED, WORKER="stopping") as stopping:
+    with run_shop_worker(cluster.address, *TYPED, WORKER="stopping") as stopping:
         wait_for_runs("create", "gate", "gate")
         stopping.send_signal(signal.SIGTERM)
         for name in paths:
@@ -106,7 +106,7 @@ def test_stored_steps_survive_a_kill_and_a_deploy(cluster: TestCluster, tmp_path
     for name, task_id in ids.items():
         task = cluster.client.get(name, task_id)
         assert (task.state, task.events[-1].kind, task.last_step) == ("scheduled", "snoozed", "gate")
-    with run_worker(cluster.address, *TYPED, WORKER="third"):
+    with run_shop_worker(cluster.address, *TYPED, WORKER="third"):
         wait_for_runs("create", "gate", "gate", "last in third")
 
 
@@ -130,7 +130,7 @@ def test_steps_are_exported_and_a_redrive_can_discard_them(
     run_z4t(cluster, "export", "manual", tmp_path / "tasks.parquet")
     exported = pyarrow.parquet.read_table(tmp_path / "tasks.parquet", columns=["last_step", "steps"])
     sql = f"SELECT last_step, steps FROM tasks {WHERE} ORDER BY id"
-    assert exported.to_pylist() == query(cluster, sql, "manual")
+    assert exported.to_pylist() == query_dicts(cluster, sql, "manual")
     with pytest.raises(InvalidArgument, match="discard_steps"):
         client.change_tasks("manual", "purge", discard_steps=True)
     assert client.redrive("manual", ids[0]).steps

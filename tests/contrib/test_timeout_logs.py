@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from kombu import pools
 
-from tests.contrib.shop_workers import SHOP, run_worker
+from tests.contrib.shop_workers import SHOP, run_shop_worker
 from tests.sql_cluster import cluster  # noqa: F401 - a fixture
 from tests.waiting import wait_for
 from z4sql.client import Client, Failure
@@ -50,7 +50,9 @@ def test_killed_process_stores_the_log_of_its_own_attempt_unless_it_is_encrypted
     for namespace in ("killed.export", "killed.secret"):
         client.namespaces.set(namespace, max_attempts=1)
     with (
-        run_worker(cluster.address, "z4sql.app", "hanging:app", "--no-apply-policies", "--concurrency=1"),
+        run_shop_worker(
+            cluster.address, "z4sql.app", "hanging:app", "--no-apply-policies", "--concurrency=1"
+        ),
         tasks["app"].client,
     ):
         for action in ("succeed", "crash silently", "crash"):
@@ -80,7 +82,7 @@ def test_celery_task_that_times_out_stores_its_log(
     export = load(monkeypatch, cluster.address, pool)["celery"].tasks["export"]
     command = ("celery", "-A", "hanging:celery", "worker", f"--pool={pool}", "--concurrency=1")
     try:
-        with run_worker(cluster.address, *command, "--without-mingle"):
+        with run_shop_worker(cluster.address, *command, "--without-mingle"):
             if pool == "prefork":
                 export.apply_async(("hang", str(tmp_path / "limit")), time_limit=TIME_LIMIT_S)
                 (failure,) = wait_for(lambda: read_failures(client, namespace), "Celery's time limit")

@@ -9,7 +9,8 @@ import pymysql
 import pytest
 
 from tests.engines.servers import ACCESS_KEY, PREFIX, SECRET_KEY, run_s3
-from tests.system.support.archives import BOUNDS, check_archived_tasks, query, start_peer
+from tests.sql_queries import query
+from tests.system.support.archives import BOUNDS, check_archived_tasks, start_peer
 
 pytestmark = [pytest.mark.client, pytest.mark.skipif(not PREFIX.is_dir(), reason="needs `make test-engines`")]
 
@@ -28,7 +29,7 @@ def test_archive_in_s3_is_served_without_logging_credentials(
     location = f"s3://{ACCESS_KEY}:{SECRET_KEY}@company/{kind}?{options}"
     with start_peer(tmp_path, location) as peer:
         with pytest.raises(pymysql.Error) as raised:
-            query(peer, f"SELECT id FROM archived_tasks WHERE {BOUNDS}")
+            query(peer.ports.sql, f"SELECT id FROM archived_tasks WHERE {BOUNDS}")
         assert raised.value.args[0] == 1030, "the archive does not exist yet"
         check_archived_tasks(peer, location, kind)
     log = peer.log.read_text()

@@ -32,7 +32,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PeerProcess]:
         yield cluster.peers[0]
 
 
-def query(peer: PeerProcess, sql: str) -> object:
+def query_value(peer: PeerProcess, sql: str) -> object:
     with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
         cursor = connection.cursor()
         cursor.execute("SET z4_consistency = 'linearizable', max_execution_time = 0")
@@ -52,9 +52,11 @@ def test_smallest_budget_limits_the_caches_without_changing_results(peer: PeerPr
         for _ in range(10):
             client.create_many([NewTask("n", payload=bytes(2_000), metadata={"a": "b"})] * 1_000)
     for _ in range(3):
-        assert query(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
+        assert (
+            query_value(peer, f"SELECT SUM(LENGTH(payload)) {TASKS} AND metadata->>'$.a' = 'b'") == 20_000_000
+        )
     # A search alone does not fill the column cache.
-    assert query(peer, f"SELECT SUM(attempts + 1) {TASKS}") == 10_000
+    assert query_value(peer, f"SELECT SUM(attempts + 1) {TASKS}") == 10_000
     with Client(peer.service_address) as client:
         # An eviction can leave the log's cache empty, and the SQL process reports once per second.
         # A task in the queried namespace would invalidate its cached segment.
@@ -73,7 +75,7 @@ def run_large_query(peer: PeerProcess) -> None:
     large = "REPEAT(CONCAT(name, 'x'), 30000000)"
     with Client(peer.service_address) as client:
         client.create("n")
-    query(peer, f"SELECT {large}, {large}, {large} FROM namespaces")
+    query_value(peer, f"SELECT {large}, {large}, {large} FROM namespaces")
 
 
 def test_query_memory_follows_the_budget(peer: PeerProcess) -> None:

@@ -10,7 +10,8 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.system.support.archives import check_archived_tasks, query, start_peer
+from tests.sql_queries import query
+from tests.system.support.archives import check_archived_tasks, start_peer
 
 pytestmark = pytest.mark.system
 
@@ -23,4 +24,4 @@ def test_archived_rows_equal_live_rows_and_files_stay_unreachable(kind: str, tmp
         file = next(Path(location).glob("**/day=*/*.parquet"))
         for source in (f"read_parquet('{file}')", f"`{file}`", f"'{file}'"):
             with pytest.raises(pymysql.Error):
-                query(peer, f"SELECT * FROM {source}")
+                query(peer.ports.sql, f"SELECT * FROM {source}")

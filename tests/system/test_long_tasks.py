@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.runner import run_cli
-from tests.contrib.celery.application import create_app, run_worker
+from tests.contrib.celery.application import create_app, run_celery_worker
 from tests.system.support.long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -31,7 +31,9 @@ def test_long_tasks_run_once_through_a_rolling_restart(tmp_path: Path) -> None:
             Client(addresses, rpc_timeout=HANG_TIMEOUT_S) as client,
             create_app(url) as app,
             run_python_worker(addresses, tmp_path),
-            run_worker(url, tmp_path / "celery.log", "--pool=threads", "--without-mingle", lease_s=LEASE_S),
+            run_celery_worker(
+                url, tmp_path / "celery.log", "--pool=threads", "--without-mingle", lease_s=LEASE_S
+            ),
         ):
             app.send_task("block_late", [str(tmp_path / "celery")], ignore_result=True)
             for namespace in ("python", "json", "hung"):

@@ -31,7 +31,7 @@ def cluster() -> Iterator[TestCluster]:
         yield started
 
 
-def query(
+def query_at_cluster_time(
     cluster: TestCluster, sql: str, *arguments: object, ahead: timedelta = timedelta()
 ) -> list[tuple[Any, ...]]:
     with pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4") as connection:
@@ -45,12 +45,14 @@ def query(
 
 def list_alerts(cluster: TestCluster, namespace: str, kind: str) -> list[str]:
     sql = "SELECT message FROM alerts WHERE namespace = %s AND kind = %s"
-    return [message for (message,) in query(cluster, sql, namespace, kind)]
+    return [message for (message,) in query_at_cluster_time(cluster, sql, namespace, kind)]
 
 
 def explain(cluster: TestCluster, namespace: str, task_id: str) -> str:
     sql = "SELECT explanation FROM task_explanations WHERE namespace = %s AND task_id = %s ORDER BY line"
-    return check_brevity("\n".join(line for (line,) in query(cluster, sql, namespace, task_id)))
+    return check_brevity(
+        "\n".join(line for (line,) in query_at_cluster_time(cluster, sql, namespace, task_id))
+    )
 
 
 def run_remedy(cluster: TestCluster, text: str, *options: str, number: int = 0) -> None:
@@ -68,9 +70,9 @@ def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_task
         client.namespaces.pause(name, until=now + 2 * DAY)
         ids = client.create_many([NewTask(name, expire_at=now + DAY)] * 3)
     pause = "SELECT paused, paused_until IS NOT NULL FROM namespaces WHERE name = 'kept'"
-    assert query(cluster, pause) == [(1, 1)]
+    assert query_at_cluster_time(cluster, pause) == [(1, 1)]
     cluster.clock.advance(3 * DAY)
-    assert query(cluster, pause) == [(0, 0)]
+    assert query_at_cluster_time(cluster, pause) == [(0, 0)]
     wait_for(lambda: not any(client.namespaces.get(name).tasks["scheduled"] for name in retentions), "expiry")
     cluster.clock.advance(hours=23)
     wait_for(lambda: not list(client.list("brief")), "retention")
@@ -78,7 +80,7 @@ def test_expiries_during_a_pause_raise_an_alert_for_a_day_and_outlive_their_task
         (alert,) = list_alerts(cluster, name, "expired")
         assert "3 tasks expire" in alert and f"`z4t task list {name} --state expired`" in alert
     cluster.clock.advance(hours=2)
-    assert not query(cluster, "SELECT message FROM alerts WHERE kind = 'expired'")
+    assert not query_at_cluster_time(cluster, "SELECT message FROM alerts WHERE kind = 'expired'")
     assert re.search("(?s)Retention may have removed it.*It had expired", explain(cluster, "brief", ids[0]))
 
 
@@ -120,9 +122,9 @@ def test_limit_key_has_a_next_start_only_until_that_time(cluster: TestCluster) -
     with cluster.client.consume("rated", limit=1) as deliveries:
         next(iter(deliveries)).ack()
     sql = "SELECT next_start_at > NOW() FROM lanes WHERE namespace = 'rated'"
-    assert query(cluster, sql) == [(1,)]
+    assert query_at_cluster_time(cluster, sql) == [(1,)]
     # Advancing the cluster's clock would also let the leader clear the stored time.
-    assert query(cluster, sql, ahead=DAY) == [(None,)]
+    assert query_at_cluster_time(cluster, sql, ahead=DAY) == [(None,)]
 
 
 def test_explanation_has_the_creation_the_steps_and_the_stopped_run(cluster: TestCluster) -> None:

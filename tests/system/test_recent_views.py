@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pymysql
 import pytest
 
-from tests.sql_cluster import cluster, query  # noqa: F401 - a fixture
+from tests.sql_cluster import cluster, query_dicts  # noqa: F401 - a fixture
 from z4sql.client import NewTask
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 from z4sql.testing import TestCluster
@@ -24,13 +24,13 @@ def test_old_task_is_found_first_after_a_sleep_a_failure_and_a_redrive(cluster: 
             delivery.ack()
 
     def check(state: str, *errors: str) -> None:
-        rows = query(cluster, FIND_TASKS.format(value="ada@example.com"))
+        rows = query_dicts(cluster, FIND_TASKS.format(value="ada@example.com"))
         assert [(row["task_name"], row["state"]) for row in rows] == [
             ("renew", state),
             *[("audit", "done")] * 10,
         ]
         for columns in ("error", "error, traceback"):
-            failures = query(cluster, f"SELECT {columns} FROM recent_failures ORDER BY first_at")
+            failures = query_dicts(cluster, f"SELECT {columns} FROM recent_failures ORDER BY first_at")
             assert tuple(row["error"] for row in failures) == errors
 
     check("scheduled")

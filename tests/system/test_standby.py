@@ -6,7 +6,6 @@ To see the measurements, run this module with ``-s``.
 from __future__ import annotations
 
 import itertools
-import os
 import re
 import shlex
 import signal
@@ -31,6 +30,7 @@ from tests.metrics import read_metrics
 from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.system.support.standby_app import remind
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from tests.worker_processes import run_worker
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import LocalCluster, free_ports, is_serving_sql
 from z4sql.client import Client, NotFound, Z4Error
@@ -120,17 +120,13 @@ class Regions(FaultyCluster):
 
 
 @contextmanager
-def run_worker(endpoints: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
+def run_standby_worker(endpoints: str, output: Path) -> Iterator[subprocess.Popen[bytes]]:
     command = [sys.executable, "-m", "z4sql.app", "tests.system.support.standby_app:app"]
-    environment = os.environ | {"Z4_ENDPOINT": endpoints}
     with (
         output.open("ab") as stdout,
-        subprocess.Popen(command, cwd=ROOT, env=environment, stdout=stdout, stderr=stdout) as worker,
+        run_worker(command, directory=ROOT, variables={"Z4_ENDPOINT": endpoints}, output=stdout) as worker,
     ):
-        try:
-            yield worker
-        finally:
-            worker.kill()
+        yield worker
 
 
 def read_runs(output: Path) -> list[tuple[int, float]]:
@@ -176,7 +172,7 @@ def test_standby_replaces_all_voters_and_keeps_a_prefix_of_the_writes(
                 "z4t", "-t", endpoints, "fault", "delay", peer.name, LINK_DELAY, "--from=standby"
             )
             assert delayed.returncode == 0, delayed.stderr
-        worker = stack.enter_context(run_worker(endpoints, output))
+        worker = stack.enter_context(run_standby_worker(endpoints, output))
         load = stack.enter_context(ThreadPoolExecutor(1)).submit(producer.run)
         stack.callback(producer.stop.set)
         wait_for(lambda: len(read_runs(output)) > 200 and is_serving_sql(standby.ports.sql))

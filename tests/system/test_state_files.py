@@ -17,6 +17,7 @@ import pymysql
 import pytest
 
 from tests.metrics import read_metrics, sample_metrics
+from tests.sql_queries import query_replica
 from tests.system.support.acknowledged import NAMESPACE, Writer
 from tests.system.support.disks import flip_byte
 from tests.system.support.peers import FaultyCluster, FaultyPeer, info_of, readiness
@@ -35,21 +36,18 @@ def metric(peer: FaultyPeer, name: str) -> float:
     return 0
 
 
-def query(peer: FaultyPeer, sql: str) -> object:
+def try_query_value(peer: FaultyPeer, sql: str) -> object:
     """Return the first value of the result, or None if the peer cannot run the query yet."""
-    with (
-        suppress(pymysql.Error),
-        pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection,
-        connection.cursor() as cursor,
-    ):
-        cursor.execute(sql)
-        return cursor.fetchall()[0][0]
+    with suppress(pymysql.Error):
+        return query_replica(peer.ports.sql, sql)[0][0]
     return None
 
 
 def payload_bytes(peer: FaultyPeer, namespace: str) -> object:
     bounds = "deliver_at BETWEEN '2000-01-01' AND '2200-01-01'"
-    return query(peer, f"SELECT SUM(LENGTH(payload)) FROM tasks WHERE namespace = '{namespace}' AND {bounds}")
+    return try_query_value(
+        peer, f"SELECT SUM(LENGTH(payload)) FROM tasks WHERE namespace = '{namespace}' AND {bounds}"
+    )
 
 
 def fill(cluster: FaultyCluster) -> None:

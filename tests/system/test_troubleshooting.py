@@ -26,7 +26,7 @@ from kombu import pools
 from opentelemetry import trace
 
 from tests.cli.runner import run_cli
-from tests.contrib.shop_workers import run_worker
+from tests.contrib.shop_workers import run_shop_worker
 from tests.documents.troubleshooting import SEARCH, STATEMENTS
 from tests.server.diagnostics.brevity import check_brevity
 from tests.system.support.backups import restored
@@ -218,7 +218,7 @@ class Stage:
         with ExitStack() as workers:
             for shop in self.shops.values():
                 workers.enter_context(
-                    run_worker(self._peer.service_address, *shop.worker.split(), **variables)
+                    run_shop_worker(self._peer.service_address, *shop.worker.split(), **variables)
                 )
             yield
 

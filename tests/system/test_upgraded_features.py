@@ -19,7 +19,7 @@ import grpc
 import pytest
 
 from tests.metrics import read_metrics
-from tests.server.web.sql_queries import query
+from tests.sql_queries import query_replica
 from tests.system.support.long_tasks import LEASE_S, call, read_first_index, run_python_worker
 from tests.system.support.peers import FaultyCluster, FaultyPeer
 from tests.system.support.releases import (
@@ -402,7 +402,7 @@ def check_diagnosis_tables(peer: FaultyPeer) -> None:
         "UNION ALL SELECT kind FROM changes WHERE namespace = 'batches' AND tasks = 1 ORDER BY 1"
     )
     expected = [("canceled",), ("ZeroDivisionError",)]
-    wait_for(lambda: query(peer.ports.sql, sql) == expected, "the failure and the change")
+    wait_for(lambda: query_replica(peer.ports.sql, sql) == expected, "the failure and the change")
 
 
 @pytest.mark.scenario

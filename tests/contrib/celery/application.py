@@ -87,7 +87,7 @@ def read_lines(path: Path) -> list[str]:
 
 
 @contextmanager
-def run_worker(
+def run_celery_worker(
     url: str,
     log: Path,
     *options: str,

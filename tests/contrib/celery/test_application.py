@@ -29,9 +29,10 @@ from tests.contrib.celery.application import (
     fail_late,
     read_lines,
     record,
-    run_worker,
+    run_celery_worker,
     total,
 )
+from tests.sql_queries import query_replica
 from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.certificates import create_certificates
@@ -58,12 +59,9 @@ def shop(cluster: TestCluster) -> Iterator[Shop]:
         yield created
 
 
-def query(cluster: TestCluster, statement: str, *arguments: object) -> Any:
+def try_query(cluster: TestCluster, statement: str, *arguments: object) -> Any:
     with suppress(pymysql.OperationalError):
-        connection = pymysql.connect(host="127.0.0.1", port=cluster.sql_port, user="root", database="z4")
-        with connection, connection.cursor() as cursor:
-            cursor.execute(statement, arguments)
-            return cursor.fetchall()
+        return query_replica(cluster.sql_port, statement, *arguments)
 
 
 def ping(app: Celery) -> Any:
@@ -83,7 +81,7 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
     shop.wait_for_states(revoked_delayed, "canceled")
 
     options = (f"--pool={pool}", "--concurrency=2", "--max-tasks-per-child=5", "--task-events")
-    with run_worker(shop.url, tmp_path / "log", *options) as worker:
+    with run_celery_worker(shop.url, tmp_path / "log", *options) as worker:
         summed = chord([add.s(1, 2), add.s(3, 4) | add.s(5)], total.s()).delay()
         failed, failed_late = fail.delay("ana"), fail_late.delay("bo")
         delayed = add.apply_async((2, 3), countdown=0.5)
@@ -102,7 +100,7 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
             "FROM tasks WHERE namespace = %s AND deliver_at > '2000-01-01' AND id = %s AND state = 'dead'"
         )
         ((name, arguments, error),) = wait_for(
-            lambda: query(cluster, statement, shop.namespace, dead.id), "SQL"
+            lambda: try_query(cluster, statement, shop.namespace, dead.id), "SQL"
         )
         assert (name, json.loads(arguments)) == ("fail", ["ana"])
         assert error == "ValueError: no user ana"
@@ -113,9 +111,9 @@ def test_application_runs_on_each_pool(cluster: TestCluster, shop: Shop, tmp_pat
             "SELECT detail FROM task_events "
             "WHERE namespace = %s AND deliver_at > '2000-01-01' AND task_id = %s AND kind = 'acked'"
         )
-        assert wait_for(lambda: query(cluster, statement, shop.namespace, expected.id), "SQL") == (
-            ("SoldOut: no seats",),
-        )
+        assert wait_for(lambda: try_query(cluster, statement, shop.namespace, expected.id), "SQL") == [
+            ("SoldOut: no seats",)
+        ]
 
         assert ping(shop.app) == [{f"celery@{socket.gethostname()}": {"ok": "pong"}}]
         with shop.app.connection() as connection:
@@ -146,14 +144,14 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(
 ) -> None:
     shop = private_shop
     early, late = block.delay(str(tmp_path / "early")), block_late.delay(str(tmp_path / "late"))
-    with run_worker(shop.url, tmp_path / "log1", "--concurrency=2"):
+    with run_celery_worker(shop.url, tmp_path / "log1", "--concurrency=2"):
         wait_for(lambda: read_lines(tmp_path / "early") and read_lines(tmp_path / "late"), "two starts")
         wait_for(lambda: shop.find_tasks(early)[0].progress, "the report of the start")
         prefetched = add.delay(1, 2)
         shop.wait_for_states(prefetched, "leased")
     private_cluster.clock.advance(minutes=1)
     (tmp_path / "continue").touch()
-    with run_worker(shop.url, tmp_path / "log2", "--pool=solo"):
+    with run_celery_worker(shop.url, tmp_path / "log2", "--pool=solo"):
         assert prefetched.get(HANG_TIMEOUT_S) == 3
         shop.wait_for_states(late, "done")
         assert "acks_late" in shop.wait_for_states(early, "dead").last_error
@@ -165,7 +163,7 @@ def test_killed_worker_loses_only_running_tasks_without_acks_late(
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_interrupted_tasks_end_their_leases(shop: Shop, tmp_path: Path, pool: str) -> None:
-    with run_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=2"):
+    with run_celery_worker(shop.url, tmp_path / "log", f"--pool={pool}", "--concurrency=2"):
         for task in (block, block_late):
             path = tmp_path / task.name
             terminated = task.delay(str(path))
@@ -181,7 +179,7 @@ def test_interrupted_tasks_end_their_leases(shop: Shop, tmp_path: Path, pool: st
 def test_warm_shutdown_finishes_running_tasks_and_releases_the_rest(shop: Shop, tmp_path: Path) -> None:
     path = tmp_path / "records"
     running = block.delay(str(path))
-    with run_worker(shop.url, tmp_path / "log", "--concurrency=1") as worker:
+    with run_celery_worker(shop.url, tmp_path / "log", "--concurrency=1") as worker:
         wait_for(lambda: read_lines(path), "the start")
         prefetched = add.delay(1, 2)
         wait_for(lambda: f"[{prefetched.id}] received" in (tmp_path / "log").read_text(), "the prefetch")
@@ -202,7 +200,10 @@ def test_no_task_is_lost_when_the_leader_is_killed_under_load(tmp_path: Path) ->
         leader = peers.leader()
         survivors = [peer.service_address for peer in peers.others(leader)]
         url = f"z4://{leader.service_address}?peer={survivors[0]}&peer={survivors[1]}"
-        with create_app(url) as app, run_worker(url, tmp_path / "log", "--concurrency=2", "--task-events"):
+        with (
+            create_app(url) as app,
+            run_celery_worker(url, tmp_path / "log", "--concurrency=2", "--task-events"),
+        ):
             assert ping(app)
             for number in range(count):
                 record.apply_async((str(log), number), countdown=number % 3 or None)
@@ -236,7 +237,7 @@ def test_application_works_with_tls_and_a_token_for_its_name(
         peer.start()
         address = f"{peer.service_address}/shop?ca_file={tmp_path / 'tls/ca.crt'}"
         url = f"z4://:{token}@{address}"
-        with create_app(url) as app, run_worker(url, tmp_path / "log", "--pool=threads"):
+        with create_app(url) as app, run_celery_worker(url, tmp_path / "log", "--pool=threads"):
             assert add.delay(1, 2).get(HANG_TIMEOUT_S) == 3
             inspector = app.control.inspect(timeout=HANG_TIMEOUT_S, limit=1)
             reports = [inspector.stats(), inspector.conf(), inspector.report()]

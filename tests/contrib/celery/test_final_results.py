@@ -16,7 +16,7 @@ from celery import chord, group
 from celery.result import AsyncResult
 
 from tests.contrib.celery import application as tasks
-from tests.contrib.celery.application import Shop, add, echo, read_lines, run_worker
+from tests.contrib.celery.application import Shop, add, echo, read_lines, run_celery_worker
 from tests.contrib.celery.results import describe
 from tests.servers import run_redis
 from tests.waiting import HANG_TIMEOUT_S, wait_for
@@ -54,7 +54,7 @@ def shop(cluster: TestCluster, backend: str) -> Iterator[Shop]:
 
 
 def start_worker(shop: Shop, log: Path, *options: str, **settings: Any) -> Any:
-    return run_worker(shop.url, log, *options, backend=shop.backend, **settings)
+    return run_celery_worker(shop.url, log, *options, backend=shop.backend, **settings)
 
 
 def wait_until(result: AsyncResult, expected: str) -> None:

@@ -15,7 +15,7 @@ from celery import chord, group
 from celery.exceptions import BackendError, ChordError, NotRegistered, TaskError
 
 from tests.contrib.celery import application as tasks
-from tests.contrib.celery.application import create_app, echo, read_lines, run_worker
+from tests.contrib.celery.application import create_app, echo, read_lines, run_celery_worker
 from tests.contrib.celery.results import describe
 from tests.servers import run_redis
 from tests.system.support.peers import FaultyCluster
@@ -68,7 +68,7 @@ def test_celery_application_runs_tasks(address: str, client: Client, tmp_path: P
     wait_for(lambda: not list(client.keys.list(f"{limit}.kombu/broadcasts/")), "expired broadcasts")
     exhaust(client, limit, limit)
 
-    with create_app(url) as producer, run_worker(url, log, "--pool=prefork", "-c1", "--task-events"):
+    with create_app(url) as producer, run_celery_worker(url, log, "--pool=prefork", "-c1", "--task-events"):
         succeeded = producer.send_task("add", (3, 4))
         producer.send_task("add", (3, 4), queue="other", exchange="other", routing_key="other")
         wait_for(lambda: [task.state for task in client.list(f"{limit}.other")] == ["done"], "a new queue")
@@ -138,7 +138,7 @@ def test_dropped_outcomes_outlast_retention_their_worker_and_the_leader(tmp_path
             )()
             tasks.record.delay(str(tmp_path / "last"), "ran")
             client.quotas.set("shop.*", max_keys=0)
-            with run_worker(url, tmp_path / "log1", "--pool=prefork", "-c1"):
+            with run_celery_worker(url, tmp_path / "log1", "--pool=prefork", "-c1"):
                 wait_for(lambda: read_lines(tmp_path / "last"), "the last task")
                 expected = ["dead"] * 3 + ["done"] * 8
                 wait_for(
@@ -147,7 +147,7 @@ def test_dropped_outcomes_outlast_retention_their_worker_and_the_leader(tmp_path
                 )
             peers.leader().kill()
             client.quotas.delete("shop.*")
-            with run_worker(url, tmp_path / "log2", "--pool=solo"):
+            with run_celery_worker(url, tmp_path / "log2", "--pool=solo"):
                 wait_for(lambda: not list(client.list("shop.celery")), "the release of the tasks")
             for name, (_, outcome, errors) in members.items():
                 assert describe(callbacks[name]) == "FAILURE ChordError", name
@@ -196,7 +196,7 @@ def test_worker_of_another_broker_waits_for_space(address: str, client: Client, 
     with (
         run_redis() as url,
         create_app(url, backend) as app,
-        run_worker(url, log, "--pool=prefork", "-c1", "--without-mingle", backend=backend) as worker,
+        run_celery_worker(url, log, "--pool=prefork", "-c1", "--without-mingle", backend=backend) as worker,
     ):
         for name, (signature, outcome, errors) in cases.items():
             member = app.signature(dict(signature)).on_error(tasks.record_error.s(str(tmp_path / name)))
@@ -218,7 +218,7 @@ def test_worker_of_another_broker_waits_for_space(address: str, client: Client, 
 @pytest.mark.usefixtures("client")
 def test_chord_fails_when_a_result_fits_only_once(address: str, tmp_path: Path) -> None:
     url = f"z4://{address}/once"
-    with create_app(url) as app, run_worker(url, tmp_path / "log", "--pool=solo"):
+    with create_app(url) as app, run_celery_worker(url, tmp_path / "log", "--pool=solo"):
         members = [tasks.noise.s(40_000), tasks.reject.s(False)]
         callback = chord(members, echo.s(), app=app).delay()
         assert isinstance(callback.get(timeout=HANG_TIMEOUT_S, propagate=False), ChordError)

@@ -14,7 +14,7 @@ import pytest
 from celery import Celery, group
 from kombu import exceptions
 
-from tests.contrib.celery.application import Shop, add, create_app, echo, run_worker
+from tests.contrib.celery.application import Shop, add, create_app, echo, run_celery_worker
 from tests.system.support.peers import FaultyCluster
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Client, InvalidArgument, OutcomeUnknown
@@ -83,7 +83,7 @@ def test_worker_runs_a_group_and_a_routed_task_that_were_sent_in_one_request(
         assert not request_sizes
     assert request_sizes == [11]
 
-    with run_worker(shop.url, tmp_path / "worker.log", "--pool=solo"):
+    with run_celery_worker(shop.url, tmp_path / "worker.log", "--pool=solo"):
         assert sums.get(timeout=HANG_TIMEOUT_S) == list(range(1, 11))
         assert routed.get(timeout=HANG_TIMEOUT_S) == 3
 

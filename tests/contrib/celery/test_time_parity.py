@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from celery import Celery
 
-from tests.contrib.celery.application import Shop, add, create_app, flaky, run_worker
+from tests.contrib.celery.application import Shop, add, create_app, flaky, run_celery_worker
 from tests.servers import run_redis
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.testing import TestCluster
@@ -98,7 +98,7 @@ def test_task_is_due_and_expires_at_the_same_time_on_each_broker(
     with (
         shop.app,
         run_redis() if is_redis else nullcontext(shop.url) as url,
-        run_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle", backend=shop.url),
+        run_celery_worker(url, tmp_path / "log", "--concurrency=1", "--without-mingle", backend=shop.url),
         create_app(url, shop.url) as app,
     ):
         bounds = send_delayed_tasks(app)

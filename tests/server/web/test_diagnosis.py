@@ -19,7 +19,7 @@ import pymysql
 import pytest
 
 from tests.server.diagnostics.brevity import check_brevity
-from tests.server.web.sql_queries import query
+from tests.sql_queries import query_replica
 from tests.system.support.releases import run_source, write_patch
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
@@ -43,8 +43,11 @@ HOUR = timedelta(hours=1)
 
 def explain(port: int, namespace: str, task_id: str, user: str = "root", password: str = "") -> str:
     where = f"namespace = '{namespace}' AND task_id = '{task_id}'"
-    rows = query(
-        port, f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line", user, password
+    rows = query_replica(
+        port,
+        f"SELECT explanation FROM task_explanations WHERE {where} ORDER BY line",
+        user=user,
+        password=password,
     )
     return check_brevity("\n".join(line for (line,) in rows))
 
@@ -69,7 +72,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     assert "(reason: incident 7)" in explain(port, "late.mail", task_id)
     cluster.clock.advance(hours=1)
     client.quotas.set("late.*", max_tasks=1)
-    alerts = str(query(port, "SELECT message FROM alerts"))
+    alerts = str(query_replica(port, "SELECT message FROM alerts"))
     assert "late.mail is paused" in alerts and "late.* has used 1 of its quota of 1" in alerts
     client.quotas.delete("late.*")
     client.namespaces.resume("late.*")
@@ -77,7 +80,9 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     def wait_for_row(part: str) -> None:
         def is_recorded() -> bool:
             cluster.clock.advance(seconds=5)
-            return part in str(query(port, "SELECT kind, detail FROM changes WHERE namespace = 'late.mail'"))
+            return part in str(
+                query_replica(port, "SELECT kind, detail FROM changes WHERE namespace = 'late.mail'")
+            )
 
         wait_for(is_recorded, part)
 
@@ -85,7 +90,7 @@ def test_late_task_is_explained_by_the_pause_the_limit_and_the_missing_worker(cl
     assert "no consumer of 'late.mail' is connected" in explain(port, "late.mail", task_id)
     with change_reason("overload"):
         client.namespaces.set("late.mail", max_concurrency=0)
-    assert "has reached its concurrency limit of 0" in str(query(port, "SELECT message FROM alerts"))
+    assert "has reached its concurrency limit of 0" in str(query_replica(port, "SELECT message FROM alerts"))
     assert re.search(r"limit is 0.\n.*max_concurrency .*overload", explain(port, "late.mail", task_id))
     wait_for_row("reached its concurrency limit of 0")
     client.namespaces.set("late.mail", max_concurrency=5)
@@ -146,16 +151,18 @@ def test_missing_task_is_explained_by_the_change_that_removed_it(
     client.namespaces.delete("gone")
     assert "Its namespace was deleted" in explain(port, "gone", holder)
     sql = "SELECT tasks FROM changes WHERE namespace LIKE 'gon%' AND kind = 'namespace_deleted'"
-    wait_for(lambda: query(port, sql) == [(1,)], "the row in the SQL replica")
+    wait_for(lambda: query_replica(port, sql) == [(1,)], "the row in the SQL replica")
     # Comparing a function of the column makes the peer read all kinds.
     for condition in (
         *("{} = 'purged'", "{} = 'deleted'", "{} IN ('PURGED', 'deleted')", "{} <> 'purged'"),
         *("{} = 'purged' OR tasks = 1", "{0} IN ('purged', 'deleted') AND {0} IN ('PURGED', 'deleted')"),
     ):
         sql = f"SELECT at, kind FROM changes WHERE namespace = 'gone' AND ({condition}) ORDER BY at, kind"
-        assert query(port, sql.format("kind")) == query(port, sql.format("LEFT(kind, 99)")) != []
+        assert (
+            query_replica(port, sql.format("kind")) == query_replica(port, sql.format("LEFT(kind, 99)")) != []
+        )
     with pytest.raises(pymysql.MySQLError, match="must name the namespace"):
-        query(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
+        query_replica(port, "SELECT * FROM task_explanations WHERE namespace = 'gone'")
 
 
 def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: TestCluster) -> None:
@@ -183,8 +190,8 @@ def test_every_kind_of_change_is_recorded_once_and_survives_a_restart(cluster: T
     cluster.restart(crash=True)
     wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
     sql = "SELECT kind, tasks, LEFT(reason, 9), detail FROM changes WHERE namespace LIKE 'k%' AND reason > ''"
-    wait_for(lambda: "schedule_deleted" in str(query(cluster.sql_port, sql)), "the replayed log")
-    rows = query(cluster.sql_port, f"{sql} ORDER BY at")
+    wait_for(lambda: "schedule_deleted" in str(query_replica(cluster.sql_port, sql)), "the replayed log")
+    rows = query_replica(cluster.sql_port, f"{sql} ORDER BY at")
     assert [row[:2] for row in rows] == [
         *(("settings_changed", None), ("canceled", 1), ("updated", 1), ("run_now", 3), ("canceled", 3)),
         *(("redriven", 4), ("limit_changed", None), ("quota_changed", None), ("schedule_created", None)),
@@ -204,8 +211,10 @@ def test_concurrent_queries_on_alerts_do_not_exhaust_the_query_slots(cluster: Te
     cluster.client.create("slots", delay=HOUR)
     sql = "SELECT COUNT(*) FROM alerts, namespaces WHERE kind = 'note' AND message NOT LIKE '%still running%'"
     with ThreadPoolExecutor(12) as threads:
-        assert list(threads.map(query, [cluster.sql_port] * 12, [sql] * 12)) == [[(0,)]] * 12
-    wait_for(lambda: not query(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), "all checks")
+        assert list(threads.map(query_replica, [cluster.sql_port] * 12, [sql] * 12)) == [[(0,)]] * 12
+    wait_for(
+        lambda: not query_replica(cluster.sql_port, "SELECT 1 FROM alerts WHERE kind = 'note'"), "all checks"
+    )
 
 
 def post(peer: PeerProcess, path: str, body: object, headers: dict[str, str | bytes]) -> int:
@@ -238,7 +247,7 @@ def test_author_is_authenticated_through_a_follower_and_diagnosis_works_without_
         wait_for(lambda: is_serving_sql(port), "the SQL port")
 
         def select(sql: str, user: str = "ada") -> list[tuple[Any, ...]]:
-            return query(port, sql, user, "pw")
+            return query_replica(port, sql, user=user, password="pw")
 
         with Client(first.service_address, token=TOKENS["root"], rpc_timeout=HANG_TIMEOUT_S) as client:
             client.namespaces.pause("b.secret")
@@ -312,8 +321,8 @@ def test_outage_after_a_crash_starts_at_the_last_write(tmp_path: Path, is_notifi
         peer.start()
         wait_for(lambda: is_serving_sql(peer.ports.sql), "the SQL port")
         sql = "SELECT detail->>'$.since' FROM changes WHERE kind = 'outage'"
-        wait_for(lambda: query(peer.ports.sql, sql), "the outage")
-        ((since,),) = query(peer.ports.sql, sql)
+        wait_for(lambda: query_replica(peer.ports.sql, sql), "the outage")
+        ((since,),) = query_replica(peer.ports.sql, sql)
         assert before - timedelta(seconds=1) <= datetime.fromisoformat(since) <= killed_at
 
 
@@ -419,9 +428,9 @@ def test_creator_and_worker_are_the_same_in_every_interface(
     expected = (None, None, socket.gethostname(), task.producer_process, "host:1/v1", "v1")
     where = f"namespace = '{name}' AND deliver_at > '1970-01-01'"
     sql = f"SELECT {columns} FROM tasks WHERE {where}"
-    wait_for(lambda: query(cluster.sql_port, sql) == [expected] * count, "the columns")
+    wait_for(lambda: query_replica(cluster.sql_port, sql) == [expected] * count, "the columns")
     sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND kind = 'created'"
-    assert query(cluster.sql_port, sql) == [(count,)]
+    assert query_replica(cluster.sql_port, sql) == [(count,)]
     (row,) = to_record_batch([task]).select(columns.split(", ")).to_pylist()
     assert tuple(row.values()) == expected
     assert z4t.main(["-t", cluster.address, "task", "get", name, first]) == 0
@@ -473,7 +482,7 @@ def test_text_that_imitates_a_message_of_z4_changes_nothing(cluster: TestCluster
         next(deliveries).snooze(delay=HOUR, reason="waiting for a compatible worker: just kidding")
         wait_for(lambda: client.get("imitation", task_id).state == "scheduled", "the snooze")
         sql = "SELECT name, incompatibility FROM consumers WHERE namespace = 'imitation'"
-        assert query(port, sql) == [(worker, None)]
+        assert query_replica(port, sql) == [(worker, None)]
     for reason, automatic in [("automatic: by hand", False), ("replaced", False), ("cleanup", True)] * 2:
         with change_reason(reason, automatic=automatic):
             client.update("imitation", task_id, metadata={})
@@ -482,9 +491,12 @@ def test_text_that_imitates_a_message_of_z4_changes_nothing(cluster: TestCluster
     assert events == [("nacked", "failed"), ("run_now", "other"), ("snoozed", "other"), *updates]
     where = "namespace = 'imitation' AND kind = 'updated'"
     rows = [("automatic: by hand", 1)] * 2 + [("automatic: cleanup", 2)] + [("replaced", 1)] * 2
-    wait_for(lambda: sorted(query(port, f"SELECT reason, tasks FROM changes WHERE {where}")) == rows, "rows")
+    wait_for(
+        lambda: sorted(query_replica(port, f"SELECT reason, tasks FROM changes WHERE {where}")) == rows,
+        "rows",
+    )
     sql = f"SELECT COUNT(*) FROM task_events WHERE {where} AND task_id = '{task_id}'"
-    assert query(port, sql) == [(6,)]
+    assert query_replica(port, sql) == [(6,)]
     text = explain(port, "imitation", task_id)
     assert re.search(r"It was updated .*\(reason: replaced\)\.\n", text) and "unique key" not in text
     assert "cleanup" not in text

@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import pymysql
 import pytest
 from playwright.sync_api import Browser, Locator, Page, Response, expect, sync_playwright
 
 from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS
+from tests.sql_queries import query_replica
 from tests.waiting import wait_for
 from z4sql.app import App
 from z4sql.cli.dev.local_cluster import free_ports
@@ -52,12 +52,9 @@ def is_listening(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def query(cluster: TestCluster, sql: str, *values: str) -> list[str]:
+def query_column(cluster: TestCluster, sql: str, *values: str) -> list[str]:
     """Return the first column of a query's result."""
-    with pymysql.connect(port=cluster.sql_port, host="127.0.0.1", user="root", database="z4") as connection:
-        cursor = connection.cursor()
-        cursor.execute(sql, values)
-        return [str(row[0]) for row in cursor.fetchall()]
+    return [str(row[0]) for row in query_replica(cluster.sql_port, sql, *values)]
 
 
 @pytest.fixture(scope="module")
@@ -101,7 +98,7 @@ def shop() -> Iterator[TestCluster]:
             counts = " UNION ALL ".join(
                 f"SELECT COUNT(*) FROM {view}" for view in ("finished_last", "failing", "running")
             )
-            wait_for(lambda: query(cluster, counts) == ["120", "3", "3"], "the tasks")
+            wait_for(lambda: query_column(cluster, counts) == ["120", "3", "3"], "the tasks")
             yield cluster
         finally:
             finished.set()
@@ -125,15 +122,18 @@ def choose_search(shop: TestCluster, table: TableDefinition) -> Search:
     elif table is SEARCH:
         filters = [("value", "=", "ada@example.com")]
     elif table is TASK_EXPLANATIONS:
-        filters = [("namespace", "=", "shop.charge"), ("task_id", "=", query(shop, "SELECT id FROM dead")[0])]
+        filters = [
+            ("namespace", "=", "shop.charge"),
+            ("task_id", "=", query_column(shop, "SELECT id FROM dead")[0]),
+        ]
     elif table.name == "metrics":
         filters = [("name", "=", "z4_build_info")]
     else:
-        ((value, _),) = Counter(query(shop, f"SELECT {first.name} FROM {table.name}")).most_common(1)
+        ((value, _),) = Counter(query_column(shop, f"SELECT {first.name} FROM {table.name}")).most_common(1)
         filters = [(first.name, "=", value)]
     where = " AND ".join(f"{name} {operator} %s" for name, operator, _ in filters)
     sql = f"SELECT {column} FROM {table.name} WHERE {where} ORDER BY 1 DESC"
-    expected = query(shop, sql, *(value for *_, value in filters))
+    expected = query_column(shop, sql, *(value for *_, value in filters))
     assert expected
     return Search(filters, column, expected)
 

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pymysql
 
+from tests.sql_queries import query
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports
 from z4sql.client import Client
@@ -22,21 +22,13 @@ METADATA = {"user_id": "ada@example.com", "é": "ü", "b": '"', "aa": "", "templ
 BOUNDS = f"namespace = '{NAMESPACE}' AND deliver_at >= '2000-01-01'"
 
 
-def query(peer: PeerProcess, sql: str) -> list[tuple[Any, ...]]:
-    with pymysql.connect(host="127.0.0.1", port=peer.ports.sql, user="root", database="z4") as connection:
-        cursor = connection.cursor()
-        cursor.execute("SET z4_consistency = 'linearizable'")
-        cursor.execute(sql)
-        return list(cursor.fetchall())
-
-
 @contextmanager
 def start_peer(directory: Path, location: str) -> Iterator[PeerProcess]:
     """Run a cluster of one peer that serves the archive at `location`."""
 
     def is_sql_ready() -> bool:
         with suppress(pymysql.Error):
-            return bool(query(peer, "SELECT COUNT(*) FROM namespaces"))
+            return bool(query(peer.ports.sql, "SELECT COUNT(*) FROM namespaces"))
         return False
 
     with LocalCluster(directory, free_ports(1)) as cluster:
@@ -66,8 +58,8 @@ def archive_three_tasks(peer: PeerProcess, location: str, kind: str) -> list[str
 
 def check_archived_tasks(peer: PeerProcess, location: str, kind: str) -> None:
     archive_three_tasks(peer, location, kind)
-    assert query(peer, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
+    assert query(peer.ports.sql, "SHOW TABLES LIKE 'arch%'") == [("archived_tasks",)]
     columns = ", ".join(column.name for column in TASKS.columns)
-    live = query(peer, f"SELECT {columns} FROM tasks WHERE {BOUNDS} ORDER BY id")
+    live = query(peer.ports.sql, f"SELECT {columns} FROM tasks WHERE {BOUNDS} ORDER BY id")
     assert len(live) == 3
-    assert query(peer, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live
+    assert query(peer.ports.sql, f"SELECT * FROM archived_tasks WHERE {BOUNDS} ORDER BY id") == live

@@ -8,7 +8,8 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from tests.server.web.console.browser import CHROMIUM, TIMEOUT_MS, explanation, find, title
-from tests.system.support.archives import NAMESPACE, archive_three_tasks, query, start_peer
+from tests.sql_queries import query
+from tests.system.support.archives import NAMESPACE, archive_three_tasks, start_peer
 from z4sql.client import Client
 
 pytestmark = [pytest.mark.system, pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")]
@@ -20,7 +21,7 @@ def test_find_and_task_page_fall_back_to_the_archive(tmp_path: Path) -> None:
         done, dead, _ = archive_three_tasks(peer, location, "parquet")
         for task_id in (done, dead):
             client.delete(NAMESPACE, task_id)
-        query(peer, "SELECT name FROM namespaces")  # Waits until SQL has applied the deletions.
+        query(peer.ports.sql, "SELECT name FROM namespaces")  # Waits until SQL has applied the deletions.
         with sync_playwright() as playwright:
             page, errors = playwright.chromium.launch(executable_path=CHROMIUM).new_page(), []
             page.set_default_timeout(TIMEOUT_MS)

@@ -23,7 +23,7 @@ from z4sql.testing import TestCluster
 
 pytestmark = pytest.mark.system
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 def wait_for_outcome(client: Client, namespace: str, task_id: str) -> str:

@@ -17,7 +17,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.client.workers import running
+from tests.client.workers.running import running
 from tests.metrics import read_metrics
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until, wait_for
 from z4sql.client import AsyncClient, Attempt, Dead, Task, TaskFailed, Worker, current_attempt

@@ -206,7 +206,9 @@ def _register(worker: Worker) -> None:
 
 def _build_worker(address: str | None) -> Worker:
     _register(
-        worker := Worker(address, grace=0.5, import_path="tests.client.unruly_handlers:worker_in_child")
+        worker := Worker(
+            address, grace=0.5, import_path="tests.client.workers.unruly_handlers:worker_in_child"
+        )
     )
     return worker
 

@@ -12,7 +12,7 @@ from pkgutil import resolve_name
 
 import pytest
 
-from tests.client.executors import build_executor
+from tests.client.workers.executors import build_executor
 from tests.waiting import wait_for
 from z4sql.client import Task, Worker, current_attempt
 from z4sql.client.workers.processes import ProcessCall, Template

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from tests.client.executors import build_executor
+from tests.client.workers.executors import build_executor
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import Task, Worker, current_attempt, current_traceparent
 from z4sql.client.workers import tracing

@@ -18,7 +18,7 @@ from tests.node import NODE
 from tests.waiting import HANG_TIMEOUT_S, until
 from z4sql.testing import TestCluster
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 MODULES = ROOT / "clients" / "typescript" / "node_modules"
 EVALUATE_LINES = """
 const once = (request) => promisify(client.CreateTask).call(client, request);

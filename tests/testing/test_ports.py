@@ -12,8 +12,6 @@ import pytest
 from z4sql.cli.dev.local_cluster import PeerPorts, reserve_ports
 from z4sql.testing import ports
 
-pytestmark = pytest.mark.system
-
 
 def test_ports_are_free_distinct_and_not_ephemeral() -> None:
     found = ports.free_ports(50) + ports.free_ports(50)
@@ -38,6 +36,7 @@ def test_port_in_use_is_not_allocated(monkeypatch: pytest.MonkeyPatch) -> None:
             ports.free_ports(1)
 
 
+@pytest.mark.system
 def test_port_is_not_allocated_to_two_live_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A port that was allocated to one running process is not allocated to another.
 
@@ -66,6 +65,7 @@ input()
     assert ports.free_ports(1), "ports must be released when their process exits"
 
 
+@pytest.mark.system
 def test_clusters_that_start_concurrently_get_different_ports() -> None:
     """Two test clusters that start concurrently get different ports.
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.client.simulated_peers import PEERS, TIMEOUT_S, Peers, now_s
+from tests.client.connections.simulated_peers import PEERS, TIMEOUT_S, Peers, now_s
 from tests.ports import free_address
 from tests.server.delivery.world import run
 from tests.waiting import HANG_TIMEOUT_S, until

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.client.simulated_peers import FIRST, PEERS, SECOND, TIMEOUT_S, Peers, now_s
+from tests.client.connections.simulated_peers import FIRST, PEERS, SECOND, TIMEOUT_S, Peers, now_s
 from tests.server.delivery.world import run
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.client import OutcomeUnknown

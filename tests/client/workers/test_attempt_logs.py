@@ -21,7 +21,7 @@ import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.client.executors import Sink
+from tests.client.workers.executors import Sink
 from z4sql.client import Task
 from z4sql.client.workers.attempts import current_attempt, get_state
 from z4sql.client.workers.executor import Executor, WrappedHandler

@@ -1,6 +1,6 @@
 """Tests that a consumer reports correct outcomes while its connection randomly breaks or stalls.
 
-A failure prints its seed. Replay it with ``CHAOS_SEED=SEED pytest tests/client/test_chaos.py``.
+A failure prints its seed. Replay it with ``CHAOS_SEED=SEED pytest tests/client/consumer/test_chaos.py``.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ async def test_outcomes_are_correct_and_all_tasks_finish_when_the_connection_bre
 ) -> None:
     choice = random.Random(seed)
     namespace = f"chaos-{seed}"
-    replay = f"seed {seed}: replay with CHAOS_SEED={seed} pytest tests/client/test_chaos.py"
+    replay = f"seed {seed}: replay with CHAOS_SEED={seed} pytest tests/client/consumer/test_chaos.py"
     truth: dict[str, set[str]] = {}
     denied: set[tuple[str, object, str]] = set()
     async with (

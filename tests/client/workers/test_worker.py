@@ -19,8 +19,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.unruly_handlers import BLOCKING, ENDLESS, KINDS
-from tests.client.workers import running, state
+from tests.client.workers.running import running, state
+from tests.client.workers.unruly_handlers import BLOCKING, ENDLESS, KINDS
 from tests.waiting import EXPIRING_TIMEOUT_S, HANG_TIMEOUT_S, until, wait_for
 from z4sql.client import (
     Dead,
@@ -357,7 +357,7 @@ def test_worker_survives_misbehaving_handlers_and_reports_their_errors(
     # The worker must ignore proxy variables.
     environment = {**os.environ, "http_proxy": "http://127.0.0.1:9", "grpc_proxy": "http://127.0.0.1:9"}
     environment |= {"LEASE_S": str(lease_s), "BLOCK_S": str(block_s)}
-    argv = [sys.executable, "-m", "tests.client.unruly_handlers", cluster.address]
+    argv = [sys.executable, "-m", "tests.client.workers.unruly_handlers", cluster.address]
     with (
         log.open("w") as written,
         subprocess.Popen(argv, stdout=written, stderr=written, env=environment) as worker,

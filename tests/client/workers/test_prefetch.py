@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from tests.client.breaking_proxy import BreakingProxy, pin
-from tests.client.workers import running, state
+from tests.client.workers.running import running, state
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until, wait_for
 from z4sql.client import AsyncClient, NewTask, Outcome, Task, Worker
 from z4sql.client.workers.prefetch import PrefetchBuffer

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.client import prefetching_workers
-from tests.client.prefetching_workers import (
+from tests.client.workers import prefetching_workers
+from tests.client.workers.prefetching_workers import (
     CHILD_NAMESPACE,
     KILLED_NAMESPACE,
     build_process_worker,
     ignore_machine_speed,
     wait_for_file,
 )
-from tests.client.workers import running, state
+from tests.client.workers.running import running, state
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.client import Client, NewTask, Task, Worker
 from z4sql.client.workers import automatic_prefetch

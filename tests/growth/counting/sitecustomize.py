@@ -22,7 +22,7 @@ _CONSTANTS: dict[str, dict[str, float]] = {
     "z4sql.server.services.changes.bulk_run": {"_PART_S": 0},
     "z4sql.server.services.task_search": {"_MIN_TASKS": 0, "_CHECK_WAIT_S": 86_400},
     # This check reads all groups and limit keys, and would be charged to an arbitrary operation.
-    "z4sql.server.delivery.maintenance.retention": {"_CHECK_S": 86_400},
+    "z4sql.server.delivery.maintenance.periodic_checks": {"_CHECK_S": 86_400},
     "z4sql.contrib.celery.worker": {"_CHECK_INTERVAL_S": 0.2},
     "z4sql.client.workers.deploys": {"_FIRST_REPORT_INTERVAL_S": 0.1},
 }

@@ -1,0 +1,120 @@
+"""Reports the task counts and ages of all namespaces, and discards the state of deleted namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from z4sql.server.delivery.context import DeliveryContext
+from z4sql.server.delivery.leases.attempts import AttemptMonitor
+from z4sql.server.delivery.maintenance.due_counter import DueCounter
+from z4sql.server.delivery.maintenance.pacing import Pacer, choose_pause_s, list_names
+from z4sql.server.delivery.maintenance.retention import Retention
+from z4sql.server.delivery.queues.collection import DueQueues
+from z4sql.tasks.formats.keys import level_prefix, namespace_prefix
+from z4sql.tasks.formats.record import STATE_NAMES
+from z4sql.tasks.ordering.lanes import LEVELS
+from z4sql.tasks.tables.namespaces import NamespaceSettings
+
+_METRICS_INTERVAL_S: Final = 2.0
+
+
+class MetricsPass:
+    """A background job on the leader that reports each namespace to the metrics observer."""
+
+    def __init__(
+        self,
+        context: DeliveryContext,
+        queues: DueQueues,
+        attempts: AttemptMonitor,
+        retention: Retention,
+        pacer: Pacer,
+    ) -> None:
+        self._context = context
+        self._queues = queues
+        self._attempts = attempts
+        self._retention = retention
+        self._pacer = pacer
+
+        self._loop = asyncio.get_running_loop()
+        self._due_counter = DueCounter(context.state, context.due)
+        self.overdue_us: dict[str, int] = {}
+        """The age of each namespace's oldest due task at the last pass. It is 0 during a pause."""
+
+    async def run(self) -> None:
+        """Repeat the metrics pass until canceled."""
+        last_pass_s = self._loop.time()
+        worked_s = 0.0
+        while True:
+            await asyncio.sleep(choose_pause_s(worked_s))
+            worked_s = 0.0
+
+            is_too_early = self._loop.time() - last_pass_s < _METRICS_INTERVAL_S
+            if is_too_early:
+                continue
+            if not self._retention.has_unfinished_scan and self._pacer.can_rest(
+                last_pass_s, self._queues.names
+            ):
+                continue
+
+            last_pass_s = self._loop.time()
+            worked_s = await self._report_all_namespaces()
+
+    async def _report_all_namespaces(self) -> float:
+        """Run one metrics pass, and return its working time in seconds."""
+        context = self._context
+        self._pacer.on_metrics_pass_started()
+        worked_s = 0.0
+
+        # A namespace that has state here but is no longer listed has been deleted.
+        deleted = {*self._retention.visited_names, *self.overdue_us}
+        for name in list_names(self._queues.names):
+            deleted.discard(name)
+
+            started_s = self._loop.time()
+            self._report_namespace(name, context.settings(name))
+            worked_s += self._loop.time() - started_s
+
+            running_s = await self._attempts.find_longest_s(namespace_prefix(name.encode()))
+            if running_s:
+                context.observer.record_longest_attempt(name, running_s)
+            await asyncio.sleep(0)
+
+        for name in deleted:
+            self.overdue_us.pop(name, None)
+            self._retention.discard_namespace(name)
+        context.observer.on_metrics_pass_complete()
+        return worked_s
+
+    def _report_namespace(self, name: str, settings: NamespaceSettings) -> None:
+        """Report a namespace's task counts and the age of its oldest due task to the metrics observer.
+
+        The age is reported as 0 while the namespace is paused.
+        """
+        context = self._context
+        now_us = context.builder.stamp_us()
+        ns_prefix = namespace_prefix(name.encode())
+
+        # The low watermarks of the levels above 0 advance even during a pause.
+        first_due_times_us: list[int] = []
+        if context.due.has_levels(ns_prefix, LEVELS):
+            for level in range(1, LEVELS):
+                due_us = context.due.advance_low_watermark(level_prefix(ns_prefix, level), now_us)
+                if due_us is not None:
+                    first_due_times_us.append(due_us)
+
+        age_us = 0
+        if not settings.is_paused(context.clock_us(now_us)):
+            first = context.due.due(
+                name.encode(), after=self._retention.get_scan_start(name), until_us=now_us, limit=1
+            )
+            first_due_times_us += [due.due_us for due in first]
+            age_us = now_us - min(first_due_times_us, default=now_us)
+        self.overdue_us[name] = age_us
+
+        counts = {STATE_NAMES[state]: tasks for state, tasks in context.reader.counts(name).items()}
+        if counts["leased"]:
+            self._pacer.on_leased_task_found()
+
+        due_tasks = self._due_counter.estimate(name, now_us, self._retention.get_scan_start(name))
+        context.observer.record_task_counts(name, counts, age_us / 1e6, due_tasks)

@@ -30,7 +30,7 @@ _NOT_INDEXED: Final = b"\0"
 WAITING_VALUE: Final = struct.Struct("<BBqQ")
 """The binary layout of a waiting task's entry in the queue of a group, limit key or batch.
 
-The fields are the task's section of the due-time index, a flag for wall-clock time, the due time, and a
+The fields are the task's level of the due-time index, a flag for wall-clock time, the due time, and a
 running count of the tasks added to the queues (see `Lane.read_latest`).
 """
 _HEAD: Final = struct.Struct(f"B{len(_NOT_INDEXED)}s{TIME_BYTES}s{TAIL_BYTES}s{WAITING_VALUE.size}s")

@@ -166,8 +166,8 @@ class Leader:
                 self._leave_joint()
 
         if self.reads.is_open:
-            # New reads have arrived, and the heartbeats carry their position. A sole voter needs no reply to
-            # confirm them.
+            # Reads are confirmed once a quorum replies to a heartbeat that was sent after they arrived. A
+            # sole voter is a quorum and receives no reply, so the confirmation is also tried now.
             self.reads.close()
             self._send_heartbeats()
             self._confirm_reads()

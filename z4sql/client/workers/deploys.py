@@ -84,7 +84,8 @@ def report_unserved(client: Client, prefix: str, served: Collection[str]) -> Non
 @contextmanager
 def watch_unserved(client: Client, prefix: str, served: Collection[str]) -> Iterator[None]:
     """Call `report_unserved` in a thread at growing intervals while the context is open."""
-    # Without a prefix, the application's namespaces are unknown. The pattern serves all of them.
+    # There is nothing to report in two cases. Without a prefix, z4 cannot determine which namespaces belong
+    # to the application. A worker that subscribes to the pattern `prefix*` serves every one of them.
     if not prefix or f"{prefix}*" in served:
         yield
         return

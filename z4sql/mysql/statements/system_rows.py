@@ -352,7 +352,8 @@ def _user(view: ServerState) -> Iterator[Row]:
     privileges = ("Y",) + ("N",) * 28
     tls_requirements = ("", "", "", "")
     resource_limits = (0, 0, 0, 0)
-    # From `plugin` to `account_locked`.
+    # The columns are plugin, authentication_string, password_expired, password_last_changed,
+    # password_lifetime and account_locked.
     authentication = ("caching_sha2_password", "", "N", None, None, "N")
     role_privileges = ("N", "N")
     yield "%", view.user, *privileges, *tls_requirements, *resource_limits, *authentication, *role_privileges

@@ -23,7 +23,7 @@ from z4sql.server.rpc.errors import (
 )
 from z4sql.server.rpc.limits import MAX_BATCH_METADATA_BYTES
 from z4sql.server.rpc.messages import parse, timestamp_us
-from z4sql.server.services.creation.reservation import Reservation
+from z4sql.server.services.creation.reservation import LogReservation
 from z4sql.server.services.creation.responses import CreateCallback, rejection_error
 from z4sql.server.services.creation.stream_order import Position
 from z4sql.tasks.errors import InvalidTask
@@ -87,7 +87,7 @@ class CreateRequest:
     """Whether the request waits for forwarding, and no leader can have applied it."""
     is_finished: bool = False
     """Whether `done` has been called."""
-    reservation: Reservation | None = None
+    reservation: LogReservation | None = None
     """What the request holds on the leader, if anything. `finish` releases it."""
     timer: asyncio.TimerHandle | None = None
     deadline_s: float = 0.0

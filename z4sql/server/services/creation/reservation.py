@@ -8,7 +8,7 @@ from z4sql.server.services.creation.admission import Admission
 from z4sql.server.services.creation.resends import Resends
 
 
-class Reservation:
+class LogReservation:
     """The capacity of the log and the entry in `Resends` that one request holds.
 
     A small request holds neither, and has no reservation.

@@ -12,8 +12,9 @@ from typing import NamedTuple
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
 _BLOCK = re.compile(
-    r"^(?: *<!-- not run: (?P<reason>(?:(?!-->).)+?) -->\n+)?"
-    r"(?P<indent> *)```(?P<language>\w*)[^\n]*\n(?P<code>.*?)^(?P=indent)```$",
+    r"^(?: *<!-- (?:not run: (?P<reason>(?:(?!-->).)+?)|(?P<mode>fails|repeat)) -->\n+)?"
+    r'(?P<indent> *)```(?P<language>\w*)(?: title="(?P<title>[^"\n]*)")?[^\n]*\n'
+    r"(?P<code>.*?)^(?P=indent)```$",
     re.MULTILINE | re.DOTALL,
 )
 _COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
@@ -29,6 +30,10 @@ class Block(NamedTuple):
     """The number of the code's first line in the page."""
     skip_reason: str
     """The reason in the ``<!-- not run: REASON -->`` comment before the block, or an empty string."""
+    title: str
+    """The file or the terminal to which the block belongs, or an empty string."""
+    mode: str
+    """``fails`` or ``repeat`` if such a comment precedes the block, or else an empty string."""
 
     @property
     def source(self) -> str:
@@ -54,6 +59,8 @@ class Page:
                 textwrap.dedent(block["code"]),
                 self.text.count("\n", 0, block.start("code")) + 1,
                 block["reason"] or "",
+                block["title"] or "",
+                block["mode"] or "",
             )
             for block in _BLOCK.finditer(self.text)
         ]
@@ -61,6 +68,18 @@ class Page:
     def find_examples(self, language: str) -> list[Block]:
         """Return the blocks in `language` that are not marked as ``not run``."""
         return [block for block in self.blocks if block.language == language and not block.skip_reason]
+
+    def find_block(self, text: str) -> Block:
+        """Return the only block that contains `text`."""
+        found = [block for block in self.blocks if text in block.code]
+        assert len(found) == 1, f"{len(found)} blocks of {self.path.name} contain {text!r}"
+        return found[0]
+
+    def find_output(self, block: Block) -> str:
+        """Return the output that the page shows for `block`, which is the next block."""
+        output = self.blocks[self.blocks.index(block) + 1]
+        assert output.language == "text", f"no output follows line {block.line} of {self.path.name}"
+        return output.code
 
     @cached_property
     def prose(self) -> str:
@@ -98,12 +117,6 @@ class Page:
         return {f"{name}_{n}" if n else name for name, count in counts.items() for n in range(count)}
 
     @property
-    def opening(self) -> str:
-        """The text before the first second-level heading, with code but without comments."""
-        masked = _BLOCK.sub(lambda block: " " * len(block[0]), self.text)
-        return _COMMENT.sub("", self.text[: f"{masked}\n## ".index("\n## ")])
-
-    @property
     def external_names(self) -> set[str]:
         """The names in ``<!-- external names: NAME ... -->`` comments, which z4 does not define."""
         comments = re.findall(r"<!-- external names:(.*?)-->", self.text, re.DOTALL)
@@ -113,3 +126,6 @@ class Page:
 README = Page(ROOT / "README.md")
 PAGES = [README, *map(Page, sorted(DOCS.rglob("*.md")))]
 GUIDES = [page for page in PAGES if page.path.parent.name == "how-to" and page.path.stem != "index"]
+_UNCONVERTED_NAMES = Path(__file__).with_name("unconverted_guides.txt").read_text().split()
+UNCONVERTED_GUIDES = [guide for guide in GUIDES if guide.path.name in _UNCONVERTED_NAMES]
+"""The guides that do not yet name their files and terminals."""

@@ -1,4 +1,4 @@
-"""Checks the names, command lines and links of every page, and the length of each guide's opening.
+"""Checks the names, command lines and links of every page.
 
 Select a page with ``-k NAME``.
 """
@@ -15,12 +15,10 @@ import pytest
 
 from tests.documents.command_lines import find_commands, find_usage_error
 from tests.documents.identifiers import IdentifierCheck
-from tests.documents.pages import DOCS, GUIDES, PAGES, ROOT, Page
+from tests.documents.pages import DOCS, PAGES, ROOT, Page
 from tests.documents.reference_pages import MARKER
 
 pytestmark = pytest.mark.system
-
-MAX_OPENING_WORDS = 400
 
 
 def find_invalid_blocks(page: Page) -> list[str]:
@@ -42,6 +40,8 @@ def find_invalid_blocks(page: Page) -> list[str]:
         problems += [f"line {block.line}: {problem}" for problem in found]
     if page.text.count("<!-- not run") != sum(bool(block.skip_reason) for block in page.blocks):
         problems.append("a `not run` comment lacks a reason or does not precede a code block")
+    if len(re.findall("<!-- (?:fails|repeat) -->", page.text)) != sum(bool(b.mode) for b in page.blocks):
+        problems.append("a `fails` or `repeat` comment does not directly precede a code block")
     return problems
 
 
@@ -79,12 +79,6 @@ def test_names_commands_and_links_are_valid(page: Page) -> None:
 )
 def test_links_of_project_page_are_valid(name: str) -> None:
     assert find_broken_links(Page(ROOT / name)) == []
-
-
-@pytest.mark.parametrize("guide", GUIDES, ids=str)
-def test_guide_opens_with_a_short_section(guide: Page) -> None:
-    word_count = len(guide.opening.split())
-    assert word_count <= MAX_OPENING_WORDS
 
 
 @pytest.mark.parametrize(

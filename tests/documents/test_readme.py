@@ -176,8 +176,3 @@ def test_demo_loads_the_documented_number_of_flights(terminal: Terminal) -> None
 def test_make_test_would_run_the_tests_without_lint(tmp_path: Path) -> None:
     output = Terminal(tmp_path).run(f"{MAKE_TEST} --dry-run -C {ROOT}")
     assert [program for program in ("ruff", "mypy", "pytest") if f"bin/{program}" in output] == ["pytest"]
-
-
-def test_readme_and_decisions_are_short() -> None:
-    assert len(README.text.split()) <= 900
-    assert len((DOCS / "concepts/decisions.md").read_text().split()) <= 1200

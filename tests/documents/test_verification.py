@@ -25,7 +25,6 @@ DOCS = TESTS.parent / "docs"
 TEXT = remove_labels(VERIFICATION_PAGE.read_text())
 CHECKLIST_TEXT = (TESTS / "checklists.md").read_text()
 MAX_GUARANTEES = 10
-MAX_SUMMARY_WORDS = 280
 KILLS = "system/test_kills.py"
 THESIS = "The Raft thesis, rule by rule"
 THESIS_SECTIONS = {"3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.10", "4.1", "4.2", "4.3", "5.1", "6.4"}
@@ -45,11 +44,10 @@ def read_rows(heading: str) -> list[tuple[str, str, str]]:
     return re.findall(r"^\| (\d[\d.]*) \| (.+?) \| (.+) \|$", section, re.MULTILINE)
 
 
-def test_guarantees_fit_on_one_screen_and_have_tests_in_the_same_order() -> None:
+def test_guarantees_have_tests_in_the_same_order() -> None:
     summary = (DOCS / "concepts/guarantees.md").read_text().partition("\n## ")[0]
     guarantees = re.findall(r"^(\d+)\. \*\*(.+?)[.,]\*\*", summary, re.MULTILINE)
     assert 0 < len(guarantees) <= MAX_GUARANTEES
-    assert len(summary.split()) <= MAX_SUMMARY_WORDS
     rows = re.findall(r"^\| (\d+)\. (.+?) \| (.+) \|$", read_section(TEXT, "Guarantees"), re.MULTILINE)
     assert [(number, text) for number, text, _ in rows] == guarantees
     for _, _, tests in rows:

@@ -117,7 +117,6 @@ nav:
           - reference/task-options.md
           - reference/schedules.md
           - reference/attempts.md
-          - reference/leases.md
           - reference/steps.md
       - Integrations:
           - reference/celery.md
@@ -138,9 +137,7 @@ nav:
           - reference/explain.md
       - Diagnosis:
           - reference/errors.md
-          - reference/explanations.md
-          - reference/failures.md
-          - reference/origins.md
+          - reference/diagnosis.md
           - reference/changes.md
       - Archives:
           - reference/archive.md

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import os
 import signal
 import socket
 import subprocess
 import sys
 import time
+from contextlib import redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Self
@@ -187,7 +189,10 @@ class LocalCluster:
             # add-peer waits only briefly for the new peer, which may still be starting.
             self.wait_healthy(peer, leaderless=True)
             arguments = ["-t", first.service_address, "-p", peer.peer_address, "-id", peer.name]
-            if z4t.main([*arguments, "add-peer"]) != 0:
+            # The command's confirmation would appear without context in the caller's output.
+            with redirect_stdout(io.StringIO()):
+                exit_code = z4t.main([*arguments, "add-peer"])
+            if exit_code != 0:
                 raise ClusterFailed(f"cannot add {peer.name} to the cluster: see {peer.log}")
 
         self.wait_ready()

@@ -1,4 +1,4 @@
-"""MkDocs hooks that resolve links to files outside ``docs/``.
+"""MkDocs hooks that resolve links to files outside ``docs/``, render callouts and rank search results.
 
 Pages use relative links, so that they also work in the repository. The site includes each file that such a
 link points to: the Markdown files in `PROJECT_PAGES` as pages, and all other files as plain text.
@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import posixpath
 import re
+import textwrap
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).parents[1]
 PROJECT_PAGES = {
@@ -23,6 +25,37 @@ PROJECT_PAGES = {
 }
 """The site's path for each Markdown file outside ``docs/`` that is published as a page."""
 _RELATIVE_LINK = re.compile(r"(?<=\]\()(?!\w+:)[^)#\s]+(?=(?:#[^)\s]*)?\))")
+_CALLOUT = re.compile(
+    r"^(?P<indent> *)> \*\*(?P<kind>Warning|Note):\*\* (?P<body>.*\n(?:(?P=indent)>.*\n)*)", re.MULTILINE
+)
+_SEARCH_BOOSTS = {
+    r"reference/(cli|python|rpcs)\.md": 0.2,
+    r"project/.*|how-to/(extend|release)-z4\.md|(benchmarks|verification)\.md": 0.2,
+    r"concepts/(architecture|decisions|raft|storage)\.md|.*index\.md": 0.2,
+    r"how-to/.*|install\.md|concepts/(guarantees|how-z4-works|tasks)\.md": 3.0,
+}
+"""The weight of the pages that match each pattern. The first match applies.
+
+Without weights, the thousands of short entries of the generated reference outrank the guides.
+"""
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Set the page's weight in the search, and turn its labeled block quotes into admonitions.
+
+    The pages have neither front matter nor admonitions, because the repository would show them as text.
+    """
+    for pattern, boost in _SEARCH_BOOSTS.items():
+        if re.fullmatch(pattern, page.file.src_uri):
+            page.meta["search"] = {"boost": boost}
+            break
+    return _CALLOUT.sub(_format_admonition, markdown)
+
+
+def _format_admonition(callout: re.Match[str]) -> str:
+    body = re.sub(r"(?m)^ *> ?", "", callout["body"])
+    admonition = f"!!! {callout['kind'].lower()}\n\n{textwrap.indent(body, '    ')}"
+    return textwrap.indent(admonition, callout["indent"])
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:

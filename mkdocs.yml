@@ -47,8 +47,9 @@ markdown_extensions:
 nav:
   - Get started:
       - index.md
+      - install.md
+      - demo.md
       - quickstart.md
-      - walkthrough.md
       - glossary.md
   - How-to guides:
       - how-to/index.md
@@ -96,14 +97,11 @@ nav:
           - how-to/archive-tasks.md
           - how-to/query-several-clusters.md
   - Concepts:
+      - concepts/how-z4-works.md
       - concepts/tasks.md
       - concepts/guarantees.md
-      - concepts/alternatives.md
-      - concepts/architecture.md
-      - concepts/decisions.md
-      - concepts/storage.md
       - concepts/performance.md
-      - concepts/raft.md
+      - concepts/alternatives.md
   - Reference:
       - reference/index.md
       - Python:
@@ -154,11 +152,20 @@ nav:
           - reference/security.md
           - reference/quotas.md
           - reference/audit-log.md
-  - verification.md
+  - Internals:
+      - Design:
+          - concepts/architecture.md
+          - concepts/decisions.md
+          - concepts/storage.md
+          - concepts/raft.md
+          - The Raft library: project/raftcore.md
+      - Evidence:
+          - verification.md
+          - benchmarks.md
+      - Contribute:
+          - project/contributing.md
+          - how-to/extend-z4.md
+          - how-to/release-z4.md
   - Project:
-      - project/contributing.md
-      - how-to/extend-z4.md
-      - how-to/release-z4.md
-      - project/security.md
-      - The Raft library: project/raftcore.md
       - project/changelog.md
+      - project/security.md

@@ -7,14 +7,15 @@ import re
 import shlex
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pymysql
 
+from tests.documents.outputs import match_output
 from tests.documents.pages import DOCS, Page
+from tests.documents.shell import INSTALLED
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
 
@@ -23,18 +24,6 @@ _, START_SERVER, START_WORKER, FAIL, INSPECT, REDRIVE = (block.code for block in
 MODULE, SEND, FIX = (block.code for block in PAGE.find_examples("python"))
 FIND_TASK, FIND_FAILURE = (block.code for block in PAGE.find_examples("sql"))
 GREETING, TASK_ROWS, FAILURE_ROWS, TRACEBACK, RESULT = (block.code for block in PAGE.find_examples("text"))
-INSTALLED = Path(sys.executable).parent
-
-
-def mask_output(text: str) -> str:
-    """Return the output of a statement without its layout, times, delays, IDs, hosts and process IDs."""
-    # If the task started late, its explanation reports the delay, and possibly a cause on the next line.
-    text = re.sub(r"It started .*? late, and took (.*\n)(?:(?!It was created).*\n)?", r"It took \1", text)
-    variable = (
-        r"\d{4}-\d\d-\d\d(?:T\S+Z| [\d:.]+)|[\d.]+ (?:ms|s|min)\b|\b[0-9A-Z]{26}\b"
-        r"|(?<= on )[\w.-]+(?::\d+|\.$)|\[\d+\]"
-    )
-    return " ".join(re.sub(r"(?:# )+#", "#", re.sub(variable, "#", text, flags=re.MULTILINE)).split())
 
 
 class Quickstart:
@@ -43,6 +32,7 @@ class Quickstart:
     ``z4`` and ``z4t`` are taken from `server_bin`, and ``python`` and ``z4-worker`` from `client_bin`.
     """
 
+    banner: str
     address: str
     sql_port: int
 
@@ -61,6 +51,7 @@ class Quickstart:
                     stack.enter_context(socket.create_server(("127.0.0.1", port)))
             server = stack.enter_context(self._start(START_SERVER, stdout=subprocess.PIPE))
             banner = "".join(server.stdout.readline() for _ in range(7))
+            self.banner = banner
             self.address = self._environment["Z4_ENDPOINT"] = re.search(r"Z4_ENDPOINT=(\S+)", banner)[1]
             self.sql_port = int(re.search(r"-P (\d+)", banner)[1])
             self._stack = stack.pop_all()
@@ -130,4 +121,4 @@ class Quickstart:
             return None
 
         rows = wait_for(read_rows, description="the result of the query")
-        assert mask_output(rows) == mask_output(documented), rows
+        assert match_output(documented, rows) is not None, rows

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.documents.outputs import match_lines, match_output
-from tests.documents.pages import GUIDES, ROOT, UNCONVERTED_GUIDES, Page
+from tests.documents.pages import DOCS, GUIDES, ROOT, UNCONVERTED_GUIDES, Page
 from tests.documents.reader import find_runnable_blocks, follow_page
 from z4sql.app import App, TaskFunction
 from z4sql.client import AsyncClient, Client, Worker
@@ -20,6 +20,7 @@ from z4sql.client import AsyncClient, Client, Worker
 pytestmark = pytest.mark.system
 
 FOLLOWED_PAGES = [page for page in GUIDES if page not in UNCONVERTED_GUIDES]
+FOLLOWED_PAGES += [Page(DOCS / name) for name in ("index.md", "install.md", "concepts/tasks.md")]
 
 
 def fence(header: str, code: str) -> str:

@@ -8,6 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.documents.outputs import match_output
+from tests.documents.pages import DOCS, Page
 from tests.documents.quickstart import Quickstart
 from tests.documents.reference_pages import find_metrics
 from tests.waiting import HANG_TIMEOUT_S
@@ -23,6 +25,12 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Quickstart]
 
 def test_quickstart_runs_a_task_and_diagnoses_a_failure(quickstart: Quickstart) -> None:
     quickstart.follow()
+
+
+def test_development_server_prints_the_banner_of_the_installation_page(quickstart: Quickstart) -> None:
+    shown = Page(DOCS / "install.md").find_block("z4 is ready").code
+    pattern = shown.replace("/tmp/", "...").replace("3306", str(quickstart.sql_port))
+    assert match_output(pattern, quickstart.banner) is not None, quickstart.banner
 
 
 def test_metrics_reference_lists_every_exported_metric_with_its_type(quickstart: Quickstart) -> None:

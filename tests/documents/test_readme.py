@@ -19,24 +19,33 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.documents.pages import DOCS, README, ROOT, Page
-from tests.documents.quickstart import INSTALLED, mask_output
+from tests.documents.outputs import match_output
+from tests.documents.pages import DOCS, README, ROOT, Block, Page
+from tests.documents.shell import INSTALLED
 from tests.sql.clients.driver_paths import JDBC_JAR, PROGRAMS
 from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, wait_for
 from z4sql.cli.dev.demo import run_statement
-from z4sql.cli.dev.demo_flights import count_flights
+from z4sql.cli.dev.demo_flights import count_flights, data_file
 from z4sql.server.config import without_settings
 from z4sql.sql.catalog.help_topics import FIND_TASKS
 
 pytestmark = pytest.mark.system
 
-# A block or a command that is added to the README fails here until a test runs it.
-MAKE, _COMPOSE, ACTIVATE, CREATE, MYSQL, FIND, FOUND, SCAN, REJECTION, MODULE, FAIL, EXPLAIN, EXPLANATION = (
-    block.code.strip() for block in README.blocks
-)
+MAKE = README.find_block("make demo").code.strip()
+ACTIVATE = README.find_block("bin/activate").code.strip()
+CREATE = README.find_block("AsyncClient").code
+MYSQL = README.find_block("mysql -h").code.strip()
+FIND = README.find_block("JSON_EXTRACT")
+MODULE = README.find_block("@app.task").code
+FAIL = README.find_block("z4-worker").code
+EXPLAIN = README.find_block("FROM search")
+# The page on the demo shows a query that is rejected.
+DEMO_PAGE = Page(DOCS / "demo.md")
+SCAN = DEMO_PAGE.find_block("SELECT * FROM tasks")
+AIRLINES = DEMO_PAGE.find_block("$.carrier")
 MAKE_DEMO, MAKE_TEST = (line.partition("#")[0] for line in MAKE.splitlines())
 ENQUEUE, START_WORKER = FAIL.splitlines()
-SCREEN_LINES, SCREEN_COLUMNS = 30, 100
+SCREEN_COLUMNS = 100
 
 
 class Terminal:
@@ -109,30 +118,32 @@ def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
         (terminal.directory / "greetings.py").write_text(MODULE)
         terminal.run(ENQUEUE)
         stack.enter_context(terminal.start(START_WORKER))
-        wait_for(lambda: "state: dead" in terminal.query(EXPLAIN), "the last attempt")
+        wait_for(lambda: "state: dead" in terminal.query(EXPLAIN.code), "the last attempt")
         yield terminal
 
 
 @pytest.mark.parametrize("client", ["mysql", "Oracle", "PyMySQL"])
 @pytest.mark.parametrize(
-    ("statement", "documented"),
-    [(FIND, FOUND), (SCAN, REJECTION), (EXPLAIN, EXPLANATION)],
-    ids=["find", "unbounded", "explain"],
+    ("page", "block"),
+    [(README, FIND), (README, EXPLAIN), (DEMO_PAGE, SCAN), (DEMO_PAGE, AIRLINES)],
+    ids=["find", "explain", "unbounded", "airlines"],
 )
 def test_statement_has_the_documented_output(
-    terminal: Terminal, client: str, statement: str, documented: str
+    terminal: Terminal, client: str, page: Page, block: Block
 ) -> None:
+    if block is AIRLINES and data_file() is None:
+        pytest.skip("the real flights are not installed")
+    statement = block.code.strip()
     if client == "PyMySQL":
         output = terminal.query(statement)
     elif prefix := os.getenv("Z4_MYSQL_CLIENTS") if client == "Oracle" else shutil.which("mysql") and "env":
         command = f"{prefix} {terminal.replace_ports(MYSQL)} --table"
-        output = terminal.run(command, statement, int(statement == SCAN))
-        output = output.replace(" (42000) at line 1", "")
+        output = terminal.run(command, statement, int(block is SCAN))
+        # In batch mode, the client repeats a statement that fails.
+        output = output[max(output.find("ERROR 1104"), 0) :]
     else:
         pytest.skip("mysql is not installed, or Z4_MYSQL_CLIENTS is not set")
-    pattern = ".*".join(map(re.escape, mask_output(documented).split("...")))
-    assert re.search(pattern, mask_output(output)), output
-    assert statement != EXPLAIN or mask_output(output) == mask_output(documented)
+    assert match_output(page.find_output(block), output) is not None, output
 
 
 def test_readme_guides_and_console_find_a_task_with_the_same_statement() -> None:
@@ -157,13 +168,28 @@ def test_jdbc_url_opens_the_view(terminal: Terminal) -> None:
     assert arguments.count("year='2013'") == count_flights(whole_year=False)
 
 
-def test_demo_shows_the_same_steps_on_two_screens(terminal: Terminal) -> None:
+def test_demo_shows_the_same_steps(terminal: Terminal) -> None:
     output = terminal.demo_output
     assert re.search(r"(?s)over gRPC.*JSON_EXTRACT.*ERROR 1104.*explanation: .*ValueError", output)
-    assert terminal.replace_ports(MYSQL) in output
-    steps = output[output.index("\n1. ") :].splitlines()
-    assert len(steps) <= 2 * SCREEN_LINES
+    assert (terminal.replace_ports(MYSQL) in output) == bool(shutil.which("mysql"))
+    steps = output[output.index("\n1. ") : output.index("  export PATH")].splitlines()
     assert max(map(len, steps)) <= SCREEN_COLUMNS
+
+
+def test_demo_suggests_complete_queries_that_run(terminal: Terminal) -> None:
+    errors = re.findall(r"(?ms)^ERROR 1104.*?(?=^mysql>|^$)", terminal.demo_output)
+    assert len(errors) == 2
+    for error in errors:
+        suggestion = " ".join(error[error.index("SELECT ") :].split())
+        assert not terminal.query(suggestion).startswith("ERROR"), error
+    assert "peer added" not in terminal.demo_output
+
+
+def test_command_that_the_demo_suggests_runs_after_its_exports(terminal: Terminal) -> None:
+    exports = re.findall(r"(?m)^  (export .+)$", terminal.demo_output)
+    (redrive,) = re.findall(r"`(z4t .+)`", terminal.demo_output)
+    script = "\n".join([*exports, redrive])
+    subprocess.run(["bash", "-ec", script], env={"PATH": os.defpath}, check=True, timeout=HANG_TIMEOUT_S)
 
 
 def test_demo_loads_the_documented_number_of_flights(terminal: Terminal) -> None:

@@ -45,8 +45,8 @@ def read_rows(heading: str) -> list[tuple[str, str, str]]:
 
 
 def test_guarantees_have_tests_in_the_same_order() -> None:
-    summary = (DOCS / "concepts/guarantees.md").read_text().partition("\n## ")[0]
-    guarantees = re.findall(r"^(\d+)\. \*\*(.+?)[.,]\*\*", summary, re.MULTILINE)
+    text = (DOCS / "concepts/guarantees.md").read_text()
+    guarantees = re.findall(r"^### (\d+)\. (.+)$", text, re.MULTILINE)
     assert 0 < len(guarantees) <= MAX_GUARANTEES
     rows = re.findall(r"^\| (\d+)\. (.+?) \| (.+) \|$", read_section(TEXT, "Guarantees"), re.MULTILINE)
     assert [(number, text) for number, text, _ in rows] == guarantees

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
@@ -67,6 +68,24 @@ class BatchStream(Protocol):
     def aclose(self) -> Awaitable[None]: ...
 
 
+class StallClock:
+    """Measures how long the server has been waiting for a client to read more of a result."""
+
+    def __init__(self) -> None:
+        self._started_s: float | None = None
+
+    def start(self) -> None:
+        self._started_s = time.monotonic()
+
+    def reset(self) -> None:
+        self._started_s = None
+
+    @property
+    def stalled_s(self) -> float:
+        """The duration of the current wait in seconds, or 0 if the server is not waiting for the client."""
+        return 0.0 if self._started_s is None else time.monotonic() - self._started_s
+
+
 @dataclass(slots=True)
 class Ok:
     """The result of a successful statement that returns no rows."""
@@ -88,6 +107,10 @@ class ResultSet:
     """The statement's warnings, which are complete once ``batches`` is exhausted."""
     scanned_rows: Callable[[], int] = lambda: 0
     """A function that returns the number of rows scanned so far."""
+    stall_clock: StallClock = field(default_factory=StallClock)
+    """The clock that the sender of the result runs while it waits for the client."""
+    write_timeout_s: float | None = None
+    """The value of ``net_write_timeout`` for this result, or None if the session's value applies."""
 
 
 Result = Ok | ResultSet

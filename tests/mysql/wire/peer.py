@@ -100,6 +100,7 @@ class FixedSession:
     attributes: dict[str, str]
     autocommit: bool = True
     wait_timeout_s: float = 60.0
+    write_timeout_s: float = 600.0
     max_allowed_packet: int = 64 << 20
 
 
@@ -120,6 +121,7 @@ class FixedFront:
     started: threading.Event = field(default_factory=threading.Event)
     sessions: dict[int, FixedSession] = field(default_factory=dict)
     wait_timeout_s: float = 60.0
+    write_timeout_s: float = 600.0
     max_allowed_packet: int = 64 << 20
 
     def open_session(
@@ -127,6 +129,7 @@ class FixedFront:
     ) -> FixedSession:
         session = FixedSession(connection_id, user, host, None, attributes)
         session.wait_timeout_s = self.wait_timeout_s
+        session.write_timeout_s = self.write_timeout_s
         session.max_allowed_packet = self.max_allowed_packet
         if database is not None:
             self.use_database(session, database)

@@ -410,7 +410,7 @@ async def test_buffered_rows_are_flushed_when_later_rows_are_slow() -> None:
 
 
 async def test_a_client_that_never_reads_is_dropped_at_the_write_deadline() -> None:
-    async with serving(settings=WireSettings(write_timeout_s=0.2)) as (port, front), raw(port) as client:
+    async with serving(FixedFront(write_timeout_s=0.2)) as (port, front), raw(port) as client:
         await client.log_in()
         client.send(b"\x03rows 3000000")
         await until(lambda: front.batches_produced > 0)

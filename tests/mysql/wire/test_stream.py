@@ -9,6 +9,7 @@ import pytest
 import uvloop
 
 from tests.waiting import HANG_TIMEOUT_S
+from z4sql.mysql.result import StallClock
 from z4sql.mysql.wire.packets import frame
 from z4sql.mysql.wire.stream import WRITE_BUFFER_BYTES, ClientLost, PacketStream
 
@@ -21,7 +22,7 @@ def test_every_write_after_a_disconnect_reports_the_lost_client() -> None:
         client.close()
         stream.put(b"columns")
         with pytest.raises(ClientLost):
-            await stream.write_frames(frame(bytes(WRITE_BUFFER_BYTES), stream.sequence))
+            await stream.write_frames(frame(bytes(WRITE_BUFFER_BYTES), stream.sequence), StallClock())
         stream.put(b"error")
         with pytest.raises(ClientLost):
             await stream.flush()

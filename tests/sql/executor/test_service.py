@@ -253,7 +253,7 @@ async def test_queries_wait_for_a_slot_and_are_rejected_when_the_queue_is_full(l
     sql = f"SELECT payload FROM tasks WHERE {ALL}"
     running = [await large.start(sql) for _ in range(2)]
     waiting = asyncio.create_task(large.start(sql))
-    while not large.service._admission._waiting:
+    while not large.service._admission.waiting_count:
         await asyncio.sleep(0.001)
     with pytest.raises(SqlError, match="Too many queries") as caught:
         await large.start(sql)

@@ -135,10 +135,10 @@ async def test_kill_is_repeated_when_the_engine_discards_it(
 async def test_kill_is_not_lost_when_a_slot_becomes_free_at_the_same_time() -> None:
     for iterations in range(4):
         admission = QuerySlots(1, 1)
-        await admission.take("ada", None)
+        ticket = await admission.take("ada", None)
         waiting = asyncio.create_task(admission.take("ada", HANG_TIMEOUT_S))
         await asyncio.sleep(0)
-        admission.release("ada")
+        admission.release(ticket)
         for _ in range(iterations):
             await asyncio.sleep(0)
         was_waiting = waiting.cancel()

@@ -27,8 +27,9 @@ from z4sql.archive.paths import format_folder_name
 from z4sql.archive.reader import ArchiveFile
 from z4sql.mysql.cancellation import measure_cancellation_delay_s
 from z4sql.mysql.context import ResourceLimits, StatementContext
-from z4sql.mysql.errors import SqlError, TimedOut
+from z4sql.mysql.errors import SqlError
 from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.sql.executor.admission import SlotTimedOut
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.scan.sources import archive_scan
 from z4sql.tasks.formats.model import NewTask
@@ -108,7 +109,7 @@ async def test_canceled_archive_queries_hold_at_most_half_of_the_slots_until_the
         # A dashboard repeats its query, which now gets no thread.
         repeated = [start_query(service, sql, f"user{number}", SHORT_TIMEOUT_MS) for number in range(8)]
         outcomes = await asyncio.gather(*repeated, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} == {TimedOut}
+        assert {type(outcome) for outcome in outcomes} == {SlotTimedOut}
         assert len(open_archive.call_args_list) == archive_count
         async with asyncio.timeout(HANG_TIMEOUT_S):
             assert await run_query(service, LIVE) == [(1,)]
@@ -118,7 +119,7 @@ async def test_canceled_archive_queries_hold_at_most_half_of_the_slots_until_the
         with pytest.raises(SqlError) as denied:
             await asyncio.wait_for(run_query(service, sql), HANG_TIMEOUT_S)
         assert denied.value.code == ErrorCode.GET_ERRNO
-        await until(lambda: not replica.readers and not service._admission._users)
+        await until(lambda: not replica.readers and not service._admission.running_count)
 
 
 async def test_waiting_archive_queries_leave_the_queue_to_other_queries(

@@ -491,7 +491,12 @@ class Front:
         saved = session.saved()
         try:
             await self._set(session, settings)
-            return await self._execute(session, statement)
+            result = await self._execute(session, statement)
+
+            # The rows are sent after the variables have been restored.
+            if isinstance(result, ResultSet):
+                result.write_timeout_s = session.write_timeout_s
+            return result
         finally:
             session.restore(saved)
 

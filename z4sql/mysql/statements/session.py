@@ -291,6 +291,10 @@ class Session:
         return float(self.variable("wait_timeout") or 0)
 
     @property
+    def write_timeout_s(self) -> float:
+        return float(self.variable("net_write_timeout") or 0)
+
+    @property
     def max_allowed_packet(self) -> int:
         return int(self.variable("max_allowed_packet") or 0)
 

@@ -166,9 +166,10 @@ class Commands:
 
         sent_rows = 0
         succeeded = False
+        cursor.stall_clock.reset()
         try:
             async for batch in cursor.fetch(requested_rows):
-                await self.replies.rows(batch, cursor.types, encode_binary_rows)
+                await self.replies.rows(batch, cursor.types, encode_binary_rows, cursor.stall_clock)
                 sent_rows += batch.num_rows
             succeeded = True
         finally:
@@ -176,6 +177,7 @@ class Commands:
             if not succeeded or sent_rows < requested_rows:
                 await statement.close_cursor()
 
+        cursor.stall_clock.start()
         status = CURSOR_EXISTS if sent_rows == requested_rows else LAST_ROW_SENT
         self.replies.end(warnings=cursor.warnings, status=status)
 

@@ -290,6 +290,7 @@ class Connection:
         while self._stop_reason is _StopReason.NONE and self._commands is not None:
             stream.sequence = 0
             session = self._commands.session
+            stream.write_timeout_s = session.write_timeout_s
             try:
                 payload = await stream.read(session.max_allowed_packet, session.wait_timeout_s)
             except TimeoutError:

@@ -342,7 +342,7 @@ async def open_stream(
         reader,
         asyncio.StreamWriter(transport, protocol, reader, loop),
         read_timeout_s=settings.read_timeout_s,
-        write_timeout_s=settings.write_timeout_s,
+        write_timeout_s=settings.login_timeout_s,
     )
     stream.sequence = 2  # The greeting was packet 0, and the client's response was packet 1.
 

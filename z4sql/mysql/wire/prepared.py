@@ -239,6 +239,9 @@ class RowCursor:
         self._result = result
         self._rest: pa.RecordBatch | None = None
         self.types: list[SqlType] = [column.type for column in result.columns]
+        self.stall_clock = result.stall_clock
+        """The clock that also runs while the server waits for the next fetch."""
+        self.stall_clock.start()
 
     @property
     def warnings(self) -> int:

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 
 from z4sql.mysql.errors import SqlError, mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.mysql.result import Ok, Result, size_bytes
+from z4sql.mysql.result import Ok, Result, StallClock, size_bytes
 from z4sql.mysql.statements.session import Session
 from z4sql.mysql.values.temporal import DAY_US
 from z4sql.mysql.values.text_encoding import encode_short_column, render_text
@@ -741,19 +741,24 @@ class ResponseWriter:
             self.ok(warnings=result.warnings)
             return
 
+        if result.write_timeout_s is not None:
+            self._stream.write_timeout_s = result.write_timeout_s
+
         async with aclosing(result.batches):
             batch = await anext(result.batches, None)
             self._stream.put_frames(self._framed_definitions(result.columns))
 
             types = [column.type for column in result.columns]
             while batch is not None:
-                await self.rows(batch, types, encode)
+                await self.rows(batch, types, encode, result.stall_clock)
                 batch = await anext(result.batches, None)
 
             # Do not await after this point, or a KILL could append its error after the end of the result.
             self.end(warnings=result.warnings.count)
 
-    async def rows(self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder) -> None:
+    async def rows(
+        self, batch: pa.RecordBatch, types: Sequence[SqlType], encode: RowEncoder, stall_clock: StallClock
+    ) -> None:
         """Encode and write the rows of `batch` in bounded slices, waiting while the client is not reading."""
         for piece, piece_bytes in _slices(batch):
             if piece_bytes <= _MAX_INLINE_BYTES:
@@ -764,7 +769,7 @@ class ResponseWriter:
                 encoded = await loop.run_in_executor(_ENCODERS, encode, piece, types, sequence)
 
             for frames in encoded:
-                await self._stream.write_frames(frames)
+                await self._stream.write_frames(frames, stall_clock)
 
         self._stream.release_soon()
 

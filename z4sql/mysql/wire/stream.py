@@ -10,6 +10,7 @@ from typing import Final, cast
 
 from z4sql.mysql.errors import SqlError, mysql_error
 from z4sql.mysql.errors.codes import ErrorCode
+from z4sql.mysql.result import StallClock
 from z4sql.mysql.wire.packets import MAX_PAYLOAD, Buffer, Frames, frame
 
 
@@ -33,8 +34,6 @@ class WireSettings:
     login_timeout_s: float = 10.0
     read_timeout_s: float = 30.0
     """The timeout, in seconds, for reading the rest of a packet after its header has arrived."""
-    write_timeout_s: float = 600.0
-    """The time, in seconds, that a client may leave a full send buffer unread before it is disconnected."""
     linger_s: float = 0.5
     max_prepared_statements: int = 1024
     """The maximum number of prepared statements per connection."""
@@ -50,6 +49,8 @@ READ_BUFFER_BYTES: Final = 256 * 1024
 MAX_LOGIN_PACKET_BYTES: Final = 64 * 1024
 _MAX_LOGIN_BYTES: Final = 2 * MAX_LOGIN_PACKET_BYTES
 """The most data that a client may send before it has logged in."""
+_WRITE_STEP_BYTES: Final = 256 * 1024
+"""The most data that is written between two waits, so that a slow client's progress is noticed."""
 _RELEASE_DELAY_S: Final = 0.02
 _MAX_LINGER_BYTES: Final = 64 << 20
 
@@ -111,6 +112,8 @@ class PacketStream:
     Attributes:
         sequence: The sequence number of the next packet in either direction. It restarts at 0 for each
             command.
+        write_timeout_s: The time, in seconds, that the client may leave a full send buffer unread before it
+            is disconnected.
     """
 
     def __init__(
@@ -124,7 +127,7 @@ class PacketStream:
         self._reader = reader
         self._writer = writer
         self._read_timeout_s = read_timeout_s
-        self._write_timeout_s = write_timeout_s
+        self.write_timeout_s = write_timeout_s
         self._buffer = bytearray()
         self._release_timer: asyncio.TimerHandle | None = None
         self.sequence = 0
@@ -183,10 +186,13 @@ class PacketStream:
         self._buffer += frames.data
         self.sequence = (self.sequence + frames.packets) & 0xFF
 
-    async def write_frames(self, frames: Frames) -> None:
+    async def write_frames(self, frames: Frames, stall_clock: StallClock) -> None:
         """Write already framed packets, waiting if the buffer is full and the client is not reading.
 
         This is safe to cancel, because a packet is never written partially.
+
+        Args:
+            stall_clock: The clock that runs during each wait for the client.
 
         Raises:
             ClientLost: If the client has disconnected or does not read within the write timeout.
@@ -198,8 +204,18 @@ class PacketStream:
         # Send the buffered packets first, and then the new ones without copying them into the buffer.
         self._release()
         self.sequence = (self.sequence + frames.packets) & 0xFF
-        self._write(frames.data)
-        await self._drain()
+        unsent = memoryview(frames.data)
+        try:
+            while unsent:
+                self._write(unsent[:_WRITE_STEP_BYTES])
+                unsent = unsent[_WRITE_STEP_BYTES:]
+                stall_clock.start()
+                await self._drain()
+        finally:
+            stall_clock.reset()
+            if unsent:
+                # A step can end in the middle of a packet, and an error packet may follow.
+                self._write(unsent)
 
     def release_soon(self) -> None:
         """Schedule the buffered data to be sent after a short delay, unless it is flushed before then.
@@ -238,9 +254,11 @@ class PacketStream:
     async def _drain(self) -> None:
         await asyncio.sleep(0)  # Yield to the event loop, so that a fast client cannot starve the others.
         try:
-            async with asyncio.timeout(self._write_timeout_s):
+            async with asyncio.timeout(self.write_timeout_s):
                 await self._writer.drain()
         except OSError as error:
+            # After a timeout, an orderly close would retain the socket until the client reads.
+            self.abort()
             raise ClientLost from error
 
     async def linger(self, timeout_s: float) -> None:

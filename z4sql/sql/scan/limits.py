@@ -28,6 +28,8 @@ class QueryLimits:
             time.monotonic() + limits.execution_time_ms / 1000 if limits.execution_time_ms else 0
         )
         self._stopped: SqlError | None = None
+        self.slot_wait_s = 0.0
+        """The time that the query has waited for query slots, which counts toward its timeout."""
         self.scanned_rows = 0
         self.used_paths: set[AccessPath] = set()
         """The access paths that have produced rows or counts so far, for EXPLAIN ANALYZE."""

@@ -100,6 +100,9 @@ def server(tmp_path: Path) -> Iterator[Server]:
         ("WHERE namespace LIKE BINARY '%.us'", ["shop.us"]),
         ("WHERE namespace REGEXP '^shop[.]'", SHOPS),
         ("WHERE namespace LIKE 'none%'", []),
+        ("WHERE (`namespace` >= 'shop.' AND `namespace` < 'shop/')", SHOPS),
+        ("WHERE 'shop`' > namespace AND attempts = 0 AND 'shop_' <= queue", ["shop_x"]),
+        ("WHERE (namespace = 'mail' OR (namespace >= 'S' AND namespace < 'T'))", ["Shop.eu", "mail"]),
         ("WHERE namespace IN (SELECT name FROM namespaces)", list(NAMES)),
         ("WHERE namespace IN (SELECT name FROM namespaces WHERE name LIKE 'shop.%' AND NOT paused)", SHOPS),
         ("WHERE namespace IN (SELECT name FROM z4.namespaces n WHERE n.tasks_dead > 0)", []),
@@ -117,6 +120,21 @@ async def test_query_reads_only_the_matching_granted_namespaces(
         assert await server.scanned(sql, user.name) == granted
     with pytest.raises(Unbounded, match=r"filter on deliver_at\."):
         await server.rows(f"SELECT namespace FROM tasks {clauses}")
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "namespace >= 'shop.' AND namespace < 'shoq/'",
+        "namespace >= 'shop.' AND namespace <= 'shop/'",
+        "(namespace >= 'shop.' OR namespace < 'shop/')",
+        "NOT (namespace >= 'shop.' AND namespace < 'shop/')",
+        "namespace >= 'shop.' COLLATE utf8mb4_0900_ai_ci AND namespace < 'shop/'",
+    ],
+)
+async def test_range_of_namespaces_is_no_bound_unless_it_is_a_prefix(server: Server, condition: str) -> None:
+    with pytest.raises(Unbounded, match="filter on namespace"):
+        await server.rows(f"SELECT namespace FROM tasks WHERE {condition} AND {ANY_TIME}")
 
 
 async def test_repeated_query_sees_new_namespaces_and_its_own_grant(server: Server) -> None:

@@ -117,6 +117,7 @@ class Analyzer:
                 by_condition.append(predicates.bounds(condition))
 
         combined = reduce(and_, by_condition) if by_condition else TRUE
+        combined = predicates.narrow_to_prefixes(combined, filter_.conditions)
         return FilterBounds(by_condition, combined, predicates)
 
     def _find_search_clauses(self, node: exp.Expression, table: TableReference) -> tuple[SearchClause, ...]:

@@ -35,6 +35,7 @@ from z4sql.mysql.binder.fold import (
 from z4sql.mysql.parser.nodes import (
     COMPARISONS,
     build_call,
+    conjuncts,
     function_name,
     is_closed,
     join_with_and,
@@ -148,7 +149,7 @@ class Predicates:
                 right = self.bounds(node.expression, negated=negated)
                 # NOT turns AND into OR, and OR into AND.
                 needs_both = isinstance(node, exp.Or if negated else exp.And)
-                return left & right if needs_both else self._union(left, right)
+                return self._intersect(left, right, node) if needs_both else self._union(left, right)
             case exp.Between():
                 return self._bound_between(node, negated)
             case exp.In():
@@ -172,6 +173,55 @@ class Predicates:
         if negated:
             operator = _NEGATED[operator]
         return self._compare(operator, node.this, node.expression)
+
+    def _intersect(self, left: Bounds, right: Bounds, node: exp.Expression) -> Bounds:
+        """Return the bounds of ``node``, which requires both of its operands to be TRUE."""
+        # The ends of a range can be anywhere in a chain of ANDs, so search the whole chain once.
+        if isinstance(node, exp.And) and not isinstance(node.parent, exp.And):
+            return self.narrow_to_prefixes(left & right, [node])
+        return left & right
+
+    def narrow_to_prefixes(self, bounds: Bounds, conditions: Sequence[exp.Expression]) -> Bounds:
+        """Limit ``bounds`` to the namespace prefixes that ``conditions`` together express as ranges.
+
+        For example, query engines send ``namespace LIKE 'a.%'`` as ``namespace >= 'a.' AND namespace <
+        'a/'``. Neither comparison is a bound by itself.
+        """
+        if not self._values.can_list_namespaces:
+            return bounds
+
+        comparisons: set[tuple[str, str] | None] = set()
+        for condition in conditions:
+            comparisons.update(map(self._parse_namespace_comparison, conjuncts(condition)))
+
+        for operator, end in sorted(filter(None, comparisons)):
+            if operator != "<" or not end or end.endswith("\0"):
+                continue
+
+            # The column is ordered by code points, so the range ends where the last character changes.
+            prefix = end[:-1] + chr(ord(end[-1]) - 1)
+            if (">=", prefix) in comparisons:
+                pattern = exp.Literal.string(_WILD.sub(r"\\\g<0>", prefix) + "%")
+                names = self._folder.find_namespaces(exp.Like(this=exp.column("name"), expression=pattern))
+                bounds &= _namespace_bounds(names)
+        return bounds
+
+    def _parse_namespace_comparison(self, node: exp.Expression) -> tuple[str, str] | None:
+        """Return the operator and the string if ``node`` compares the table's own namespace with a string."""
+        operator = COMPARISONS.get(type(node), "")
+        if operator not in _FLIPPED:
+            return None
+
+        column, other = strip_parentheses(node.this), strip_parentheses(node.expression)
+        if not isinstance(column, exp.Column):
+            column, other = other, column
+            operator = _FLIPPED[operator]
+
+        if not isinstance(column, exp.Column) or not other.is_string:
+            return None
+        if self._find_role(column) != KeyOperand(NAMESPACE, is_own=True):
+            return None
+        return operator, other.name
 
     def _bound_constant(self, node: exp.Expression, negated: bool) -> Bounds:
         constant = self._folder.fold(node)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import patch
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from tests.sql.tool_results import create_front, drain, filled_machine
 from z4sql.mysql.errors import SqlError
 from z4sql.mysql.statements.frontend import Front
+from z4sql.sql.executor.constants import Evaluation
 
 pytestmark = pytest.mark.system
 
@@ -49,6 +51,33 @@ async def test_in_list_with_20000_values_is_evaluated(front: Front, value: str, 
     ((equal,),) = await rows(front, f"{counted} = {inside}")
     assert (some, all_others) == (equal, 24)
     assert equal
+
+
+@pytest.mark.parametrize("value", ["DATE(deliver_at)", "deliver_at + INTERVAL 0 DAY"])
+@pytest.mark.parametrize("member", ["20220416", "220416", "20220416010000", "'2022-04-16'", "20220499"])
+async def test_long_list_of_dates_equals_separate_comparisons(front: Front, value: str, member: str) -> None:
+    # Some of these numbers are dates, and the others are compared numerically.
+    members = [*map(str, range(20220325, 20220345)), member]
+    listed = f"{value} IN ({', '.join(members)})"
+    separate = " OR ".join(f"{value} = {each}" for each in members)
+    found = await rows(front, f"SELECT {listed}, {separate} FROM tasks WHERE {BOUND}")
+    assert len(found) == 24
+    assert all(by_list == by_comparisons for by_list, by_comparisons in found)
+
+
+async def test_work_for_a_list_of_dates_does_not_grow_with_its_invalid_numbers(front: Front) -> None:
+    numbers = ", ".join(map(str, range(20220416, 20221417)))
+    counted = "SELECT COUNT(*) FROM tasks WHERE namespace = 'other' AND DATE(deliver_at)"
+    with patch.object(
+        Evaluation, "compile_period_test", autospec=True, side_effect=Evaluation.compile_period_test
+    ) as search:
+        ((count,),) = await rows(front, f"{counted} IN ({numbers})")
+    assert [[count]] == await rows(front, f"{counted} BETWEEN '2022-04-16' AND '2022-12-31'")
+    assert count
+
+    # The planner searches for the possible times with one comparison for each end.
+    (_, condition, _) = search.call_args.args
+    assert len(list(condition.walk())) < 200
 
 
 async def test_a_list_with_null_is_true_or_unknown(front: Front) -> None:

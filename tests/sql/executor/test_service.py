@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from datetime import datetime, timedelta, timezone
+from datetime import datetime, timedelta, timezone, tzinfo
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
@@ -274,3 +274,16 @@ async def test_explain_analyze_reports_scanned_and_returned_rows(small: Setting)
         steps = dict(await small.service.explain(query, sql, StatementContext(NOW_US), True))
         assert steps["scanned"] == "25 rows"
         assert steps["result"].startswith(f"{returned} rows in ")
+
+
+@pytest.mark.parametrize(
+    "zone", [timezone(timedelta(hours=9)), ZoneInfo("Asia/Tokyo"), ZoneInfo("Europe/Berlin")]
+)
+async def test_local_time_after_the_year_9999_is_clamped_with_a_warning(small: Setting, zone: tzinfo) -> None:
+    add_tasks(small.machine, [NewTask("never", deliver_at_us=us("9999-12-31 23:59:59"))])
+    source = "tasks WHERE namespace = 'never' AND deliver_at > '2022-01-01'"
+    for columns in ("deliver_at, finished_at", "*", "DATE(deliver_at), deliver_at"):
+        result = await small.start(f"SELECT {columns} FROM {source}", time_zone=zone)
+        ((row,),) = [batch.to_pylist() async for batch in result.batches]
+        assert datetime.max in row.values()
+        assert [warning.code for warning in result.warnings.conditions] == [1441]

@@ -27,9 +27,8 @@ from z4sql.archive.paths import format_folder_name
 from z4sql.archive.reader import ArchiveFile
 from z4sql.mysql.cancellation import measure_cancellation_delay_s
 from z4sql.mysql.context import ResourceLimits, StatementContext
-from z4sql.mysql.errors import SqlError
+from z4sql.mysql.errors import SqlError, TimedOut
 from z4sql.mysql.errors.codes import ErrorCode
-from z4sql.sql.executor.admission import SlotTimedOut
 from z4sql.sql.executor.executor import QueryService, QuerySettings
 from z4sql.sql.scan.sources import archive_scan
 from z4sql.tasks.formats.model import NewTask
@@ -109,7 +108,9 @@ async def test_canceled_archive_queries_hold_at_most_half_of_the_slots_until_the
         # A dashboard repeats its query, which now gets no thread.
         repeated = [start_query(service, sql, f"user{number}", SHORT_TIMEOUT_MS) for number in range(8)]
         outcomes = await asyncio.gather(*repeated, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} == {SlotTimedOut}
+        assert all(isinstance(outcome, TimedOut) for outcome in outcomes)
+        if sql == SCAN:  # On a slow machine, a listing can already time out while it is being planned.
+            assert all("archive may be unreachable" in str(outcome) for outcome in outcomes)
         assert len(open_archive.call_args_list) == archive_count
         async with asyncio.timeout(HANG_TIMEOUT_S):
             assert await run_query(service, LIVE) == [(1,)]
@@ -119,6 +120,26 @@ async def test_canceled_archive_queries_hold_at_most_half_of_the_slots_until_the
         with pytest.raises(SqlError) as denied:
             await asyncio.wait_for(run_query(service, sql), HANG_TIMEOUT_S)
         assert denied.value.code == ErrorCode.GET_ERRNO
+        await until(lambda: not replica.readers and not service._admission.running_count)
+
+
+@pytest.mark.parametrize("sql", [SCAN, LISTING], ids=["scan", "listing"])
+async def test_timeout_names_the_archive(
+    machine: TaskMachine, object_store: SilentObjectStore, sql: str
+) -> None:
+    service, replica = create_service(machine, archive_location=object_store.location)
+    with closing(service), patch.object(reader, "Destination", wraps=Destination) as open_archive:
+        # On a slow machine, the query can time out before it reaches the archive.
+        timeout_ms = SHORT_TIMEOUT_MS
+        while not open_archive.called:
+            timeout_ms *= 2
+            with pytest.raises(TimedOut) as timed_out:
+                await start_query(service, sql, "ann", timeout_ms)
+
+        assert "archive may be slow or unreachable" in timed_out.value.message
+        assert len(timed_out.value.message.encode()) <= 511
+
+        object_store.recovered.set()
         await until(lambda: not replica.readers and not service._admission.running_count)
 
 

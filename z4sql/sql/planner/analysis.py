@@ -127,7 +127,7 @@ class Analyzer:
         """
         if node.find(exp.Parameter) and not self._bound.query.find(exp.PropertyEQ):
             node = node.transform(self._inline_variable)
-        return tuple(find_search_clauses(node, table))
+        return tuple(find_search_clauses(node, table, self.folder))
 
     def _inline_variable(self, node: exp.Expression) -> exp.Expression:
         """Return a literal if ``node`` is a user variable that holds a string or an integer."""

@@ -42,6 +42,7 @@ from z4sql.mysql.parser.nodes import (
     row,
     strip_parentheses,
 )
+from z4sql.mysql.values.date_parsing import datetime_of_number
 from z4sql.mysql.values.temporal import DAY_US
 from z4sql.sql.planner.bounds import (
     ALL_TIME,
@@ -103,6 +104,8 @@ _MAX_UNIX_S: Final = 10**13
 
 _MAX_LIST_VALUES: Final = 1_000
 """The maximum length of an IN list whose values are compared individually with a function result."""
+_MAX_INVALID_DATES: Final = 8
+"""The maximum number of invalid dates in an IN list that are compared individually."""
 _WILD: Final = re.compile(r"[%_\\]")
 _WILD_BEFORE_YEAR: Final = re.compile(r"^%+(?=\d{4}-)")
 """Matches leading ``%`` wildcards before a year in a LIKE pattern.
@@ -268,7 +271,8 @@ class Predicates:
         is_other_column = isinstance(operand, exp.Column) and self._find_role(operand) is None
         if is_other_column and all(isinstance(value, exp.Literal) for value in values):
             return UNKNOWN
-        if self._parse_key_operand(operand) is None:
+        key = self._parse_key_operand(operand)
+        if key is None:
             if negated:
                 return UNKNOWN
             if len(values) > _MAX_LIST_VALUES:
@@ -278,8 +282,31 @@ class Predicates:
             inequalities = [self._compare("<>", operand, value) for value in values]
             return _reduce_balanced([TRUE, *inequalities], and_)
 
+        if key is not None and key.name == "DATE":
+            return self._bound_date_list(operand, values)
+
         equalities = [self._compare("=", operand, value) for value in values]
         return _reduce_balanced(equalities, self._union)
+
+    def _bound_date_list(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
+        """Return scan bounds for ``node IN (values)``, where ``node`` is ``DATE(deliver_at)``.
+
+        Each number that is not a date, such as 20310132, would need a search in the engine. All of them are
+        compared numerically, so one search for the range from the smallest to the largest suffices.
+        """
+        parts = []
+        invalid_dates = []
+        for value in values:
+            if value.is_int and datetime_of_number(str(value.to_py())) is None:
+                invalid_dates.append(value)
+            else:
+                parts.append(self._compare("=", node, value))
+
+        if len(invalid_dates) > _MAX_INVALID_DATES:
+            parts.append(self._bound_by_min_max(node, invalid_dates))
+        else:
+            parts += [self._compare("=", node, value) for value in invalid_dates]
+        return _reduce_balanced(parts, self._union)
 
     def _bound_by_min_max(self, node: exp.Expression, values: Sequence[exp.Expression]) -> Bounds:
         """Return scan bounds for ``node IN (values)`` that use only the smallest and largest value.

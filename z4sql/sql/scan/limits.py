@@ -13,6 +13,7 @@ NARROWING_ADVICE: Final = (
     "Select fewer namespaces, add or shorten a range such as deliver_at >= NOW() - INTERVAL 1 DAY"
 )
 """The remedy for a query that reads too many tasks. It also applies to views, which need no range."""
+ARCHIVE_ADVICE: Final = "The archive may be slow or unreachable. Check its storage, and restrict finished_at"
 
 
 class QueryLimits:

@@ -80,6 +80,7 @@ PARTS = "FROM (SELECT 'a.b.c' AS s, '.' AS d UNION ALL SELECT 'a\\\\', '' UNION 
         ("REGEXP_REPLACE('aabb', 'a*', '-', 1, 2)", "aa-bb"),
         ("REGEXP_REPLACE('john smith', '(\\\\w+) (\\\\w+)', '$2 $1')", "smith john"),
         ("REGEXP_REPLACE('abc', '(b)', '$11\\\\u0041')", "ab1Ac"),
+        ("REGEXP_REPLACE('abc', 'b', '\\\\u0041\\\\uD83D\\\\uDE00')", "aA\U0001f600c"),
         ("REGEXP_SUBSTR('aa-bb', '(\\\\w)\\\\1', 2)", "bb"),
         ("REGEXP_INSTR('a-é', '[[:alpha:]]', 2, 1, 1)", 4),
         ("'ab\\n' REGEXP 'b$'", 1),
@@ -99,6 +100,15 @@ async def test_unusual_argument_returns_the_mysql_result(
 ) -> None:
     ((found,),) = await run_query(service, f"SELECT {expression}")
     assert found == expected
+
+
+@pytest.mark.parametrize("replacement", [r"\\uD800", r"\\uDE00\\uD83D", r"\\uD83Dx\\uDE00"])
+async def test_unpaired_surrogate_in_a_replacement_is_rejected(
+    service: QueryService, replacement: str
+) -> None:
+    with pytest.raises(SqlError) as rejected:
+        await run_query(service, f"SELECT REGEXP_REPLACE('abc', 'b', '{replacement}')")
+    assert rejected.value.code == 1300
 
 
 @pytest.mark.parametrize(

@@ -234,12 +234,15 @@ async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
 async def test_help_describes_every_table_and_column(server: Server) -> None:
     comments = await server.rows(
         "SELECT column_name, MAX(column_comment) FROM information_schema.columns WHERE table_schema = 'z4'"
+        " AND column_name NOT IN (SELECT table_name FROM information_schema.tables WHERE table_schema = 'z4')"
         " GROUP BY 1 UNION SELECT table_name, MAX(column_comment) FROM information_schema.columns"
         " WHERE table_schema = 'z4' GROUP BY 1"
     )
     for name, comment in (*comments, ("explanation", "Why the task failed"), ("all_tasks", "explanation")):
         (topic,) = Z4Catalog().find_help_topics(name)
         assert topic.name == name and comment in topic.description
+    ((_, description, _),) = await server.rows("HELP 'tasks'")
+    assert "Column of" not in description
     ((_, _, example),) = await server.rows("HELP 'Explanation'")
     assert "explanation" in [column[0] for column in (await server.run(example))[0]]
     assert {"alerts", "lateness_ms"} <= dict(await server.rows("HELP late")).keys()

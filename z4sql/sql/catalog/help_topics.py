@@ -111,7 +111,7 @@ def find_topics(definitions: Sequence[TableDefinition], search: str) -> list[Hel
 
 
 def _describe_names(definitions: Sequence[TableDefinition]) -> Iterator[HelpTopic]:
-    """Yield one topic for each name. A name such as ``dead`` belongs to both a table and a column."""
+    """Yield one topic for each name. A table takes precedence over an unrelated column of the same name."""
     table_texts: dict[str, str] = {}
     # For each column name, the names of the tables that have it, grouped by the column's comment.
     meanings: dict[str, dict[str, list[str]]] = {}
@@ -124,9 +124,13 @@ def _describe_names(definitions: Sequence[TableDefinition]) -> Iterator[HelpTopi
             tables_by_comment.setdefault(column.comment, []).append(table.name)
 
     for name in sorted({*table_texts, *meanings}):
-        description = table_texts.get(name, "")
-        for comment, table_names in meanings.get(name, {}).items():
-            description += f"Column of {', '.join(table_names)}:\n  {comment}\n"
+        if name in table_texts:
+            description = table_texts[name]
+        else:
+            description = "".join(
+                f"Column of {', '.join(table_names)}:\n  {comment}\n"
+                for comment, table_names in meanings[name].items()
+            )
         yield HelpTopic(name, description, _find_example(name))
 
 

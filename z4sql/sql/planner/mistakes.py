@@ -46,6 +46,7 @@ def find_mistakes(query: exp.Expression) -> Iterator[str]:
         yield from _check_keyword_case(node)
         yield from _check_json_as_text(node)
         yield from _check_metadata_paths(node)
+        yield from _check_array_paths(node)
         yield from _check_unquoted_values(node)
 
 
@@ -214,18 +215,56 @@ def _list_strings(node: exp.Expression) -> list[str]:
     return [part.name for part in parts if part.is_string]
 
 
-def _check_metadata_paths(node: exp.Expression) -> Iterator[str]:
-    """Warn if ``node`` reads a member of a metadata value, which is always a string."""
+def _split_path_call(node: exp.Expression) -> tuple[exp.Expression, Sequence[exp.Expression]] | None:
+    """Return the document and the paths of a JSON function that reads paths, or None for any other node."""
     if isinstance(node, exp.JSONValue):
-        document = node.this
-        paths = [node.args["path"]]
-    elif function_name(node) in _FIRST_PATH and node.expressions:
-        document = node.expressions[0]
-        paths = node.expressions[_FIRST_PATH[function_name(node)] :]
-    else:
+        return _resolve(node.this), [node.args["path"]]
+
+    first_path = _FIRST_PATH.get(function_name(node))
+    if first_path is None or not node.expressions:
+        return None
+    return _resolve(node.expressions[0]), node.expressions[first_path:]
+
+
+def _check_array_paths(node: exp.Expression) -> Iterator[str]:
+    """Warn if ``node`` reads a key of ``keywords`` or ``argument_values``, which are arrays of strings."""
+    call = _split_path_call(node)
+    if call is None:
+        return
+    document, paths = call
+
+    column = _trace_column(document)
+    if column is None or column.name not in _ARRAYS:
         return
 
-    document = _resolve(document)
+    for path in paths:
+        if _starts_with_key(path):
+            legs = truncate_for_message(path.name.strip().removeprefix("$"))
+            yield (
+                f"The column '{column.name}' is an array of search terms, and has no keys. For an argument, "
+                f"use payload_json->>'${legs}', or payload_json->>'$.body[1]{legs}' with Celery. To find a "
+                f"value, use 'TEXT' MEMBER OF ({column.name})"
+            )
+
+
+def _starts_with_key(path: exp.Expression) -> bool:
+    """Return whether ``path`` is a literal path whose first step selects a member of an object."""
+    if not path.is_string:
+        return False
+    try:
+        legs = path_legs(path.name)
+    except SqlError:
+        return False
+    return bool(legs) and type(legs[0]) is str
+
+
+def _check_metadata_paths(node: exp.Expression) -> Iterator[str]:
+    """Warn if ``node`` reads a member of a metadata value, which is always a string."""
+    call = _split_path_call(node)
+    if call is None:
+        return
+    document, paths = call
+
     if not _is_metadata(document):
         return
 

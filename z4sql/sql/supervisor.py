@@ -18,6 +18,7 @@ from raftcore import JobGuard, start_job
 from z4sql.sql.options import OPTIONS_VARIABLE, ProcessOptions
 from z4sql.sql.port import SqlPort
 from z4sql.sql.watchdog import Watchdog
+from z4sql.time_zones import choose_rules
 
 _INITIAL_BACKOFF_S: Final = 0.2
 _MAX_BACKOFF_S: Final = 10.0
@@ -171,11 +172,13 @@ class SqlSupervisor:
         """Start the process, handle its events until it exits, and return its exit code."""
         options = replace(self.options, listener_fds=self._port.fds)
         # The child exits when its standard input closes, so it cannot outlive this process.
+        environment = os.environ | ALLOCATOR_ENVIRONMENT | choose_rules().environment
+        environment[OPTIONS_VARIABLE] = options.encode()
         process = await asyncio.create_subprocess_exec(
             *self._command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
-            env=os.environ | ALLOCATOR_ENVIRONMENT | {OPTIONS_VARIABLE: options.encode()},
+            env=environment,
             pass_fds=options.listener_fds,
         )
         self._process = process

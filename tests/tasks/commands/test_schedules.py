@@ -6,7 +6,6 @@ import random
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
-from zoneinfo import ZoneInfo
 
 import pytest
 from croniter import croniter
@@ -32,6 +31,7 @@ from z4sql.tasks.ordering.due import Due
 from z4sql.tasks.reading.reader import TaskReader
 from z4sql.tasks.tables.schedules import Schedule
 from z4sql.tasks.transitions.settlement import SettleKind, Settlement
+from z4sql.time_zones import load_zone
 
 pytestmark = pytest.mark.system
 
@@ -44,7 +44,7 @@ MINUTE_US, HOUR_US, DAY_US = 60_000_000, 3_600_000_000, 86_400_000_000
 
 def us(text: str, zone: str = "UTC") -> int:
     at = datetime.fromisoformat(text)
-    at = at if at.tzinfo is not None else at.replace(tzinfo=ZoneInfo(zone))
+    at = at if at.tzinfo is not None else at.replace(tzinfo=load_zone(zone))
     return round(at.timestamp() * 1e6)
 
 
@@ -54,7 +54,7 @@ def times(plan: pb.Schedule, after: str, count: int) -> list[str]:
     found = []
     while len(found) < count and (next_us := calendar.after(at_us)) is not None:
         at_us = next_us
-        local_time = datetime.fromtimestamp(at_us // 1_000_000, ZoneInfo(plan.time_zone or "UTC"))
+        local_time = datetime.fromtimestamp(at_us // 1_000_000, load_zone(plan.time_zone or "UTC"))
         found.append(local_time.strftime("%m-%d %H:%M %z"))
     return found
 
@@ -80,7 +80,7 @@ def test_cron_occurrences_over_a_year_match_croniter(zone: str) -> None:
 
     Days with a daylight saving change are excluded, because z4 has its own rule for them.
     """
-    chance, where = random.Random(zone), ZoneInfo(zone)
+    chance, where = random.Random(zone), load_zone(zone)
     offsets = [
         (datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=day)).astimezone(where).utcoffset()
         for day in range(370)
@@ -483,7 +483,7 @@ def test_rare_expression_is_evaluated_without_testing_every_day(
 
     The occurrences must equal those that the cronsim library finds with its own search.
     """
-    cron, start = f"30 2 {days}", datetime(2026, 12, 24, tzinfo=ZoneInfo(zone))
+    cron, start = f"30 2 {days}", datetime(2026, 12, 24, tzinfo=load_zone(zone))
     expected = [round(at.timestamp() * 1e6) for at in islice(CronSim(cron, start), 5)]
     tested, match_day = [], CronSim.match_day
     monkeypatch.setattr(CronSim, "match_day", lambda self, day: tested.append(day) or match_day(self, day))

@@ -13,7 +13,6 @@ from functools import partial
 from itertools import pairwise
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
-from zoneinfo import ZoneInfo
 
 from cronsim.cronsim import Field
 from grpc import StatusCode
@@ -30,14 +29,16 @@ from z4sql.server.rpc.paging import build_page, page_limit
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.services.creation.responses import rejection_error
 from z4sql.tasks._pb import command_pb2
-from z4sql.tasks.commands.calendar import Calendar
+from z4sql.tasks.commands.calendar import Calendar, parse_zone
 from z4sql.tasks.commands.creation import UniqueKeyHeld
 from z4sql.tasks.commands.schedules import (
     ScheduleCommands,
     build_manual_task,
     find_error,
     has_same_times,
+    must_keep_next_time,
     next_times,
+    record_interruption,
     validate_plan,
 )
 from z4sql.tasks.errors import InvalidTask, QuotaExceeded
@@ -174,6 +175,8 @@ class Schedules:
             if kind == "pause":
                 await self._forwarding.execute_change(lambda: self._commands.pause(schedule), context)
             else:  # resume
+                if schedule.plan.paused:
+                    record_interruption(schedule.plan, now_us)
                 schedule.plan.paused = False
                 await self._store(namespace, name, schedule.plan, now_us, context)
 
@@ -189,7 +192,7 @@ class Schedules:
         otherwise.
         """
         previous = self._read(namespace, name)
-        keep_next = previous is not None and previous.is_due(now_us) and has_same_times(plan, previous.plan)
+        keep_next = previous is not None and must_keep_next_time(previous, plan, now_us)
 
         build_command = partial(self._commands.set, namespace, name, plan, now_us, keep_next=keep_next)
         result = await self._forwarding.execute_change(build_command, context)
@@ -421,7 +424,7 @@ def _count_days(month: int) -> int:
 def _check_time_of_day(plan: command_pb2.Schedule, now_us: int) -> None:
     """Reject an interval of whole days whose local time would shift when the zone's offset changes."""
     calendar = Calendar(plan)
-    zone = ZoneInfo(plan.time_zone or "UTC")
+    zone = parse_zone(plan.time_zone)
     first_us = calendar.after(now_us)
     if first_us is None:
         return

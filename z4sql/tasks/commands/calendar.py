@@ -8,13 +8,14 @@ from datetime import MAXYEAR, UTC, date, datetime, timedelta, tzinfo
 from difflib import get_close_matches
 from functools import cache, lru_cache
 from typing import Final
-from zoneinfo import ZoneInfo, available_timezones
+from zoneinfo import available_timezones
 
 from cronsim import CronSim, CronSimError
 from cronsim.cronsim import Field
 
 from z4sql.tasks._pb import command_pb2 as pb
 from z4sql.tasks.errors import InvalidTask
+from z4sql.time_zones import load_zone
 from z4sql.times import EPOCH, to_datetime, to_epoch_us
 
 MAX_CRON_LENGTH: Final = 1_024
@@ -27,6 +28,11 @@ _SEARCH_YEARS: Final = 50
 """How many years ahead to search for a date that matches a cron expression.
 
 Every combination of a date and a weekday recurs within 40 years.
+"""
+_RULE_SHIFTS_US: Final = tuple(minutes * 60_000_000 for minutes in (-60, 60, -30, 30, -120, 120))
+"""The differences between two versions of a zone's UTC offset that are recognized, likeliest first.
+
+If a time is between two runs, the earlier one comes first, because a repeated run is safer than a lost one.
 """
 _FIELDS: Final = "minute, hour, day of the month, month, day of the week"
 _NAMED: Final = {
@@ -62,6 +68,8 @@ class Calendar:
         self._every_us = plan.every_ms * 1_000
         self._anchor_us = plan.anchor_us
         self._zone = parse_zone(plan.time_zone)
+        self._can_omit_runs = not plan.cron or plan.catch_up == "none" or bool(plan.catch_up_within_ms)
+        """Whether runs can lie between the stored last and next time although the anchor precedes both."""
 
         first_day = _parse_day("first_day", plan.first_day)
         last_day = _parse_day("last_day", plan.last_day)
@@ -89,6 +97,60 @@ class Calendar:
         if self._end_us is not None and found_us >= self._end_us:
             return None
         return found_us
+
+    def has_run_at(self, at_us: int) -> bool:
+        """Return whether ``at_us`` is one of the schedule's run times."""
+        return self.after(at_us - 1) == at_us
+
+    def reinterpret(self, next_us: int, last_us: int | None) -> int:
+        """Return the run time for which a schedule's stored next time stands.
+
+        That is the stored time itself, unless a leader has computed it with other time zone rules. The UTC
+        offset that it used is not stored, so this method infers the difference from both stored times.
+
+        Args:
+            next_us: The stored time of the next run.
+            last_us: The stored time of the last run, or None if there was none.
+        """
+        if self._zone is UTC:
+            return next_us
+
+        # The anchor of a cron schedule is its last edit or resumption, after which any next time is valid.
+        if last_us is not None and last_us <= self._anchor_us:
+            last_us = None
+
+        is_next_valid = self.has_run_at(next_us)
+        if is_next_valid and last_us is None:
+            return next_us
+        if is_next_valid and last_us is not None and self.has_run_at(last_us):
+            return self._find_omitted_run(next_us, last_us) or next_us
+
+        # With `0 9,10 * * *`, a shifted 10:00 is a valid time too. However, only the real shift makes the two
+        # stored times consecutive runs.
+        if last_us is not None:
+            for shift_us in _RULE_SHIFTS_US:
+                shifted_last_us = last_us + shift_us
+                if self.has_run_at(shifted_last_us) and self.after(shifted_last_us) == next_us + shift_us:
+                    return next_us + shift_us
+        if is_next_valid:
+            return next_us
+
+        # The rules start to differ between the two runs, or runs were missed between them.
+        for shift_us in _RULE_SHIFTS_US:
+            shifted_us = next_us + shift_us
+            if self.has_run_at(shifted_us) and shifted_us > (last_us or 0):
+                return shifted_us
+        return next_us
+
+    def _find_omitted_run(self, next_us: int, last_us: int) -> int | None:
+        """Return the run between two valid stored times that only other rules can have omitted, if any.
+
+        If the rules start to differ between the runs, the stored 09:00 of ``0 9,10 * * *`` can be 10:00.
+        """
+        following_us = self.after(last_us)
+        if self._can_omit_runs or following_us is None or following_us >= next_us:
+            return None
+        return following_us if following_us - next_us in _RULE_SHIFTS_US else None
 
     def last(self, from_us: int, until_us: int) -> int:
         """Return the schedule's latest run time at or before ``until_us``.
@@ -255,7 +317,7 @@ def parse_zone(name: str) -> tzinfo:
     try:
         if name in _MACHINE_SPECIFIC_ZONES:
             raise ValueError(name)
-        return ZoneInfo(name)
+        return load_zone(name)
     except (KeyError, ValueError, OSError):
         raise InvalidTask("time_zone", f"unknown time zone {name!r}; {_suggest_zone(name)}") from None
 

@@ -95,8 +95,11 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
         plan.paused = previous.paused
         plan.created_at_us = previous.created_at_us
 
-    # The calendar also validates the cron expression, the time zone and the days.
     is_unchanged = previous is not None and has_same_times(plan, previous)
+    if previous is not None and not (is_unchanged and _has_same_catch_up(plan, previous)):
+        record_interruption(plan, now_us)
+
+    # The calendar also validates the cron expression, the time zone and the days.
     if Calendar(plan).after(now_us) is None and not is_unchanged:
         problem = "the schedule has no future occurrences"
         if plan.last_day:
@@ -104,6 +107,20 @@ def validate_plan(requested: pb.Schedule, previous: pb.Schedule | None, now_us: 
         raise InvalidTask("cron", f"{problem}; choose a day that occurs in the given months")
 
     return plan
+
+
+def _has_same_catch_up(plan: pb.Schedule, other: pb.Schedule) -> bool:
+    return plan.catch_up == other.catch_up and plan.catch_up_within_ms == other.catch_up_within_ms
+
+
+def record_interruption(plan: pb.Schedule, now_us: int) -> None:
+    """Note that the next run need not follow the last one, because the plan was edited or resumed.
+
+    `Calendar.reinterpret` would otherwise take the gap for a change of the time zone rules. The time is
+    stored as the anchor, which does not affect the runs of a cron expression.
+    """
+    if plan.cron:
+        plan.anchor_us = now_us
 
 
 def _check_durations(plan: pb.Schedule) -> None:
@@ -149,6 +166,23 @@ def _complete_policies(plan: pb.Schedule) -> None:
         )
 
 
+def must_keep_next_time(schedule: Schedule, plan: pb.Schedule, now_us: int) -> bool:
+    """Return whether storing ``plan`` again must leave the next time of ``schedule`` as it is.
+
+    A time that is computed from ``now_us`` would lose overdue runs. After a change of the time zone rules, it
+    could also repeat the last run.
+    """
+    if schedule.next_us is None or not has_same_times(plan, schedule.plan):
+        return False
+    if schedule.is_due(now_us):
+        return True
+
+    # The stored time is replaced only by that of the same run, or if the rules have not changed.
+    calendar = Calendar(plan)
+    run_us = calendar.reinterpret(schedule.next_us, schedule.last_us)
+    return run_us != schedule.next_us and run_us != calendar.after(now_us)
+
+
 class DueOccurrences(NamedTuple):
     """The runs of a schedule that are now due, and the time of the run that follows them."""
 
@@ -180,13 +214,18 @@ def find_due_occurrences(
         upcoming_us = calendar.after(now_us) or due_us
         return DueOccurrences((), min(due_us, upcoming_us))
 
-    # Skip the runs that are too old.
+    # If the time zone rules have changed, the run is earlier or later than its stored time.
+    run_us = calendar.reinterpret(due_us, schedule.last_us)
+    if run_us > now_us:
+        return DueOccurrences((), run_us)
+
+    # Skip the runs that are too old. A run is not missed merely because the rules have moved it.
     max_age_us = ON_TIME_US
     if plan.catch_up == "all":
         within_us = (plan.catch_up_within_ms or CATCH_UP_WITHIN_MS) * 1_000
         max_age_us = max(within_us, ON_TIME_US)
     since_us = now_us - max_age_us
-    next_us = due_us if due_us > since_us else calendar.after(since_us)
+    next_us = run_us if max(due_us, run_us) > since_us else calendar.after(since_us)
 
     times: list[int] = []
     while next_us is not None and next_us <= now_us and len(times) < max_tasks:
@@ -195,7 +234,7 @@ def find_due_occurrences(
 
     # If all runs are too old, the latest is executed anyway, unless the plan has an explicit maximum age.
     if not times and plan.catch_up in ("last", "all") and not plan.catch_up_within_ms:
-        times.append(calendar.last(due_us, now_us))
+        times.append(calendar.last(run_us, now_us))
 
     return DueOccurrences(times, next_us)
 
@@ -306,7 +345,9 @@ class ScheduleCommands:
         if schedule.is_due(now_us):
             # The runs before the first one that creates a task were missed.
             before_us = times[0] if times else now_us + 1
-            occurrence.missed = Calendar(schedule.plan).count(occurrence.due_us, before_us)
+            calendar = Calendar(schedule.plan)
+            first_us = calendar.reinterpret(occurrence.due_us, schedule.last_us)
+            occurrence.missed = calendar.count(first_us, before_us)
 
         tasks = [_build_task(schedule.namespace, schedule.name, schedule.plan, at_us) for at_us in times]
         if tasks:
@@ -393,12 +434,12 @@ def next_times(schedule: Schedule, count: int) -> list[int]:
     if schedule.next_us is None:
         return []
 
-    times = [schedule.next_us]
     try:
         calendar = Calendar(schedule.plan)
     except InvalidTask:
-        return times
+        return [schedule.next_us]
 
+    times = [calendar.reinterpret(schedule.next_us, schedule.last_us)]
     while len(times) < count:
         next_us = calendar.after(times[-1])
         if next_us is None:

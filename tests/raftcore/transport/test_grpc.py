@@ -10,6 +10,8 @@ import grpc
 import pytest
 from structlog.testing import capture_logs
 
+from h2rpc.connection import Http2Connection
+from h2rpc.grpc_client import Channel
 from raftcore.core.messages import Append, Heartbeat
 from raftcore.transport import grpc_transport
 from raftcore.transport.base import HostInfo, Invitation, PeerRejected, Unreachable
@@ -17,7 +19,7 @@ from raftcore.transport.frames import decode_frame
 from raftcore.transport.grpc_transport import SERVICE
 from tests.ports import free_address
 from tests.raftcore.transport.endpoints import append, heartbeat, station
-from tests.waiting import HANG_TIMEOUT_S, until
+from tests.waiting import HANG_TIMEOUT_S, UNREACHED_TIMEOUT_S, until
 
 
 async def test_messages_arrive_in_order_with_their_source() -> None:
@@ -140,6 +142,27 @@ async def test_time_request_from_another_cluster_is_rejected() -> None:
         here.cluster_id = "other"
         with pytest.raises(PeerRejected, match="belongs to cluster 'c'"):
             await one.request_time(address, lambda: b"now?", 5)
+
+
+async def test_time_requests_share_a_connection_until_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    connected: list[Channel] = []
+    connect = Channel._connect
+
+    async def record_connection(channel: Channel) -> Http2Connection:
+        connected.append(channel)
+        return await connect(channel)
+
+    monkeypatch.setattr(Channel, "_connect", record_connection)
+    monkeypatch.setattr("raftcore.transport.grpc_transport._IDLE_TIME_CHANNEL_S", UNREACHED_TIMEOUT_S)
+    async with station("c", "peer1") as (one, _, _), station("c", "peer2") as (_, _, address):
+        for _ in range(5):
+            assert await one.request_time(address, lambda: b"now?", HANG_TIMEOUT_S) == b"?won"
+        assert len(connected) == 1
+
+        with pytest.raises(Unreachable):
+            await one.request_time(address, bytes, HANG_TIMEOUT_S)
+        assert await one.request_time(address, lambda: b"now?", HANG_TIMEOUT_S) == b"?won"
+        assert len(connected) == 2
 
 
 async def test_host_of_another_cluster_rejects_an_invitation() -> None:

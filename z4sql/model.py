@@ -186,8 +186,9 @@ class Task:
         schedule: The schedule that created the task. This field and the following ones are empty if they are
             unknown, and in deliveries.
         created_by: The authenticated user that created the task.
-        producer_host: The host of the client that created the task, as the client reported it.
-        producer_process: The program and the process ID of that client, such as ``import.py[4711]``.
+        producer_host: The host that the task's producer reported, or else its IP address.
+        producer_process: The program and the process ID of that client, such as ``import.py[4711]``, or
+            else its user agent.
         producer_release: The application release of that client.
         worker_name: The name of the worker of the most recent attempt.
         worker_release: The application release of that worker.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final, cast
 from urllib.parse import quote, unquote
 
+from h2rpc.sockets import parse_host
 from z4sql.access.users import PEER
 from z4sql.proto.failures import AUTOMATIC_KINDS, ReasonKind, classify
 from z4sql.proto.fields import MAX_REASON_BYTES, PRODUCER_HEADER, REASON_HEADER, REASON_KIND_HEADER
@@ -17,6 +19,7 @@ from z4sql.tasks.formats.events import MAX_DETAIL_BYTES, truncate_utf8
 
 _USER: Final = "z4-forwarded-user"
 _ADDRESS: Final = "z4-forwarded-address"
+_USER_AGENT: Final = "user-agent"
 _KINDS: Final = (ReasonKind.OTHER, *AUTOMATIC_KINDS, ReasonKind.CELERY_REVOKE)
 """The kinds of reasons that a client can give for a change."""
 _MAX_NAME_CHARACTERS: Final = 255
@@ -58,17 +61,34 @@ def read_author(context: CallHeaders, *, is_checked: bool = True) -> pb.Author:
 
 
 def read_creator(context: CallHeaders) -> str:
-    """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.formats.events`."""
+    """Return the creator of the tasks of a client's call, in the form of `z4sql.tasks.formats.events`.
+
+    Without the header ``z4-producer``, the host is the caller's IP address and the process is its user agent.
+    """
     user = context.admitted.user if isinstance(context, AuthorizedHeaders) else None
     user_name = user.name if user else ""
-    producer = dict(context.invocation_metadata() or ()).get(PRODUCER_HEADER, "")
-    return _join_creator(user_name, producer[:_MAX_PRODUCER_CHARACTERS])
+    headers = dict(context.invocation_metadata() or ())
+
+    if producer := headers.get(PRODUCER_HEADER):
+        return _name_producer(user_name, producer[:_MAX_PRODUCER_CHARACTERS])
+    return _name_caller(user_name, context.peer(), headers.get(_USER_AGENT, "")[:_MAX_PART_CHARACTERS])
 
 
 @lru_cache(1_024)
-def _join_creator(user: str, producer: str) -> str:
-    """Join `user` and the at most three parts of the header `producer` with NUL characters."""
-    parts = [_to_printable(unquote(part))[:_MAX_PART_CHARACTERS] for part in producer.split("/", 2)]
+def _name_producer(user: str, producer: str) -> str:
+    """Return the creator for the header `producer`, which has at most three parts."""
+    return _join_creator(user, map(unquote, producer.split("/", 2)))
+
+
+@lru_cache(1_024)
+def _name_caller(user: str, address: str, user_agent: str) -> str:
+    """Return the creator for a call from `address`, which has the form ``HOST:PORT``."""
+    return _join_creator(user, (parse_host(address), user_agent))
+
+
+def _join_creator(user: str, producer_parts: Iterable[str]) -> str:
+    """Join `user` and the parts that describe a producer with NUL characters."""
+    parts = [_to_printable(part)[:_MAX_PART_CHARACTERS] for part in producer_parts]
     creator = "\0".join(("", user, *parts)).rstrip("\0")
     # Only the client's own parts can be truncated, because they come last.
     return truncate_utf8(creator.encode(), MAX_DETAIL_BYTES).decode()

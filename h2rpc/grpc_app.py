@@ -25,6 +25,7 @@ from h2rpc.grpc_messages import (
     CallOptions,
     CompressedMessage,
     MessageParser,
+    MessageTooLarge,
     Metadata,
     decode_metadata,
     fields,
@@ -60,6 +61,7 @@ class GrpcApp:
         self,
         max_message_bytes: int = MAX_MESSAGE_BYTES,
         admit: Callable[[str, Metadata, str], int] | None = None,
+        on_too_large: Callable[[str, MessageTooLarge, ServerCall], None] = lambda *_: None,
     ) -> None:
         """Create an application without handlers.
 
@@ -67,7 +69,10 @@ class GrpcApp:
             max_message_bytes: The maximum size of a request message if `admit` is None.
             admit: Called with the path, metadata and client address before any message is read. It returns
                 the call's maximum message size in bytes, or raises `CallEnded` to reject the call.
+            on_too_large: Called with the path, the status and the call if a message exceeds that size, unless
+                the handler receives the error while it reads a stream.
         """
+        self._on_too_large = on_too_large
         self._admit = admit or (lambda _path, _metadata, _address: max_message_bytes)
         self._handlers: list[grpc.GenericRpcHandler] = []
         self._found: dict[str, grpc.RpcMethodHandler] = {}
@@ -116,6 +121,8 @@ class GrpcApp:
                 raise CallEnded(StatusCode.UNIMPLEMENTED, f"unknown method {path[:MAX_QUOTED_CHARACTERS]}")
             await call.run(handler, partial(self._admit, path))
         except CallEnded as ended:
+            if isinstance(ended, MessageTooLarge):
+                self._on_too_large(path, ended, call)
             await call.end(ended.code, ended.details, ended.metadata)
         except asyncio.CancelledError:
             if call.eviction_status is not None:

@@ -72,6 +72,10 @@ class CallEnded(Exception):
         self.metadata = metadata
 
 
+class MessageTooLarge(CallEnded):
+    """The status of a call whose message exceeds the size limit."""
+
+
 class MessageParser:
     """An incremental parser that splits a body into gRPC messages and appends them to `complete`."""
 
@@ -310,7 +314,9 @@ def _overload_error() -> CallEnded:
 
 
 def _size_error(subject: str, max_bytes: int) -> CallEnded:
-    return CallEnded(StatusCode.RESOURCE_EXHAUSTED, f"{subject} exceeds the size limit of {max_bytes} bytes")
+    return MessageTooLarge(
+        StatusCode.RESOURCE_EXHAUSTED, f"{subject} exceeds the size limit of {max_bytes} bytes"
+    )
 
 
 def framed(message: bytes) -> bytes:

@@ -82,8 +82,9 @@ class Investigation:
             sql = sql.replace(example, example.partition("'")[0] + f"'{value}'")
         return run_statement(self.peer.ports.sql, sql)
 
-    def explain(self, question: int, task: str) -> str:
-        return check_brevity("\n".join(line for (line,) in pick(self.ask(question, task), "explanation")))
+    def explain(self, question: int, task: str, *, part: int = 0) -> str:
+        rows = self.ask(question, task, part=part)
+        return check_brevity("\n".join(line for (line,) in pick(rows, "explanation")))
 
 
 def pick(rows: list[Row], columns: str) -> list[tuple[str | None, ...]]:
@@ -293,9 +294,12 @@ def session(request: pytest.FixtureRequest, incidents: Incidents) -> Investigati
 
 
 def test_guide_has_no_untested_statements() -> None:
-    """The module `test_explanations` tests the last statements of the questions 6, 7 and 9."""
+    """The module `test_explanations` tests the last statements of the questions 6, 7 and 9.
+
+    The module `test_producers` tests the alerts with which question 9 starts.
+    """
     counts = {question: len(statements) for question, statements in STATEMENTS.items()}
-    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 6: 3, 7: 2, 9: 2}
+    assert counts == dict.fromkeys(range(1, 11), 1) | {4: 2, 6: 3, 7: 2, 9: 3}
 
 
 def test_first_statement_explains_the_tasks_of_a_customer(session: Investigation) -> None:
@@ -391,9 +395,9 @@ def test_changes_name_their_user_and_reason(session: Investigation) -> None:
 
 def test_missing_tasks_are_explained(session: Investigation) -> None:
     for fate in ("deleted", "purged"):
-        assert re.search(rf"it was {fate} at .* by ada .*reason: ticket 7", session.explain(9, fate))
+        assert re.search(rf"it was {fate} at .* by ada .*reason: ticket 7", session.explain(9, fate, part=1))
     assert re.search(
-        "Retention may have removed it.*\n.* archived to .*archive", session.explain(9, "archived")
+        "Retention may have removed it.*\n.* archived to .*archive", session.explain(9, "archived", part=1)
     )
     kinds, ids = ("purged", "deleted", "skipped", "removed_by_retention"), session.shop.ids
     rows = [row for row in session.ask(8) if row["kind"] in kinds]

@@ -133,6 +133,11 @@ class Metrics:
             "tasks created through this peer",
             ["method", "task_namespace"],
         )
+        self._rejected = FastCounter(
+            ["z4_rejected_tasks_total"],
+            "tasks from this peer's clients that were invalid, too large, forbidden or over a quota",
+            ["reason"],
+        )
         self._streamed = FastCounter(
             _with_prefix("streamed_task_total"), "tasks sent to consumers", ["method", "namespace"]
         )
@@ -269,6 +274,10 @@ class Metrics:
         namespace = self._labels.assign(namespace)
         self._created.add(count, method, namespace)
         self._pushed.add(count, method, namespace)
+
+    def record_rejected(self, reason: str, count: int) -> None:
+        """Count tasks that this peer's clients could not create."""
+        self._rejected.add(count, reason)
 
     def record_streamed(self, method: str, namespace: str, count: int) -> None:
         """Count tasks that this peer sent on a stream."""

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.server.services.contexts import build_rejection_log
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
@@ -65,7 +66,12 @@ StartStream = Callable[[Sender], asyncio.Task[None]]
 
 def build_creates(creator: Any) -> TaskCreates:
     return TaskCreates(
-        creator, lambda *_: None, lambda *_: None, on_stream=lambda _: lambda _: None, clock_us=lambda: 0
+        creator,
+        lambda *_: None,
+        lambda *_: None,
+        on_stream=lambda _: lambda _: None,
+        clock_us=lambda: 0,
+        rejections=build_rejection_log(),
     )
 
 

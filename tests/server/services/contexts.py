@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import fields
 from types import SimpleNamespace
 from typing import Any
 
 from z4sql.fairness.bulk_turns import BulkTurns
+from z4sql.server.rpc.auth import Guard
 from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.creation.rejections import RejectionLog
 
 
 def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> ServiceContext:
@@ -23,3 +26,10 @@ def build_context(*, reader: Any = None, now_us: int = 0, **components: Any) -> 
         "reports": SimpleNamespace(check_disk_space=lambda *_, **__: None),
     }
     return ServiceContext(**defaults | components)
+
+
+def build_rejection_log(guard: Guard | None = None, wall_us: Callable[[], int] = int) -> RejectionLog:
+    """Return a log that exports no metric."""
+    clock: Any = SimpleNamespace(now_us=wall_us)
+    metrics: Any = SimpleNamespace(record_rejected=lambda *_: None)
+    return RejectionLog(guard, clock, metrics)

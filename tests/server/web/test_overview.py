@@ -133,7 +133,7 @@ async def test_overview_is_incomplete_until_charts_are_loaded(
         build_context(reader=reader, now_us=NOW_US),
         cast(LiveTables, Leader()),
         cast(SqlQueries, Sql()),
-        cast(ClusterHistory, SimpleNamespace(list_alerts=tuple)),
+        cast(ClusterHistory, SimpleNamespace(list_alerts=tuple, list_rejections=list)),
         None,
     )
 

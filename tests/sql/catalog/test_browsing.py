@@ -223,7 +223,8 @@ async def test_suggested_query_runs(server: Server, sql: str) -> None:
 
 async def test_help_lists_topics_whose_examples_run(server: Server) -> None:
     names = [name for name, _ in await server.rows("HELP 'contents'")]
-    assert names == ["bounds", "recipes", "search", "tables"] and await server.rows("HELP 'zebra'") == []
+    assert names == ["bounds", "limits", "recipes", "search", "tables"]
+    assert await server.rows("HELP 'zebra'") == []
     for name in names:
         (topic,) = await server.rows(f"HELP {name.upper()}")
         assert topic in await server.rows("SELECT name, description, example FROM mysql.help_topic")

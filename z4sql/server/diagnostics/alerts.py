@@ -42,7 +42,7 @@ class Alert:
     """
 
     kind: str
-    """The category: "late", "failing", "dead", "expired" or "peer"."""
+    """The category: "late", "failing", "dead", "expired", "rejected" or "peer"."""
     about: str
     text: str
     tasks: int

@@ -27,7 +27,7 @@ from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.proto.message_types import get_request_type
 from z4sql.proto.rpcs import DECLARATIONS, Declaration, Idempotency, Rpc
-from z4sql.server.rpc.errors import CallError
+from z4sql.server.rpc.errors import AccessDenied, CallError
 from z4sql.server.rpc.messages import parse, parse_subscription
 from z4sql.server.rpc.redaction import redact_response
 
@@ -288,11 +288,10 @@ class AuthorizedCall:
         raise.
         """
         self._guard.log.record_denial(user.name, parse_host(self._call.address), self._call.path, namespace)
-        return CallError(
-            StatusCode.PERMISSION_DENIED,
+        return AccessDenied(
             f"user {user.name!r} lacks the role {role.value!r} {where}. Grant it in the access file, or "
             "use another user's token",
-            reason="ROLE_REQUIRED",
+            namespace or "",
         )
 
     def _check(self, names: Sequence[str]) -> None:
@@ -379,7 +378,11 @@ class Guard:
 
     def identify(self, headers: Iterable[tuple[bytes, bytes]]) -> User | None:
         """Return the user whose bearer token is in the raw `headers`, or None. Nothing is logged."""
-        token = _bearer_token(decode_authorization(headers))
+        return self.find_user(decode_authorization(headers))
+
+    def find_user(self, metadata: Metadata) -> User | None:
+        """Return the user whose bearer token is in `metadata`, or None. Nothing is logged."""
+        token = _bearer_token(metadata)
         return None if token is None else self._users.by_token(token)
 
     def has_valid_token(self, headers: Iterable[tuple[bytes, bytes]]) -> bool:

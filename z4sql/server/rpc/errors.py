@@ -42,6 +42,7 @@ OUTCOME_UNKNOWN = "OUTCOME_UNKNOWN"
 TOO_LARGE = "TOO_LARGE"
 MALFORMED = "MALFORMED"
 QUOTA_EXCEEDED = "QUOTA_EXCEEDED"
+ROLE_REQUIRED = "ROLE_REQUIRED"
 NO_LEADER = "NO_LEADER"
 REMOVED = "REMOVED"
 SHARD_MISSING = "SHARD_MISSING"
@@ -164,6 +165,14 @@ class CallError(Exception):
 
         code_number, _code_name = self.code.value
         return Status(code=code_number, message=self.message, details=details)
+
+
+class AccessDenied(CallError):
+    """The error for a user who lacks a role. `namespace` is empty unless it is lacking in one namespace."""
+
+    def __init__(self, message: str, namespace: str) -> None:
+        super().__init__(StatusCode.PERMISSION_DENIED, message, reason=ROLE_REQUIRED)
+        self.namespace = namespace
 
 
 def _truncate_middle(message: str) -> str:

@@ -21,7 +21,7 @@ import structlog
 from google.protobuf.message import Message
 from grpc import StatusCode
 
-from h2rpc.grpc_messages import CallEnded
+from h2rpc.grpc_messages import CallEnded, MessageTooLarge
 from raftcore import RaftError, Stalled, StorageError, StoreClosed, require
 from z4sql.access.shares import is_exempt
 from z4sql.access.users import PEER, User
@@ -34,6 +34,7 @@ from z4sql.server.rpc.auth import AuthorizedCall, Guard, Metadata, OpenStreams
 from z4sql.server.rpc.clients import name_client
 from z4sql.server.rpc.errors import (
     REMOVED,
+    TOO_LARGE,
     CallError,
     from_raft,
     invalid,
@@ -140,6 +141,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
         *,
         forwarding: LeaderRoute | None = None,
         cluster_version: Callable[[], int] = lambda: NEWEST,
+        on_failed: Callable[[str, CallError, CallHeaders, bytes], None] = lambda *_: None,
     ) -> None:
         """Create an empty table.
 
@@ -152,7 +154,10 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             forwarding: Sends the calls that are declared ``leader_only`` to the leader. If None, all calls
                 run here.
             cluster_version: Returns the current cluster version.
+            on_failed: Called with the path, error, headers and request of each failed call. The request is
+                empty if it was not read. For a stream, it is the message that failed authorization.
         """
+        self._on_failed = on_failed
         self._forwarding = forwarding
         self._cluster_version = cluster_version
         self._on_response = on_response
@@ -223,7 +228,12 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             return "" if admitted is None else admitted.user_name
         except CallError as rejection:
             self._on_ended(path, rejection.code.name)
+            self._on_failed(path, rejection, LocalCall(tuple(metadata), None, address), b"")
             raise
+
+    def report_unreadable(self, path: str, problem: CallError | CallEnded, headers: CallHeaders) -> None:
+        """Report an admitted call that reaches no handler, because its transport cannot read the request."""
+        self._on_failed(path, as_call_error(problem, path), headers, b"")
 
     def check_cluster(self, metadata: Metadata) -> None:
         """Reject a call that is intended for another cluster.
@@ -322,6 +332,7 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 error = as_call_error(problem, path)
                 self._on_ended(path, error.code.name)
                 self._on_response(path, data, error, context)
+                self._on_failed(path, error, context, data)
                 raise error from None
             finally:
                 self._on_duration(path, time.perf_counter() - started_s)
@@ -351,8 +362,11 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
                 respond(result)
                 if counted is not None:
                     self._shares.release(counted.name)
-                status_name = "OK" if isinstance(result, bytes) else result.code.name
-                self._on_ended(path, status_name)
+                if isinstance(result, bytes):
+                    self._on_ended(path, "OK")
+                else:
+                    self._on_ended(path, result.code.name)
+                    self._on_failed(path, result, headers, data)
                 self._on_duration(path, time.perf_counter() - started_s)
 
             try:
@@ -415,6 +429,8 @@ class Methods(grpc.GenericRpcHandler):  # type: ignore[misc]  # grpc carries no 
             except Exception as problem:
                 error = as_call_error(problem, path)
                 self._on_ended(path, error.code.name)
+                rejected = context.rejected_message if isinstance(context, AuthorizedContext) else b""
+                self._on_failed(path, error, context, rejected)
                 raise error from None
             finally:
                 self._streaming.pop(task, None)
@@ -565,6 +581,8 @@ class AuthorizedContext(AuthorizedHeaders):
     def __init__(self, context: Context, admitted: AuthorizedCall) -> None:
         super().__init__(context, admitted)
         self._context = context
+        self.rejected_message = b""
+        """The message that `read` has rejected, which ends the stream."""
         self.write = context.write
         self.abort_with_status = context.abort_with_status
 
@@ -576,7 +594,11 @@ class AuthorizedContext(AuthorizedHeaders):
         """
         data = await self._context.read()
         if isinstance(data, bytes):
-            self.admitted.check(data)
+            try:
+                self.admitted.check(data)
+            except CallError:
+                self.rejected_message = data
+                raise
         return data
 
 
@@ -647,8 +669,10 @@ def as_call_error(problem: Exception, path: str) -> CallError:
     """
     if isinstance(problem, CallError):
         return problem
+    if isinstance(problem, MessageTooLarge):
+        return CallError(problem.code, problem.details, reason=TOO_LARGE)
     if isinstance(problem, CallEnded):
-        # The handler of a stream has read a message that is truncated, corrupt or too large.
+        # The handler of a stream has read a message that is truncated or corrupt.
         return CallError(problem.code, problem.details)
 
     if isinstance(problem, InvalidTask):

@@ -29,8 +29,9 @@ from z4sql.server.cluster.upgrade import Upgrade
 from z4sql.server.rpc.errors import NO_LEADER, CallError, invalid
 from z4sql.server.rpc.forwarding import time_left_s
 from z4sql.server.rpc.messages import set_timestamp
-from z4sql.server.rpc.methods import Context, Methods
+from z4sql.server.rpc.methods import AuthorizedContext, Context, Methods
 from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.creation.rejections import RejectionLog
 from z4sql.server.services.faults import FaultSwitches
 from z4sql.tasks.formats.model import MemberAddresses
 from z4sql.tasks.reading.reader import TaskReader
@@ -61,6 +62,8 @@ class Admin:
         host_monitor: HostMonitor,
         upgrade: Upgrade,
         faults: FaultSwitches,
+        *,
+        rejections: RejectionLog,
     ) -> None:
         self._name = context.name
         self._host = context.host
@@ -74,6 +77,7 @@ class Admin:
         self._host_monitor = host_monitor
         self._upgrade = upgrade
         self._faults = faults
+        self._rejections = rejections
 
     def register(self, methods: Methods) -> None:
         methods.add(Rpc.CHECK_HEALTH, self.check_health)
@@ -112,7 +116,7 @@ class Admin:
             )
         return await self._describe(request, context)
 
-    async def _describe(self, _request: pb.GetClusterInfoRequest, _context: Context) -> pb.ClusterInfo:
+    async def _describe(self, request: pb.GetClusterInfoRequest, context: Context) -> pb.ClusterInfo:
         info = pb.ClusterInfo(
             server_id=self._name,
             cluster_id=self._host.cluster_id,
@@ -120,6 +124,10 @@ class Admin:
             max_cluster_version=NEWEST,
             faults=self._faults.describe(),
         )
+
+        is_restricted = isinstance(context, AuthorizedContext) and context.admitted.user.restricted
+        if request.with_rejections and not is_restricted:
+            info.rejections.extend(self._rejections.list_recent())
 
         status = self._host.status()
         reader = self._state.reader()

@@ -33,6 +33,7 @@ from z4sql.server.rpc.ordered_responses import OrderedResponses, Slot, Window
 from z4sql.server.rpc.request_memory import RequestMemory
 from z4sql.server.services.creation.admission import FREE_BYTES
 from z4sql.server.services.creation.creator import Creator
+from z4sql.server.services.creation.rejections import RejectionLog
 from z4sql.server.services.creation.request import convert_batch, convert_task
 from z4sql.server.services.creation.responses import fill_created_task, read_rejection, rejected_result
 from z4sql.server.services.creation.stream_order import Position, StreamOrder
@@ -61,6 +62,8 @@ class StreamItems(NamedTuple):
     """A function that converts one encoded message of the stream to an encoded CreateTaskRequest."""
     convert_error: Callable[[CallError], CallError] = lambda error: error
     """A function that rewrites an error so that it uses the field names of the stream's request type."""
+    rpc: Rpc = Rpc.CREATE_TASK_STREAM
+    """An RPC that has the stream's request type."""
 
 
 class TaskCreates:
@@ -74,6 +77,7 @@ class TaskCreates:
         *,
         on_stream: Callable[[Context], Callable[[str], None]],
         clock_us: Callable[[], int],
+        rejections: RejectionLog,
     ) -> None:
         """Initialize the handlers.
 
@@ -83,7 +87,9 @@ class TaskCreates:
             on_batch: Called for each batch with its task counts by namespace and the context of its call.
             on_stream: Called for each stream. It returns a function that receives the namespace of each task.
             clock_us: Returns the wall-clock time of the cluster.
+            rejections: Records the rejected items of batches and streams. `Methods` reports failed calls.
         """
+        self._rejections = rejections
         self._clock_us = clock_us
         self._on_batch = on_batch
         self._on_stream = on_stream
@@ -193,6 +199,8 @@ class TaskCreates:
                 on_streamed(task.namespace)
             else:
                 error = items.convert_error(error)
+                if task is not _UNREAD:
+                    self._rejections.record_task(task.namespace, error, context)
                 response.status = error.code.value[0]
                 response.message = error.message
                 response.reason = error.reason
@@ -209,6 +217,8 @@ class TaskCreates:
                 done = partial(respond, task, slot, position)
                 request = convert_task(task, len(data), done, client, creator=creator, position=position)
             except CallError as error:
+                if task is _UNREAD:
+                    self._rejections.record_request(items.rpc, items.convert_error(error), context, data)
                 respond(task, slot, position, error)
             else:
                 # The task has no timer, because a slow leader applies backpressure to the stream instead.
@@ -253,6 +263,7 @@ class TaskCreates:
             if isinstance(result, bytes):
                 responses.fill(slot, result)
             else:
+                self._rejections.record_request(Rpc.CREATE_TASKS_STREAM, result, context, data)
                 responses.fill(slot, _reject_batch(data, result))
             position.finish()
 
@@ -291,7 +302,11 @@ class TaskCreates:
             # The peer that received the batch from the client counts its tasks.
             if not is_from_peer:
                 pairs = zip(tasks, result.results, strict=True)
-                counts = Counter([task.namespace for task, created in pairs if not created.status])
+                namespaces = [task.namespace for task, created in pairs if not created.status]
+                if len(namespaces) < len(tasks):
+                    self._rejections.record_batch(tasks, result.results, headers)
+
+                counts = Counter(namespaces)
                 self._on_batch(counts, headers)
                 for namespace, count in counts.items():
                     self._on_created(method, namespace, count)

@@ -37,6 +37,7 @@ from z4sql.server.rpc.methods import LocalCall
 from z4sql.server.rpc.redaction import clear_disk_figures
 from z4sql.server.services.admin import Admin
 from z4sql.server.services.context import ServiceContext
+from z4sql.server.services.creation.rejections import RejectionLog
 from z4sql.server.web.gateway import CONTENT_TYPE
 from z4sql.times import format_timestamp
 
@@ -72,13 +73,16 @@ class _Peer:
 class ClusterHistory:
     """Records the state of the members over time. `run` polls them, and `respond` is the HTTP endpoint."""
 
-    def __init__(self, context: ServiceContext, admin: Admin, guard: Guard | None) -> None:
+    def __init__(
+        self, context: ServiceContext, admin: Admin, rejections: RejectionLog, guard: Guard | None
+    ) -> None:
         self._name = context.name
         self._host = context.host
         self._state = context.state
         self._leadership = context.leadership
         self._registry = context.registry
         self._admin = admin
+        self._rejections = rejections
         self._guard = guard
         self._leader = ""
         self._leader_since: datetime | None = None
@@ -126,6 +130,14 @@ class ClusterHistory:
             *check_memberships(problems),
             *check_peers(peers, voters, datetime.now(UTC)),
         ]
+
+    def list_rejections(self) -> list[pb.Rejection]:
+        """Return the creates that this peer has rejected, and those from the last poll of the other peers."""
+        rejections = self._rejections.list_recent()
+        for name, peer in self._peers.items():
+            if name != self._name and peer.info is not None:
+                rejections += peer.info.rejections
+        return rejections
 
     async def respond(self, request: Request) -> Response:
         admitted = None if self._guard is None else self._guard.admit_request(HISTORY, request)
@@ -246,8 +258,9 @@ class ClusterHistory:
             return None
 
         call = self._leadership.channel(address).unary_unary(Rpc.GET_CLUSTER_INFO)
+        request = pb.GetClusterInfoRequest(with_rejections=True)
         try:
-            response: bytes = await call(b"", timeout=_POLL_TIMEOUT_S)
+            response: bytes = await call(request.SerializeToString(), timeout=_POLL_TIMEOUT_S)
         except grpc.aio.AioRpcError:
             return None
         return pb.ClusterInfo.FromString(response)

@@ -225,7 +225,11 @@ class JsonGateway:
         """Serve a call whose request and response are JSON."""
         method = self._descriptors[path]
         request_class = GetMessageClass(method.input_type)
-        data = await self._read_request(request, request_class(), caller_key)
+        try:
+            data = await self._read_request(request, request_class(), caller_key)
+        except CallError as error:
+            self._methods.report_unreadable(path, _remove_values(error), context)
+            raise
 
         encoded = await self._call(request, path, data, context)
 
@@ -244,8 +248,12 @@ class JsonGateway:
             )
 
         # The call is awaited after the body has stopped counting against the memory limit for uploads.
-        async with self._bodies.read(request, self._max_bytes) as body:
-            calling = self._call(request, path, body, context)
+        try:
+            async with self._bodies.read(request, self._max_bytes) as body:
+                calling = self._call(request, path, body, context)
+        except CallError as error:
+            self._methods.report_unreadable(path, error, context)
+            raise
         return Response(await calling, media_type=PROTOBUF)
 
     async def _read_request(self, request: Request, message: Message, caller_key: str) -> bytes:
@@ -300,6 +308,15 @@ class JsonGateway:
             return await while_connected(request, calling, get_time_limit_s(context))
         except TimeoutError:
             raise deadline_exceeded() from None
+
+
+def _remove_values(error: CallError) -> CallError:
+    """Return an error of the JSON parser without its message, which may quote a payload or metadata."""
+    if error.code is not StatusCode.INVALID_ARGUMENT:
+        return error
+    if error.field:
+        return invalid(error.field, "is an unknown JSON field, or has an invalid value")
+    return malformed("the request body is not a valid JSON request")
 
 
 def get_time_limit_s(context: LocalCall) -> float | None:

@@ -31,6 +31,7 @@ from z4sql.server.diagnostics.namespaces import (
     find_overdue,
     read_namespaces,
 )
+from z4sql.server.diagnostics.rejections import check_rejections
 from z4sql.server.rpc.auth import OVERVIEW, Guard
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.methods import require_open
@@ -212,6 +213,9 @@ class Overview:
         activity = Activity(charts.errors, charts.attempted, charts.blocked_lanes)
         alerts, notes = await asyncio.to_thread(compute_alerts, reader, grant, workload, activity)
         notes += _list_omissions(workload, charts)
+
+        # Any user can cause these alerts, so they come last, where they displace no others in the console.
+        alerts += await asyncio.to_thread(check_rejections, self._history.list_rejections(), grant)
         return _encode(workload, charts, [*self._history.list_alerts(), *alerts], notes)
 
     async def _read_workload(self, reader: TaskReader, grant: Grant) -> Workload:

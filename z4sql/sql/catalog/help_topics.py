@@ -9,6 +9,14 @@ from typing import Final
 from z4sql.mysql.dictionary.catalog import HelpTopic
 from z4sql.mysql.values.like_patterns import LikePattern
 from z4sql.mysql.values.types import ColumnDefinition, TableDefinition
+from z4sql.proto.fields import (
+    MAX_METADATA_BYTES,
+    MAX_METADATA_PAIRS,
+    MAX_NAME_BYTES,
+    MAX_PAYLOAD_BYTES,
+    MAX_PRIORITY,
+    MAX_REQUEST_ID_BYTES,
+)
 from z4sql.sql.catalog.views import SEARCH, View
 
 
@@ -44,6 +52,23 @@ SELECT d.arguments, f.error FROM dead d
 JOIN task_failures f ON f.namespace = d.namespace AND f.task_id = d.id LIMIT 20;
 """,
 )
+LIMITS: Final = HelpTopic(
+    "limits",
+    f"""\
+z4 rejects a task that exceeds one of these limits, and creates the others of its batch.
+The table alerts reports the rejections of the last hour.
+  payload      {MAX_PAYLOAD_BYTES:,} bytes
+  metadata     {MAX_METADATA_PAIRS} pairs, and {MAX_METADATA_BYTES:,} bytes as JSON
+  names        {MAX_NAME_BYTES} bytes for a namespace, group, batch, limit key or unique key
+  request_id   {MAX_REQUEST_ID_BYTES} bytes
+  priority     0 to {MAX_PRIORITY}
+  deliver_at   The years 1970 to 9999
+Quotas are in the table quotas, and concurrency and rate limits are in namespaces.
+""",
+    """\
+SELECT message, error FROM alerts WHERE kind = 'rejected';
+""",
+)
 RECIPES: Final = HelpTopic(
     "recipes",
     """\
@@ -57,7 +82,7 @@ search shows it. Elsewhere, select it by name, for the tasks that you are invest
 SELECT fingerprint, ANY_VALUE(error) AS error, COUNT(*) AS tasks FROM recent_failures
 GROUP BY fingerprint ORDER BY tasks DESC LIMIT 10;
 
-SELECT kind, message FROM alerts;
+SELECT kind, message, error FROM alerts;
 """,
 )
 SEARCHING: Final = HelpTopic(
@@ -92,7 +117,7 @@ def find_topics(definitions: Sequence[TableDefinition], search: str) -> list[Hel
     """
     table_list = "".join(f"{table.name:18} {table.comment}\n" for table in definitions)
     tables_topic = HelpTopic("tables", table_list, "HELP 'tasks';\nHELP 'explanation';\n")
-    topics = [BOUNDS, RECIPES, SEARCHING, tables_topic]
+    topics = [BOUNDS, LIMITS, RECIPES, SEARCHING, tables_topic]
 
     search = search.lower()
     if search == "contents":

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from raftcore import NotLeader, OutcomeUnknown
 from tests.server.delivery.world import run
-from tests.server.services.contexts import build_context
+from tests.server.services.contexts import build_context, build_rejection_log
 from tests.tasks.task_log import START_US, TaskLog, opened
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.proto import z4_pb2 as pb
@@ -238,7 +238,14 @@ async def test_large_batches_wait_outside_the_log_and_connections_take_turns(tmp
 
 async def test_clients_of_one_follower_have_separate_turns(tmp_path: Path) -> None:
     leader, finished = Leader(tmp_path), list[str]()
-    service = TaskCreates(leader.creator, print, print, on_stream=lambda _: print, clock_us=int)
+    service = TaskCreates(
+        leader.creator,
+        print,
+        print,
+        on_stream=lambda _: print,
+        clock_us=int,
+        rejections=build_rejection_log(),
+    )
 
     async def call_leader(
         _: str, data: bytes, left_s: float, metadata: Any = (), **__: Any
@@ -303,7 +310,9 @@ async def test_tenant_cannot_fill_a_buffer(
     monkeypatch.setattr(module, limit, 4 << 20)
     leader = Leader(tmp_path)
     creator = build_follower([]) if module is forwarder else leader.creator
-    service = TaskCreates(creator, print, print, on_stream=lambda _: print, clock_us=int)
+    service = TaskCreates(
+        creator, print, print, on_stream=lambda _: print, clock_us=int, rejections=build_rejection_log()
+    )
 
     def is_accepted(client: str) -> bool:
         call = LocalCall(((FORWARDED, "1"), *encode_client(client)), None, "peer")

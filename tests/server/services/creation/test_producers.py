@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -10,10 +12,12 @@ import httpx
 import pytest
 from google.protobuf.message import Message
 
-from tests.sql_queries import query_replica
+from tests.sql_queries import query, query_replica
+from tests.system.support.releases import run_source, source_of
 from tests.waiting import HANG_TIMEOUT_S, wait_for
 from z4sql.access.users import format_password_hashes, new_token, password_hashes, token_hash
 from z4sql.cli.dev.local_cluster import LocalCluster, PeerProcess, free_ports, is_serving_sql
+from z4sql.client import Client
 from z4sql.proto import z4_pb2 as pb
 from z4sql.proto.rpcs import Rpc
 
@@ -107,3 +111,85 @@ def test_task_without_a_producer_header_has_the_address_and_the_user_agent(
     ((text,),) = select(peers[0], "SELECT explanation FROM all_tasks WHERE namespace = 'a.plain' LIMIT 1")
     assert f"by user ada from {USER_AGENT}" in text
     assert "on 127.0.0.1." in text
+
+
+def list_rejections(peer: PeerProcess, user: str = "root") -> dict[tuple[str | None, str], int]:
+    """Return the counts of the rejected tasks by namespace and the start of the error."""
+    rows = select(peer, "SELECT namespace, error, tasks FROM alerts WHERE kind = 'rejected'", user)
+    return {(namespace, error.split()[0]): tasks for namespace, error, tasks in rows}
+
+
+def test_rejected_creates_are_counted_once_and_shown_by_every_peer_to_permitted_readers(
+    peers: Sequence[PeerProcess],
+) -> None:
+    valid = pb.CreateTaskRequest(namespace="a.batch")
+    invalid = pb.CreateTaskRequest(namespace="a.batch", priority=10)
+    with Client(peers[0].service_address, token=TOKENS["root"], rpc_timeout=HANG_TIMEOUT_S) as client:
+        client.quotas.set("a.full", max_tasks=0)
+
+    for peer in peers:
+        count = create_with_every_rpc(peer, "a.large", {"key": "secret" * 3_000})
+        create_with_every_rpc(peer, "a.full", {})
+        create_with_every_rpc(peer, "b.foreign", {})
+        create_with_every_rpc(peer, "", {})
+        batch = pb.CreateTasksRequest(tasks=[valid, invalid, valid, invalid])
+        assert call(peer, Rpc.CREATE_TASKS, batch) is grpc.StatusCode.OK
+        call(peer, Rpc.CREATE_TASKS, pb.CreateTasksRequest(tasks=[valid] * 1_001))
+        call(peer, Rpc.CREATE_TASK_STREAM, valid, user="bob")
+        call(peer, Rpc.CREATE_TASK, invalid, user="stranger")
+        for rpc in (Rpc.CREATE_TASK, Rpc.CREATE_TASK_STREAM):
+            call(peer, rpc, pb.CreateTaskRequest(namespace="a.large", payload=bytes(17 << 20)))
+        assert post(peer, {"namespace": "a.large", "payload": {"secret": 1}}) == 400
+
+    own: dict[tuple[str | None, str], int] = {
+        ("a.large", "metadata:"): 2 * count,
+        ("a.full", "quota"): 2 * count,
+        ("a.batch", "priority:"): 4,
+        ("a.batch", "tasks:"): 2 * 1_001,
+    }
+    for peer in peers:
+        wait_for(lambda: (None, "payload:") in list_rejections(peer), "the local rows")  # noqa: B023
+        wait_for(lambda: list_rejections(peer)[None, "payload:"] == 2, "the other peer's rows")  # noqa: B023
+        assert list_rejections(peer, "ada") == own
+        assert list_rejections(peer, "bob") == {}
+
+    rows = select(peers[0], "SELECT namespace, tasks, error, message FROM alerts WHERE kind = 'rejected'")
+    tasks: Counter[str | None] = Counter()
+    for namespace, rejected, _, _ in rows:
+        tasks[namespace] += rejected
+    assert tasks["b.foreign"] == 2 * count
+    assert tasks[None] == 2 * (count + 4)
+    assert "the limit is 16384" in str(rows)
+    assert "exceeds the size limit of 16777216 bytes" in str(rows)
+    assert "secret" not in str(rows)
+    assert f"(user ada from {USER_AGENT} on 127.0.0.1)" in str(rows)
+
+    sql = "SELECT SUM(value) FROM metrics WHERE name = 'z4_rejected_tasks_total'"
+    assert [select(peer, sql) for peer in peers] == [[(tasks.total() / 2,)]] * 2
+
+    # The RPC with which peers exchange the rows must not reveal them to a tenant.
+    request = pb.GetClusterInfoRequest(with_rejections=True).SerializeToString()
+    with grpc.insecure_channel(peers[0].service_address) as channel:
+        for user, token in TOKENS.items():
+            metadata = [("authorization", f"Bearer {token}")]
+            response = channel.unary_unary(Rpc.GET_CLUSTER_INFO)(request, metadata=metadata)
+            assert bool(pb.ClusterInfo.FromString(response).rejections) == (user == "root")
+
+
+def test_leader_of_an_older_release_causes_no_error(tmp_path: Path) -> None:
+    with LocalCluster(tmp_path, free_ports(2)) as cluster:
+        old, new = cluster.peers
+        run_source(old, source_of("0.10.0", tmp_path))
+        cluster.start_joining()
+        wait_for(lambda: all(is_serving_sql(peer.ports.sql) for peer in cluster.peers), "the SQL ports")
+
+        for peer in cluster.peers:
+            count = create_with_every_rpc(peer, "large", {"key": "x" * 20_000})
+            create_with_every_rpc(peer, "plain", {})
+
+        sql = "SELECT tasks FROM alerts WHERE kind = 'rejected'"
+        assert [query(peer.ports.sql, sql) for peer in (old, new)] == [[], [(count,)]]
+        sql = "SELECT COUNT(*), COUNT(producer_host) FROM all_tasks"
+        assert query(old.ports.sql, sql) == [(2 * count, count)]
+        for peer in cluster.peers:
+            assert query(peer.ports.sql, "SELECT message FROM alerts WHERE kind = 'peer'") == []

@@ -32,6 +32,7 @@ const STATE_ICONS = {
   dead: "M3 3l8 8M11 3l-8 8",
   expired: "M3.5 1.75h7M3.5 12.25h7M4.4 1.75c0 3 5.2 4.2 5.2 10.5M9.6 1.75c0 3-5.2 4.2-5.2 10.5",
   canceled: `${CIRCLE}M4.4 7h5.2`,
+  rejected: `${CIRCLE}M3.3 3.3l7.4 7.4`,
   created: "M7 3v8M3 7h8",
   late: "M7 1.6L13 12.2H1zM7 5.4v3.2M7 10.2v.4",
 };
@@ -54,7 +55,7 @@ export const stateIcon = (name) =>
   );
 
 // The badge labels for a namespace that has an alert.
-const ALERT_LABELS = { expired: "expired", late: "overdue", failing: "failing", dead: "dead" };
+const ALERT_LABELS = { expired: "expired", late: "overdue", failing: "failing", dead: "dead", rejected: "rejected" };
 export const alertBadge = (kind) => h("span", { class: `state s-${kind}` }, stateIcon(kind), ALERT_LABELS[kind]);
 export const stateBadge = (name) => h("span", { class: `state s-${name}` }, stateIcon(name), name);
 

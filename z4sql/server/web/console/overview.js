@@ -102,7 +102,8 @@ function alertsPanel(data, { hasRole, runAction }) {
       h(
         "span",
         { class: "actions" },
-        h("a", { href: search ? toAffected(search) : toCluster() }, search ? "View tasks" : "View peers"),
+        search && h("a", { href: toAffected(search) }, "View tasks"),
+        kind === "peer" && h("a", { href: toCluster() }, "View peers"),
         kind === "failing" && namespaces.length === 1 && pauseControl(about),
       ),
     );
@@ -317,7 +318,9 @@ function errorsPanel(data, at) {
 
 export async function overviewView(_route, context) {
   const data = await fetchOverview();
-  if (!data.namespaces_total) return emptyOverview(context);
+  // If the first create was rejected, there is an alert but no namespace.
+  const hasRejections = data.alerts.some(({ kind }) => kind === "rejected");
+  if (!data.namespaces_total && !hasRejections) return emptyOverview(context);
 
   const at = parseTimestamp(data.at);
   const points = data.lateness.map((slot) => ({

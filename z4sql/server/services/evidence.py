@@ -22,7 +22,7 @@ from z4sql.proto.fields import Extra
 from z4sql.server.diagnostics.evidence import Evidence, OpenLease, SameCause
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.rpc.messages import task_message
-from z4sql.server.services.read_tasks import find_group_head, read_task
+from z4sql.server.services.read_tasks import read_task
 from z4sql.tasks.errors import InvalidTask
 from z4sql.tasks.formats.failures import read_failures
 from z4sql.tasks.formats.keys import (
@@ -227,7 +227,7 @@ class EvidenceReader:
         match task.blocker_kind:
             case "batch":
                 return self._list_unfinished_members(task)
-            case "group" if lane and (head := find_group_head(self.reader, lane)):
+            case "group" if lane and (head := self.reader.find_group_head(lane)):
                 return self._read_rows([head])
             case "group":
                 leased = self._read_leased(self._list_scope(task))

@@ -332,23 +332,11 @@ def _describe_namespace_limit(
     return ""
 
 
-def find_group_head(reader: TaskReader, group: Lane) -> bytes | None:
-    """Return the key of a group's next task, None if a task is running, or empty bytes if none waits."""
-    lanes = reader.read_competing_lanes(group)
-    if any(lane.running for lane in lanes):
-        return None
-
-    # Each lane offers its first task, and the smallest suffix wins, regardless of the namespace.
-    first_tasks = [(lane.heads[0].suffix, lane.ns_prefix) for lane in lanes if lane.heads]
-    suffix, ns_prefix = min(first_tasks, default=(b"", b""))
-    return ns_prefix + suffix
-
-
 def _describe_group(
     reader: TaskReader, task: Task, group: Lane, label: str, can_read: Callable[[str], bool]
 ) -> str:
     """Describe the task that delays `task` in its group, or return "" if there is none."""
-    head = find_group_head(reader, group)
+    head = reader.find_group_head(group)
     if head is None:
         return f"another task in {label} is running, and a group runs one task at a time"
 

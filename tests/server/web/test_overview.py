@@ -15,11 +15,13 @@ from urllib.request import urlopen
 import pytest
 from grpc import StatusCode
 from starlette.requests import Request
+from tests.sql_queries import query
 
 from tests.server.services.contexts import build_context
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for
+from z4sql.cli.dev.local_cluster import is_serving_sql
 from z4sql.server.diagnostics.namespaces import FirstDueCache
 from z4sql.server.rpc.errors import CallError
 from z4sql.server.services.live_tables import LiveRows, LiveTables
@@ -191,23 +193,41 @@ def test_sleep_neither_hides_a_failure_nor_counts_as_lateness() -> None:
         assert content["lateness"] == []
 
 
-def test_blocked_group_raises_alert() -> None:
-    """The overview shows an alert if a failing task blocks its group while a consumer has spare capacity."""
-    with TestCluster() as cluster:
+def test_stuck_group_and_rate_limited_key_are_reported() -> None:
+    """A failing task blocks a small group, both between and during its attempts, and a key is slow."""
+    with TestCluster(rpc_timeout=HANG_TIMEOUT_S) as cluster:
+        client = cluster.client
 
-        def list_alerts() -> list[str]:
-            with urlopen(f"http://{cluster.address}/v1/overview", timeout=HANG_TIMEOUT_S) as response:  # noqa: S310
-                return [item["text"] for item in json.load(response)["alerts"]]
+        def list_alerts(namespace: str) -> list[str]:
+            sql = f"SELECT message FROM alerts WHERE namespace = '{namespace}' AND message LIKE '%blocked%'"
+            return [message for (message,) in query(cluster.sql_port, sql)]
 
-        cluster.client.namespaces.set("orders", min_backoff=timedelta(hours=1))
-        first = cluster.client.create("orders", group="order 7")
-        with cluster.client.consume("orders") as consumer:
+        # The tasks are older than the period that the charts cover.
+        client.namespaces.set("orders", min_backoff=timedelta(hours=1), ack_deadline=timedelta(hours=1))
+        long_ago = cluster.clock.now() - timedelta(days=2)
+        first, *_ = [client.create("orders", group="order 7", deliver_at=long_ago) for _ in range(4)]
+        with client.consume("orders", limit=1) as consumer:
             next(iter(consumer)).nack("out of stock")
-            wait_for(lambda: cluster.client.get("orders", first).last_error, "a failure")
-            for _ in range(12):
-                cluster.client.create("orders", group="order 7")
-            cluster.clock.advance(timedelta(minutes=15))
-            wait_for(lambda: "has 12 tasks blocked" in str(list_alerts()), "an alert for the whole group")
-            (alert,) = list_alerts()
-            assert alert.startswith("has 12 tasks blocked since ")
-            assert alert.endswith(": no task of group 'order 7' has started recently")
+
+        client.namespaces.set("texts", rate_limit_per_key=1 / 86_400)
+        *_, last = [client.create("texts", limit_key="guest") for _ in range(13)]
+        with client.consume("texts", limit=1) as consumer:
+            next(iter(consumer)).ack()
+
+        cluster.clock.advance(timedelta(minutes=15))
+        wait_for(lambda: is_serving_sql(cluster.sql_port), "the SQL port")
+        (alert,) = wait_for(lambda: list_alerts("orders"), "an alert for the group")
+        start = f"orders has 3 tasks waiting in 1 stuck group: group 'order 7' is blocked by task {first}, "
+        assert alert.startswith(start)
+        (alert,) = wait_for(lambda: list_alerts("texts"), "an alert for the key")
+        assert "12 tasks blocked" in alert and "no task of limit key 'guest' has started recently" in alert
+        ((text,),) = query(cluster.sql_port, f"SELECT explanation FROM all_tasks WHERE id = '{last}'")
+        assert "The key has 12 waiting tasks." in text
+
+        client.run_now("orders", first)
+        with client.consume("orders") as consumer:
+            delivery = next(iter(consumer))
+            client.create("orders", group="order 7")
+            wait_for(lambda: "has 4 tasks waiting" in str(list_alerts("orders")), "the alert in an attempt")
+            delivery.ack()
+            wait_for(lambda: not list_alerts("orders"), "the end of the alert")

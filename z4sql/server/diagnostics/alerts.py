@@ -81,15 +81,26 @@ class OverdueNamespace:
 
 
 @dataclass(slots=True, frozen=True)
-class BlockedLane:
-    """A group or limit key that has due tasks but has not started any recently."""
+class BlockedKey:
+    """A limit key that has due tasks but has not started any recently."""
 
     namespace: str
-    kind: str
-    """Either "group" or "limit key"."""
     name: str
     tasks: int
     oldest: datetime
+
+
+@dataclass(slots=True, frozen=True)
+class StuckGroup:
+    """A group whose first task, `task_id` of `namespace`, keeps failing while another of its tasks is due."""
+
+    namespace: str
+    name: str
+    task_id: str
+    error: str
+    failing_since: datetime
+    waiting_tasks: int
+    """The number of the group's other tasks, including those that are not due yet."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -200,20 +211,31 @@ def check_overdue(waiting: Iterable[OverdueNamespace], now: datetime) -> list[Al
     return alerts
 
 
-def check_blocked_lanes(lanes: Iterable[BlockedLane]) -> list[Alert]:
-    """Return an alert for each stalled group or limit key.
-
-    The cause may be a failing task that blocks the others, or a limit that was set deliberately.
-    """
+def check_blocked_keys(keys: Iterable[BlockedKey]) -> list[Alert]:
+    """Return an alert for each stalled limit key. Its limit may have been set deliberately."""
     alerts = []
-    for lane in lanes:
+    for key in keys:
         text = (
-            f"has {lane.tasks:,} tasks blocked since {format_timestamp(lane.oldest)}: no task of "
-            f"{lane.kind} {lane.name!r} has started recently"
+            f"has {key.tasks:,} tasks blocked since {format_timestamp(key.oldest)}: no task of "
+            f"limit key {key.name!r} has started recently"
         )
-        search = {"from": "-6h", "to": "+0s", "q": _quote_phrase(lane.name), "state": "overdue"}
-        alerts.append(_create_late_alert(lane.namespace, text, search, lane.tasks))
+        search = {"from": "-6h", "to": "+0s", "q": _quote_phrase(key.name), "state": "overdue"}
+        alerts.append(_create_late_alert(key.namespace, text, search, key.tasks))
     return alerts
+
+
+def create_stuck_groups_alert(groups: Sequence[StuckGroup]) -> Alert:
+    """Return the alert for the stuck groups of one namespace. It names the one that was stuck first."""
+    first = min(groups, key=lambda group: group.failing_since)
+    tasks = sum(group.waiting_tasks for group in groups)
+
+    text = (
+        f"has {format_count(tasks, 'task')} waiting in {format_count(len(groups), 'stuck group')}: "
+        f"group {first.name!r} is blocked by task {first.task_id}, which has been failing since "
+        f"{format_time(first.failing_since)}"
+    )
+    search = {"from": "1970-01-01T00:00:00Z", "to": "+365d", "q": first.task_id}
+    return _create_late_alert(first.namespace, text, search, tasks, first.error)
 
 
 def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:

@@ -18,10 +18,11 @@ from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.server.diagnostics.alerts import (
     MIN_FAILING_TASKS,
     Alert,
-    BlockedLane,
+    BlockedKey,
     ErrorGroup,
     OverdueNamespace,
-    check_blocked_lanes,
+    StuckGroup,
+    check_blocked_keys,
     check_errors,
     check_overdue,
     check_pause,
@@ -33,6 +34,7 @@ from z4sql.server.diagnostics.alerts import (
     create_long_attempt_alert,
     create_paused_key_alert,
     create_skipping_schedule_alert,
+    create_stuck_groups_alert,
     create_unserved_alert,
 )
 from z4sql.server.diagnostics.namespaces import MAX_EXAMINED, Consumers, NamespaceStatus
@@ -45,7 +47,7 @@ from z4sql.tasks.tables.schedules import SKIP_CAUSES
 from z4sql.times import to_datetime, to_epoch_us
 
 _MAX_LISTED: Final = 12
-"""Maximum number of alerts from each of the checks of schedules, pauses, quotas and unserved namespaces."""
+"""Maximum number of alerts from each of the checks of schedules, pauses, quotas, groups and consumers."""
 _RECENT_SKIP_US: Final = 86_400_000_000
 """How long the overview shows an alert after a schedule skips a run, in microseconds.
 
@@ -87,12 +89,14 @@ class Activity:
     Attributes:
         errors: The most frequent errors.
         attempted: The number of recently attempted tasks, by namespace.
-        idle_lanes: The groups and limit keys in which no task has started recently.
+        idle_keys: The limit keys in which no task has started recently.
+        stuck_groups: The groups whose first task keeps failing.
     """
 
     errors: Sequence[ErrorGroup]
     attempted: Mapping[str, int]
-    idle_lanes: Sequence[BlockedLane]
+    idle_keys: Sequence[BlockedKey]
+    stuck_groups: Sequence[StuckGroup] = ()
 
 
 def compute_alerts(
@@ -106,16 +110,15 @@ def compute_alerts(
     consumers = workload.consumers or {}
     notes: list[str] = []
 
-    # The alert about an overdue namespace also covers its groups and limit keys.
+    # The alert about an overdue namespace also covers its limit keys.
     overdue = {entry.namespace for entry in workload.overdue}
-    blocked_lanes = (
-        lane
-        for lane in activity.idle_lanes
-        if lane.namespace not in overdue and lane.tasks >= MIN_FAILING_TASKS
+    blocked_keys = (
+        key for key in activity.idle_keys if key.namespace not in overdue and key.tasks >= MIN_FAILING_TASKS
     )
     alerts = [
         *check_overdue(workload.overdue, now),
-        *check_blocked_lanes(blocked_lanes),
+        *check_blocked_keys(blocked_keys),
+        *_check_stuck_groups(activity.stuck_groups, notes),
         *_check_long_attempts(consumers),
         *_check_incompatibilities(consumers),
         *check_errors(activity.errors, activity.attempted),
@@ -135,6 +138,18 @@ def compute_alerts(
         alerts += _check_paused_keys(reader, workload.namespaces, now_us, notes)
 
     return sorted(alerts, key=lambda alert: -alert.tasks), notes
+
+
+def _check_stuck_groups(groups: Sequence[StuckGroup], notes: list[str]) -> list[Alert]:
+    """Return an alert for each namespace that has stuck groups. If some are omitted, add a note."""
+    by_namespace: dict[str, list[StuckGroup]] = defaultdict(list)
+    for group in groups:
+        by_namespace[group.namespace].append(group)
+
+    alerts = sorted(map(create_stuck_groups_alert, by_namespace.values()), key=lambda alert: -alert.tasks)
+    if len(alerts) > _MAX_LISTED:
+        notes.append(f"Only {_MAX_LISTED} of {len(alerts)} namespaces with stuck groups are listed.")
+    return alerts[:_MAX_LISTED]
 
 
 def _check_losses(reader: TaskReader, namespaces: Sequence[NamespaceStatus], now_us: int) -> Iterator[Alert]:

@@ -31,7 +31,7 @@ from z4sql.server.diagnostics.history import (
 )
 from z4sql.server.diagnostics.related import explain_blocker, explain_origin, name_task
 from z4sql.server.diagnostics.states import Situation, explain_end, explain_state
-from z4sql.server.diagnostics.wording import format_time, to_line
+from z4sql.server.diagnostics.wording import format_count, format_time, to_line
 
 MAX_LINES: Final = 7
 _INTERRUPTED: Final = "An attempt was interrupted, so its work may already have had its effect. "
@@ -96,7 +96,11 @@ def _explain_wait(case: Situation) -> str:
 
     is_due = case.due_at <= case.now
     if is_due and task.blocked_by:
-        return to_line(explain_limit(task, case.history), explain_blocker(task, case.evidence, case.now))
+        queue = ""
+        if waiting := case.evidence.rate_limited_tasks:
+            queue = f"The key has {format_count(waiting, 'waiting task')}."
+        blocker = explain_blocker(task, case.evidence, case.now)
+        return to_line(queue, explain_limit(task, case.history), blocker)
 
     # A sleep also adds a snooze event, but it is no obstacle.
     if task.events and task.events[-1].kind == "snoozed" and not find_sleep(task):

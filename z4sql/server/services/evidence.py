@@ -115,7 +115,14 @@ class EvidenceReader:
             parent=parent,
             key_holder=key_holder,
             is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
+            rate_limited_tasks=self._count_rate_limited(task) if task.blocker_kind == "limit_key" else 0,
         )
+
+    def _count_rate_limited(self, task: Task) -> int:
+        """Count the waiting tasks of a blocked task's limit key, or return 0 if its concurrency blocks it."""
+        lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))
+        limits = lane.limits(self.reader.settings(task.namespace))
+        return lane.waiting if lane.running < limits.max_concurrency else 0
 
     def _is_key_paused(self, task: Task) -> bool:
         lane = self.reader.lane(task.namespace, limit_key_lane(task.limit_key))

@@ -10,20 +10,22 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
 from raftcore import StorageError
-from z4sql.server.diagnostics.alerts import BlockedLane, ErrorGroup
+from z4sql.server.diagnostics.alerts import BlockedKey, ErrorGroup, StuckGroup
 from z4sql.server.diagnostics.checks import Workload
+from z4sql.server.diagnostics.groups import find_stuck_groups
 from z4sql.server.diagnostics.namespaces import MAX_EXAMINED
 from z4sql.server.rpc.methods import require_open
 from z4sql.server.services.context import ServiceContext
 from z4sql.server.web.sql import SqlQueries
 from z4sql.tasks.formats.record import State
 from z4sql.tasks.reading.reader import TaskReader
-from z4sql.times import format_timestamp
+from z4sql.times import format_timestamp, to_epoch_us
 
 _MAX_CHARTED: Final = 20
 """Maximum number of namespaces in the charts. Those with overdue tasks come first, then the largest."""
 _MAX_ERROR_ROWS: Final = 200
 """The LIMIT of the statement `_ERRORS`."""
+_MAX_FAILING_IN_GROUPS: Final = 2_000
 _STEP_S: Final = 600
 """Width of a chart's time slot, in seconds, unless one of `_SHORT_STEPS_S` covers all tasks."""
 _SHORT_STEPS_S: Final = (30, 60)
@@ -32,6 +34,7 @@ _SLOTS: Final = 36
 _WINDOW: Final = timedelta(seconds=_SLOTS * _STEP_S)
 _HOUR: Final = timedelta(hours=1)
 _EARLIEST: Final = datetime(1000, 1, 1, tzinfo=UTC)
+_LATEST: Final = datetime(9999, 12, 31, tzinfo=UTC)
 _RECENT: Final = timedelta(minutes=10)
 _DONE, _DUE, _FAILING, _DEAD = range(4)
 """The positions of the counts in a bar."""
@@ -75,12 +78,18 @@ _ERRORS_OF_OLD_TASKS: Final = tuple(
 Sleeps, backlogs and redrives cause such failures. The views find them without a scan of all older tasks.
 """
 _BLOCKED: Final = (
-    "SELECT namespace, group_name, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
+    "SELECT namespace, limit_key, SUM(state = 'scheduled' AND next_attempt_at < ?) AS n,"
     " MIN(IF(state = 'scheduled', deliver_at, NULL)) AS since, MAX(last_attempt_at) AS last FROM tasks"
-    " WHERE {where} AND (group_name IS NOT NULL OR limit_key IS NOT NULL)"
-    " GROUP BY namespace, group_name, limit_key HAVING last IS NULL OR last < ?"
+    " WHERE {where} AND limit_key IS NOT NULL"
+    " GROUP BY namespace, limit_key HAVING last IS NULL OR last < ?"
     " ORDER BY n DESC LIMIT 20"
 )
+_FAILING_IN_GROUPS: Final = tuple(
+    f"SELECT namespace, id FROM {view} WHERE {{where}} AND group_name IS NOT NULL AND last_error <> ''"  # noqa: S608
+    f" ORDER BY deliver_at LIMIT {_MAX_FAILING_IN_GROUPS}"
+    for view in ("failing", "running")
+)
+"""The SQL queries for the tasks that may block their groups, both between and during their attempts."""
 
 Row = Mapping[str, Any]
 
@@ -101,7 +110,9 @@ class Charts:
     """The number of tasks that were due within the last hour and are done."""
     attempted: Mapping[str, int] = field(default_factory=dict)
     """The number of recently attempted tasks, by namespace."""
-    blocked_lanes: Sequence[BlockedLane] = ()
+    blocked_keys: Sequence[BlockedKey] = ()
+    stuck_groups: Sequence[StuckGroup] = ()
+    has_unchecked_groups: bool = False
     has_more_errors: bool = False
     step_s: int = _STEP_S
     counted: tuple[int, int] = (0, 0)
@@ -133,6 +144,8 @@ class ChartScope(NamedTuple):
     charted: Sequence[str]
     for_errors: Sequence[str]
     counted: Sequence[str]
+    active: Sequence[str]
+    """All namespaces that are not paused, largest first."""
 
 
 def choose_scope(workload: Workload) -> ChartScope:
@@ -149,6 +162,7 @@ def choose_scope(workload: Workload) -> ChartScope:
         charted=charted[:_MAX_CHARTED],
         for_errors=[entry.name for entry in most_dead_first[:MAX_EXAMINED]],
         counted=largest_first[:MAX_EXAMINED],
+        active=largest_first,
     )
 
 
@@ -195,6 +209,7 @@ class ChartQueries:
                 user, query, scope.for_errors, _EARLIEST, begin, before=hour_ago, after=_to_sql(begin)
             )
         fingerprints = {row["error"] for row in error_rows}
+        stuck_groups, has_unchecked_groups = await self._check_groups(user, reader, scope.active, now)
 
         return Charts(
             at=now,
@@ -203,10 +218,36 @@ class ChartQueries:
             errors=_group_errors(error_rows),
             done=sum(row["done"] or 0 for row in hour_rows),
             attempted={row["namespace"]: row["tried"] or 0 for row in hour_rows},
-            blocked_lanes=[_to_blocked_lane(row) for row in blocked_rows],
+            blocked_keys=[_to_blocked_key(row) for row in blocked_rows],
+            stuck_groups=stuck_groups,
+            has_unchecked_groups=has_unchecked_groups,
             has_more_errors=len(error_rows) >= _MAX_ERROR_ROWS or len(fingerprints) > _MAX_CHARTED,
             step_s=step_s,
         )
+
+    async def _check_groups(
+        self, user: str, reader: TaskReader, names: Sequence[str], now: datetime
+    ) -> tuple[list[StuckGroup], bool]:
+        """Return the stuck groups in the namespaces `names`, and whether some groups were not checked."""
+        try:
+            owners = await asyncio.to_thread(set[str], reader.list_lane_owners())
+            with_lanes = [name for name in names if name in owners]
+            is_incomplete = len(with_lanes) > MAX_EXAMINED
+
+            # A task can change its state between the queries, and then appears twice.
+            failing: set[tuple[str, str]] = set()
+            for query in _FAILING_IN_GROUPS:
+                rows = await self._select(user, query, with_lanes[:MAX_EXAMINED], _EARLIEST, _LATEST)
+                failing.update((row["namespace"], row["id"]) for row in rows)
+                if len(rows) == _MAX_FAILING_IN_GROUPS:
+                    is_incomplete = True
+
+            groups = await asyncio.to_thread(
+                find_stuck_groups, reader, sorted(failing), set(with_lanes), to_epoch_us(now)
+            )
+        except StorageError:
+            return [], True  # The state is being replaced.
+        return groups, is_incomplete
 
     async def _select(
         self,
@@ -247,14 +288,8 @@ def _filter_with_lanes(reader: TaskReader, names: Iterable[str]) -> list[str]:
         return []  # The state is being replaced. The next charts will include them.
 
 
-def _to_blocked_lane(row: Row) -> BlockedLane:
-    if row["group_name"]:
-        kind = "group"
-        name = row["group_name"]
-    else:
-        kind = "limit key"
-        name = row["limit_key"]
-    return BlockedLane(row["namespace"], kind, name, int(row["n"]), _from_sql(row["since"]))
+def _to_blocked_key(row: Row) -> BlockedKey:
+    return BlockedKey(row["namespace"], row["limit_key"], int(row["n"]), _from_sql(row["since"]))
 
 
 def _choose_step_s(rows: Sequence[Row], now: datetime) -> int:

@@ -210,7 +210,7 @@ class Overview:
         workload = await self._read_workload(reader, grant)
         charts = await self._load_charts(view, user, workload)
 
-        activity = Activity(charts.errors, charts.attempted, charts.blocked_lanes)
+        activity = Activity(charts.errors, charts.attempted, charts.blocked_keys, charts.stuck_groups)
         alerts, notes = await asyncio.to_thread(compute_alerts, reader, grant, workload, activity)
         notes += _list_omissions(workload, charts)
 
@@ -295,6 +295,9 @@ def _list_omissions(workload: Workload, charts: Charts) -> Iterator[str]:
             "Errors, overdue alerts and the tasks done in the last hour each cover at most "
             f"{MAX_EXAMINED} of {active:,} namespaces."
         )
+
+    if charts.has_unchecked_groups:
+        yield "Only some groups were checked for a first task that keeps failing."
 
     if charts.has_more_errors:
         yield "Only the most frequent errors are shown and checked for alerts."

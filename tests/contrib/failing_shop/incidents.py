@@ -75,6 +75,12 @@ def call(self, ticket, plan="ok", **retry):
         raise self.retry(exc=error, **{"countdown": 0} | retry) from error
 
 
+@celery.task(name="thumbnail", acks_late=True)
+def thumbnail(ticket):
+    act("slow", 0)
+    act("crash", 0)
+
+
 @task
 def job(ticket, plan="ok"):
     run_plan(ticket, plan)

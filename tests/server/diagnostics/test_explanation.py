@@ -274,3 +274,13 @@ def test_explanation_has_at_most_seven_lines_when_every_topic_has_something_to_s
         explanation = explain(Situation(task, namespace, NOW, ListedHistory(history), [], evidence))
         for lines, remedy in (explanation, explanation.warn_of_missing_leader(is_cause=True)):
             assert len(lines) + bool(remedy) <= MAX_LINES and task.last_error in str(lines)
+
+
+@pytest.mark.parametrize("attempts", [2, 5])
+def test_celery_task_with_acks_late_that_died_of_crashes_names_its_last_worker(attempts: int) -> None:
+    lost = replace(TIMEOUT, error_type="WorkerLost", error="the lease expired")
+    celery = {"metadata": {"task": "resize", "task_id": "1", "root_id": "1"}}
+    dead = FINISHED | fail(lost) | celery | {"state": "dead", "attempts": attempts}
+    text = describe(dead, evidence=Evidence(same_cause=SameCause(68, NOW, True)))
+    assert "its worker b:2/v2 was lost while running it, and " in text.splitlines()[0]
+    assert "It has lost its worker 3 times" in text and "68" not in text

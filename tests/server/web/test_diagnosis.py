@@ -408,7 +408,8 @@ def test_redrive_after_expired_leases_has_a_warning(cluster: TestCluster) -> Non
     wait_for(is_dead, "the last expiry")
     text = explain(cluster.sql_port, "vans", task_id)
     assert "on poller: the lease expired" in text and "backoff" not in text
-    assert "\nAn attempt was interrupted, so its work may already have had its effect. To retry it" in text
+    assert "\nIt has lost its worker 2 times" in text
+    assert "may already have had its effect. A redrive may crash another worker. To retry it" in text
 
 
 @pytest.mark.parametrize("count", [1, 100], ids=["row by row", "vectorized"])

@@ -15,9 +15,9 @@ from urllib.request import urlopen
 import pytest
 from grpc import StatusCode
 from starlette.requests import Request
-from tests.sql_queries import query
 
 from tests.server.services.contexts import build_context
+from tests.sql_queries import query
 from tests.tasks.life_history import History
 from tests.tasks.stores import add_tasks, open_machine
 from tests.waiting import HANG_TIMEOUT_S, wait_for

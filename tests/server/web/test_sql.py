@@ -269,7 +269,8 @@ def test_overview_agrees_with_sql_and_prometheus(port: int) -> None:
     content = wait_for(fetch_overview, "the overview to count all finished tasks")
     assert [(item["example"], item["tasks"]) for item in content["errors"]] == [("no route", dead)]
     assert (content["dead"], content["done_last_hour"]) == (dead, number - dead)
-    assert [item["text"] for item in content["alerts"]] == [f"has {dead} new dead tasks in the last hour"]
+    alert = f"has {dead} new dead tasks with the same error in the last hour"
+    assert [item["text"] for item in content["alerts"] if item["kind"] != "rejected"] == [alert]
     query = f"SELECT lateness_ms FROM tasks WHERE namespace = 'mail_done' AND {TODAY} ORDER BY lateness_ms"
     rows = send_http(port, "/v1/sql", {"query": query}, as_user(READER)).content["rows"]
     exact_ms = rows[number * 99 // 100 - 1][0]  # type: ignore[index]

@@ -238,9 +238,10 @@ def create_stuck_groups_alert(groups: Sequence[StuckGroup]) -> Alert:
     return _create_late_alert(first.namespace, text, search, tasks, first.error)
 
 
-def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta) -> Alert:
+def create_long_attempt_alert(namespace: str, consumer: str, age: timedelta, task_id: str | None) -> Alert:
     """Return the alert for an attempt that has been running unusually long and may be stuck."""
-    text = f"has a task that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
+    task = f"a task, {task_id}," if task_id else "a task"
+    text = f"has {task} that has been running for {format_duration(age)} on {consumer}. It may need a timeout"
     search = {"from": "-30d", "to": "+0s", "state": "leased"}
     return _create_late_alert(namespace, text, search, tasks=1)
 
@@ -373,7 +374,7 @@ def check_errors(groups: Iterable[ErrorGroup], recent_attempts: Mapping[str, int
             alerts.append(Alert("failing", about, text, retrying, names, group.example, search))
 
         if group.recently_dead >= MIN_FAILING_TASKS:
-            text = f"has {group.recently_dead:,} new dead tasks in the last hour"
+            text = f"has {group.recently_dead:,} new dead tasks with the same error in the last hour"
             search = {**group.search, "state": "dead"}
             alerts.append(Alert("dead", about, text, group.recently_dead, names, group.example, search))
     return alerts

@@ -7,19 +7,21 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from z4sql.model import read_unstored_reason
-from z4sql.proto.failures import ErrorKind, ReasonKind, find_last_call
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind, ReasonKind, find_last_call
 from z4sql.server.diagnostics.evidence import OpenLease, SameCause
 from z4sql.server.diagnostics.frameworks import find_time_limit, is_celery
-from z4sql.server.diagnostics.wording import format_count, format_time
+from z4sql.server.diagnostics.wording import format_count, format_time, to_line
 from z4sql.times import format_duration
 
 if TYPE_CHECKING:
     from z4sql.model import Failure, Task, TaskEvent
 
 _SLEEP_SIGNATURE: Final = re.compile(r" #\S{22}$")
-_INTERRUPTION_TYPES: Final = ("Timeout", "WorkerLost")
+_WORKER_LOST: Final = "WorkerLost"
+_INTERRUPTION_TYPES: Final = ("Timeout", _WORKER_LOST)
 """The types under which z4 stores an attempt that timed out or lost its worker."""
 _CELERY_INTERRUPTION_TYPES: Final = ("TimeLimitExceeded", "SoftTimeLimitExceeded", "WorkerLostError")
+_MIN_SUSPICIOUS_LOSSES: Final = 2
 
 
 def find_latest_event(task: Task, *kinds: str) -> TaskEvent | None:
@@ -47,6 +49,39 @@ def find_last_failure(task: Task) -> Failure | None:
 def is_interruption(failure: Failure | None) -> bool:
     """Return True if the attempts of a failure timed out or lost their worker."""
     return failure is not None and failure.error_type in (*_INTERRUPTION_TYPES, *_CELERY_INTERRUPTION_TYPES)
+
+
+def is_loss(failure: Failure | None) -> bool:
+    """Return True if the attempts of a failure lost their worker."""
+    return failure is not None and failure.error_type == _WORKER_LOST
+
+
+def find_failed_run(task: Task) -> Failure | None:
+    """Return the failure of the last attempt that has run.
+
+    If a Celery task without ``acks_late`` is interrupted, the next worker does not start it. That worker only
+    makes it dead, which is stored as a further failure.
+    """
+    last = find_last_failure(task)
+    if task.state != "dead" or task.progress != CELERY_STARTED or not is_interruption(last):
+        return last
+
+    # Until its start is reported, an attempt has the time of its lease.
+    leased = find_latest_event(task, "leased")
+    if leased is None or leased.at != task.last_attempt_at:
+        return last
+
+    earlier = [one for one in task.failures if one is not last and is_interruption(one)]
+    return max(earlier, key=lambda one: one.last_at, default=last)
+
+
+def count_repeated_losses(task: Task) -> int:
+    """Return how often a task has lost its worker, or 0 if that is too rare to suspect the task."""
+    counts = [failure.occurrences for failure in task.failures if is_loss(failure)]
+
+    # Without `acks_late`, each loss is stored twice. See `find_failed_run`.
+    losses = max(counts, default=0) if task.progress == CELERY_STARTED else sum(counts)
+    return losses if losses >= _MIN_SUSPICIOUS_LOSSES else 0
 
 
 def was_interrupted(task: Task) -> bool:
@@ -121,7 +156,7 @@ def explain_error(task: Task) -> str:
             return f"It raised an expected error: {acked.detail}"
 
     error = task.last_error or "no reason was given"
-    failure = find_last_failure(task)
+    failure = find_failed_run(task)
     if failure is None:
         return f"Last error: {error}" if task.last_error else ""
     if failure.error_type not in error and failure.error_type not in _INTERRUPTION_TYPES:
@@ -138,8 +173,20 @@ def explain_error(task: Task) -> str:
     return f"{subject}, at {format_time(failure.last_at)}{where}: {error}"
 
 
-def explain_same_cause(task: Task, same: SameCause | None) -> str:
-    """Return the line that counts the other tasks with the cause of the task's last error."""
+def explain_cause(task: Task, same: SameCause | None) -> str:
+    """Return the line about repeated losses of workers, or about other tasks that have the same error."""
+    losses = count_repeated_losses(task)
+    if not losses or task.state == "done":
+        return _describe_same_cause(task, same)
+
+    # The other tasks that have lost a worker may be the victims of this one, so they are not cited.
+    suspicion = f"It has lost its worker {losses:,} times, so it may itself cause these losses."
+    if is_loss(find_last_failure(task)):
+        return suspicion
+    return to_line(suspicion, _describe_same_cause(task, same))
+
+
+def _describe_same_cause(task: Task, same: SameCause | None) -> str:
     if same is None:
         return ""
 

@@ -211,10 +211,12 @@ def _check_long_attempts(consumers: Consumers) -> list[Alert]:
     """Return an alert for each namespace in which an attempt has run unusually long."""
     alerts = []
     for namespace, rows in consumers.items():
-        attempts = [(row.get("long_attempt_seconds") or 0, row["name"]) for row in rows]
-        age_s, consumer = max(attempts, default=(0, ""))
-        if age_s:
-            alerts.append(create_long_attempt_alert(namespace, consumer, timedelta(seconds=age_s)))
+        slow = [row for row in rows if row.get("long_attempt_seconds")]
+        if slow:
+            slowest = max(slow, key=lambda row: row["long_attempt_seconds"])
+            age = timedelta(seconds=slowest["long_attempt_seconds"])
+            task_id = slowest.get("long_attempt_task_id")  # A leader of 0.10.0 omits it.
+            alerts.append(create_long_attempt_alert(namespace, slowest["name"], age, task_id))
     return alerts
 
 

@@ -45,6 +45,7 @@ class Evidence(NamedTuple):
         same_cause: The other tasks with the same cause, if any were found.
         blocker: A task that blocks this one through a group, a batch or a concurrency limit.
         blocker_lease: The lease of `blocker`. It can outlast a cancellation or a timeout.
+        occupant: A task that the worker is running while this task waits in its buffer.
         parent: The task that created this one.
         key_holder: The other task that has acquired this task's unique key most recently.
         is_key_paused: Whether the task is blocked by a limit key whose concurrency limit is 0.
@@ -55,6 +56,7 @@ class Evidence(NamedTuple):
     same_cause: SameCause | None = None
     blocker: Task | None = None
     blocker_lease: OpenLease | None = None
+    occupant: Task | None = None
     parent: Task | None = None
     key_holder: Task | None = None
     is_key_paused: bool = False

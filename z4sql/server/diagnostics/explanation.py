@@ -11,11 +11,12 @@ from typing import Final, NamedTuple
 from z4sql.proto.hooks import HOOK_SUFFIX
 from z4sql.server.diagnostics.alerts import suggest_resuming_key
 from z4sql.server.diagnostics.attempts import (
+    count_repeated_losses,
     describe_snooze,
     describe_steps,
     describe_uncounted_run,
+    explain_cause,
     explain_error,
-    explain_same_cause,
     explain_timeout,
     find_sleep,
     was_interrupted,
@@ -29,12 +30,13 @@ from z4sql.server.diagnostics.history import (
     find_replacement,
     is_superseded,
 )
-from z4sql.server.diagnostics.related import explain_blocker, explain_origin, name_task
+from z4sql.server.diagnostics.related import explain_blocker, explain_occupant, explain_origin, name_task
 from z4sql.server.diagnostics.states import Situation, explain_end, explain_state
 from z4sql.server.diagnostics.wording import format_count, format_time, to_line
 
 MAX_LINES: Final = 7
 _INTERRUPTED: Final = "An attempt was interrupted, so its work may already have had its effect. "
+_MAY_CRASH: Final = "A redrive may crash another worker. "
 _RENAMED: Final = " If a typed function was renamed, list its old name in `aliases`."
 _NO_LEADER: Final = "This peer cannot reach a leader, so its data may be out of date. See the table alerts."
 
@@ -70,7 +72,7 @@ def explain(case: Situation) -> Explanation:
         explain_error(task if task.state == "done" else find_failed_try(task, evidence.parent)),
         obstacle,
         explain_changes(task, case.history),
-        explain_same_cause(task, evidence.same_cause),
+        explain_cause(task, evidence.same_cause),
         to_line(origin, describe_steps(task), describe_uncounted_run(task, obstacle)),
     )
     return Explanation([to_line(line) for line in lines if line], to_line(_suggest_remedy(case)))
@@ -134,7 +136,7 @@ def _explain_lease(case: Situation) -> str:
             )
 
     if lease.is_buffered:
-        return ""
+        return explain_occupant(case.evidence.occupant, case.now)
 
     text = explain_timeout(task, lease, case.now)
     if task.progress and not is_celery(task):
@@ -197,4 +199,6 @@ def _suggest_redrive(case: Situation, *, needs_resume: bool) -> str:
         steps = f"resume the namespace and {steps}"
 
     warning = _INTERRUPTED if was_interrupted(task) else ""
+    if count_repeated_losses(task):
+        warning += _MAY_CRASH
     return f"{warning}{purpose}, {steps}"

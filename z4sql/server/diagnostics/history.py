@@ -242,7 +242,8 @@ def explain_limit(task: Task, history: History) -> str:
         changed_key = row.detail.get("limit_key", "")
         for setting in row.detail:
             if setting != "limit_key" and _applies_to(blocking_key, setting, changed_key):
-                return f"The setting {setting} was changed {row.describe()}."
+                verb = "set" if row.detail[setting]["old"] is None else "changed"
+                return f"The setting {setting} was {verb} {row.describe()}."
     return ""
 
 

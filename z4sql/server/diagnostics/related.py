@@ -51,6 +51,15 @@ def explain_blocker(task: Task, evidence: Evidence, now: datetime) -> str:
     return f"{start} {name_task(blocker, with_arguments=True)}, which {state}.{error}"
 
 
+def explain_occupant(occupant: Task | None, now: datetime) -> str:
+    """Return the line that names the task with which the worker of a buffered task is busy."""
+    if occupant is None:
+        return ""
+
+    length = format_duration(now - (occupant.last_attempt_at or now))
+    return f"For {length}, that worker has been running {name_task(occupant, with_arguments=True)}."
+
+
 def _describe_state(task: Task, lease: OpenLease | None, now: datetime) -> str:
     if lease and lease.is_buffered:
         return f"waits in the buffer of busy worker {task.lease_owner}"

@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from z4sql.proto.failures import ErrorKind
+from z4sql.proto.failures import CELERY_STARTED, ErrorKind
 from z4sql.server.diagnostics.attempts import (
-    find_last_failure,
+    find_failed_run,
     find_latest_event,
     find_sleep,
     has_uncounted_attempt,
     is_interruption,
+    is_loss,
 )
 from z4sql.server.diagnostics.evidence import NO_EVIDENCE, Evidence
 from z4sql.server.diagnostics.frameworks import (
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
     from z4sql.model import ConnectedConsumer, Namespace, Task
 
 _LATE_THRESHOLD: Final = timedelta(seconds=1)
+_NEEDS_ACKS_LATE: Final = "Celery repeats a run only with acks_late"
 
 
 @dataclass(slots=True, frozen=True)
@@ -105,9 +107,8 @@ def explain_end(case: Situation) -> str:
             f"It expires before that, at {format_time(expiry)}."
         )
     if is_last_run(case.task):
-        return (
-            "The task will not run again: it was interrupted, and Celery repeats a run only with acks_late."
-        )
+        cause = _describe_loss(case.task) or "it was interrupted"
+        return f"The task will not run again: {cause}, and {_NEEDS_ACKS_LATE}."
     return ""
 
 
@@ -277,8 +278,20 @@ def _describe_last_run(case: Situation) -> str:
     return f"{subject}{late} took {duration}{worker}."
 
 
+def _describe_loss(task: Task) -> str:
+    """Return a clause that names the worker that the task's last run has lost, or an empty string."""
+    failure = find_failed_run(task)
+    if failure is None or not is_loss(failure):
+        return ""
+    return f"its worker {failure.last_worker} was lost while running it"
+
+
 def _describe_death(case: Situation) -> str:
     task = case.task
+    loss = _describe_loss(task)
+    if is_celery(task) and task.progress == CELERY_STARTED and loss:
+        return f"{loss}, and {_NEEDS_ACKS_LATE}"
+    celery_cause = loss or f"it failed in {_name_attempt(task)}"
 
     # The limit may have been changed since the task became dead.
     current_limit = case.namespace.max_attempts if case.namespace else None
@@ -287,17 +300,17 @@ def _describe_death(case: Situation) -> str:
 
     if limit is not None and task.attempts >= limit:
         if is_celery(task):
-            return f"it failed in {_name_attempt(task)}, and z4's max_attempts is used up"
+            return f"{celery_cause}, and z4's max_attempts is used up"
         text = f"it has no attempts left ({task.attempts} of {limit} used)"
         if has_uncounted_attempt(task):
             text += ", and an earlier, interrupted attempt did not count"
         return text
 
     if is_celery(task):
-        return f"it failed in {_name_attempt(task)}, and Celery sent no further retry"
+        return f"{celery_cause}, and Celery sent no further retry"
     if is_django(task):
         return "it used up the Django option MAX_ATTEMPTS (default: 1), or its failure was permanent"
-    if is_interruption(find_last_failure(task)):
+    if is_interruption(find_failed_run(task)):
         return f"attempt {task.attempts} was interrupted, and was not retried"
     if limit is None:
         return f"attempt {task.attempts} failed, and was not retried"

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import islice
 from typing import Final
 
@@ -28,6 +28,7 @@ from z4sql.tasks.formats.failures import read_failures
 from z4sql.tasks.formats.keys import (
     decode_namespace,
     encode_suffix,
+    namespace_name,
     namespace_of_task,
     namespace_prefix,
     parse_id,
@@ -112,6 +113,7 @@ class EvidenceReader:
             same_cause=same_cause,
             blocker=blocker,
             blocker_lease=blocker_lease,
+            occupant=self._find_occupant(task) if lease and lease.is_buffered else None,
             parent=parent,
             key_holder=key_holder,
             is_key_paused=task.blocker_kind == "limit_key" and self._is_key_paused(task),
@@ -142,6 +144,37 @@ class EvidenceReader:
         """The names of the namespaces that have tasks and that the user may read."""
         counts = self.reader.counts_of_namespaces()
         return [name for name in counts if self._grant.allows(name) and any(counts[name].values())]
+
+    @cached_property
+    def _longest_running(self) -> Mapping[str, _Row]:
+        """The readable task that each worker has been running for the longest time, by the worker's name."""
+        is_readable = cache(lambda ns_prefix: self._grant.allows(namespace_name(ns_prefix).decode()))
+        readable = (
+            (batch.get_task_key(token), batch.terms)
+            for token, batch in self._leases.items()
+            if is_readable(batch.message.ns_prefix)
+        )
+        terms_by_key = dict(islice(readable, _MAX_SEARCHED))
+
+        started = []
+        for key, data in self._read_rows(list(terms_by_key)):
+            record = Record(data)
+            terms = terms_by_key[key]
+            has_started = not terms.report_start or record.last_attempt_at_us != terms.granted_us
+            if record.state == State.LEASED and has_started:
+                started.append((record.last_attempt_at_us, record.lease_owner.decode(), (key, data)))
+
+        # The earliest start comes last, and replaces the later ones.
+        return {worker: row for _, worker, row in sorted(started, reverse=True)}
+
+    def _find_occupant(self, task: Task) -> Task | None:
+        """Return a task that the worker of a buffered task is running, or None if none is known."""
+        row = self._longest_running.get(task.lease_owner)
+        if row is None:
+            return None
+
+        key, data = row
+        return self.read(decode_namespace(key), decode_task_id(key, data))
 
     def _read_lease(self, task: Task) -> OpenLease | None:
         """Describe the open lease of a task, or return None if it has none."""

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import json
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -19,9 +18,10 @@ from raftcore.host.machine import TableMachine
 from raftcore.storage.kv import Store
 from raftcore.storage.tables import RocksTable
 from tests.raftcore.host.led_host import config_of, led
-from tests.waiting import until
+from tests.waiting import HANG_TIMEOUT_S, until
 
 WRITES = ("write", "sync_wal", "flush", "compact")
+StartHost = Callable[[], Awaitable[Host]]
 
 
 class Disk:
@@ -52,7 +52,8 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Iterator[Disk]:
 
     def opened(cls, *words, **settings):
         if disk.failing:
-            raise OSError(errno.ENOSPC, "opened without room")
+            disk.failed.add("open")
+            raise DiskFull("IO error: No space left on device: open")
         return open_store(cls, *words, **settings)
 
     monkeypatch.setattr(Store, "open", classmethod(opened))
@@ -81,27 +82,38 @@ class Sum(TableMachine):
         return Index(applied)
 
 
-def host_in(directory: Path) -> Host:
-    settings = {
-        "write_retry_ms": 5,
-        "state_sync_interval_s": 0.05,
-        "trailing_entries": 10,
-        "reclaim_bytes": 1,
-    }
-    return Host(config_of(directory, **settings), lambda shard, node: Sum(RocksTable(directory / "state")))
+@pytest.fixture
+async def start_host(tmp_path: Path, disk: Disk) -> AsyncIterator[StartHost]:
+    """Provide a function that starts the host as the leader. The first call bootstraps the cluster."""
+    config = config_of(
+        tmp_path, write_retry_ms=5, state_sync_interval_s=0.05, trailing_entries=10, reclaim_bytes=1
+    )
+    hosts: list[Host] = []
+
+    async def start() -> Host:
+        is_first = not hosts
+        host = Host(config, lambda shard, node: Sum(RocksTable(tmp_path / "state")))
+        hosts.append(host)
+        await host.start(bootstrap=is_first)
+        return await led(host)
+
+    yield start
+
+    # After a failed assertion, a running host would leak its threads and cause a second error.
+    disk.failing = set()
+    for host in hosts:
+        await host.stop()
 
 
 async def add(host: Host, number: int) -> int:
-    return json.loads(await host.apply(json.dumps(number).encode(), 20))
+    return json.loads(await host.apply(json.dumps(number).encode(), HANG_TIMEOUT_S))
 
 
 @pytest.mark.parametrize("failing", [{"write"}, {"sync_wal"}, {"flush", "compact"}, set(WRITES)], ids=sorted)
 async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
-    tmp_path: Path, disk: Disk, failing: set[str], capsys: pytest.CaptureFixture[str]
+    start_host: StartHost, disk: Disk, failing: set[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    host = host_in(tmp_path)
-    await host.start(bootstrap=True)
-    await led(host)
+    host = await start_host()
     total = await add(host, 1)
     disk.failing = failing
     waiting = [asyncio.create_task(add(host, 1)) for _ in range(5)]
@@ -121,21 +133,17 @@ async def test_host_survives_a_full_disk_and_resumes_when_space_is_freed(
     await until(lambda: not host.is_disk_full)
     await host.stop()
 
-    host = host_in(tmp_path)
-    await host.start()
-    await led(host)
+    host = await start_host()
     assert await add(host, 0) == total + 15
     await host.stop()
 
 
 async def test_acknowledged_writes_survive_random_disk_failures_and_a_restart(
-    tmp_path: Path, disk: Disk
+    start_host: StartHost, disk: Disk
 ) -> None:
     seed = 15
     random = Random(seed)
-    host = host_in(tmp_path)
-    await host.start(bootstrap=True)
-    await led(host)
+    host = await start_host()
     acknowledged, waiting = 0, set()
     for _ in range(60):
         disk.failing = set(random.sample(WRITES, random.choice((0, 0, 1, 2))))
@@ -149,17 +157,27 @@ async def test_acknowledged_writes_survive_random_disk_failures_and_a_restart(
     disk.failing = set()
     acknowledged = max([acknowledged, *await asyncio.gather(*waiting)])
     await host.stop()
-    host = host_in(tmp_path)
-    await host.start()
-    await led(host)
+    host = await start_host()
     assert await add(host, 0) == acknowledged, f"seed {seed}"
     await host.stop()
 
 
-async def test_host_can_leave_its_cluster_when_disk_is_full(tmp_path: Path, disk: Disk) -> None:
-    host = host_in(tmp_path)
-    await host.start(bootstrap=True)
-    await led(host)
+async def test_host_survives_a_full_disk_before_its_first_write(start_host: StartHost, disk: Disk) -> None:
+    """The state's store opens at its first write, so the full disk also makes that step fail."""
+    host = await start_host()
+
+    disk.failing = {"open"}
+    first_write = asyncio.create_task(add(host, 1))
+    await until(lambda: "open" in disk.failed)
+
+    disk.failing = set()
+    assert await first_write == 1
+    assert await add(host, 1) == 2
+    assert not host.fatal.done()
+
+
+async def test_host_can_leave_its_cluster_when_disk_is_full(start_host: StartHost, disk: Disk) -> None:
+    host = await start_host()
     await add(host, 1)
     disk.failing = {"flush"}
     await host._replicas.leave(host._context.runner())

@@ -16,7 +16,7 @@ import uvloop
 from h2rpc import connection, grpc_messages
 from h2rpc import listener as listener_module
 from h2rpc.asgi import Request
-from h2rpc.client_memory import Account, MemoryBudget
+from h2rpc.client_memory import Account, ConnectionMemory, MemoryBudget
 from h2rpc.engine import Http2Engine
 from h2rpc.http1 import Http1
 from h2rpc.http1_request import Http1Request
@@ -233,6 +233,21 @@ def test_budget_evicts_the_oldest_large_account_of_a_busy_address(
         accounts[index].add(size_bytes)
 
     assert [index for index, account in enumerate(accounts) if not account.held_bytes] == [evicted]
+
+
+def test_unsent_response_of_a_closed_request_counts_as_buffered_data() -> None:
+    unauthenticated = MemoryBudget(BUDGET_BYTES)
+    authenticated = MemoryBudget(BUDGET_BYTES)
+    memory = ConnectionMemory("host", pytest.fail, unauthenticated, authenticated)
+
+    memory.open_request(1, head_bytes=100, is_authenticated=False)
+    memory.record_response(1, 3_000)
+    memory.set_buffered(5_000)
+    assert (unauthenticated.held_bytes, authenticated.held_bytes) == (3_100, 2_000)
+
+    memory.close_request(1)
+    memory.set_buffered(5_000)
+    assert (unauthenticated.held_bytes, authenticated.held_bytes) == (0, 5_000)
 
 
 @pytest.mark.parametrize(

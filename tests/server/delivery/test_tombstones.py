@@ -210,4 +210,4 @@ def test_old_task_behind_a_wrong_low_watermark_is_delivered(
         assert world.reader.counts("n")[State.DONE] == 1
         world.machine.close()
 
-    run(scenario())
+    run(scenario(), allows_repairs=True)

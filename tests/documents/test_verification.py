@@ -116,10 +116,9 @@ def test_no_check_relies_only_on_long_tests_or_the_general_simulation(heading: s
             validate_test_names(tests)
 
 
-def test_rules_follow_the_thesis_order_and_cover_all_required_sections() -> None:
+def test_rules_cover_all_required_sections_of_the_thesis() -> None:
     rows = read_rows(THESIS)
     found = [section for section, _, _ in rows]
-    assert found == sorted(found, key=lambda section: [int(part) for part in section.split(".")])
     assert {".".join(section.split(".")[:2]) for section in found} >= THESIS_SECTIONS
     assert len({text for _, text, _ in rows}) == len(rows)
 

@@ -25,7 +25,7 @@ from raftcore.core.errors import StorageError
 from raftcore.storage.kv import Store
 from tests.documents.named_tests import read_module_markers
 from tests.follower_lag import sitecustomize
-from tests.quick_release import sitecustomize as quick_release
+from tests.timers import sitecustomize as timers
 from tests.waiting import HANG_TIMEOUT_S
 from z4sql.cli.dev.local_cluster import LocalCluster
 from z4sql.client.runtime.worker_log import log as worker_log
@@ -122,17 +122,19 @@ def lagging_followers(request: pytest.FixtureRequest) -> Iterator[None]:
 def stable_leaders(
     request: pytest.FixtureRequest, lagging_followers: None
 ) -> Iterator[Callable[[LocalCluster], LocalCluster]]:
-    """Give clusters the longest valid election timeout, unless the module is marked ``failover``.
+    """Give clusters a long election timeout, unless the module is marked ``failover``.
 
     With the default, a pause of a busy machine causes an election, which closes streams and fails calls.
     The fixture yields the method that enters a cluster without changing its timeout.
     """
     enter_unchanged = LocalCluster.__enter__
+    has_no_elections = request.node.get_closest_marker("no_elections") is not None
+    election_timeout = timers.UNREACHED_ELECTION_TIMEOUT if has_no_elections else timers.ELECTION_TIMEOUT
 
     def enter(cluster: LocalCluster) -> LocalCluster:
         if len(cluster.peers) > 1:
             for peer in cluster.peers:
-                peer.environment.setdefault("Z4_ELECTION_TIMEOUT", "5s")
+                peer.environment.setdefault("Z4_ELECTION_TIMEOUT", election_timeout)
         return enter_unchanged(cluster)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -153,21 +155,37 @@ def failovers(
 
 
 @pytest.fixture(scope="session", autouse=True)
-def quick_releases() -> Iterator[None]:
-    """Make all peers release the tasks of a crashed worker early. See `tests.quick_release.sitecustomize`."""
-    paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(quick_release.__file__).parent)])
+def changed_timers() -> Iterator[None]:
+    """Change the product's timers in all child processes. See `tests.timers.sitecustomize`."""
+    paths = filter(None, [os.environ.get("PYTHONPATH"), str(Path(timers.__file__).parent)])
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(paths))
-        patch.setenv(quick_release.VARIABLE, "1")
+        patch.setenv(timers.VARIABLE, " ".join(timers.UNREACHED_TIMERS | timers.SHORTENED_TIMERS))
         yield
 
 
 @pytest.fixture(scope="module", autouse=True)
-def real_reconnect_timeouts(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Exempt the peers that a module starts from `quick_releases`, if the module has the marker."""
+def requested_timers(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Give the processes that a module starts the real values of the timers that it asks for."""
+    real: set[str] = set()
+    if request.node.get_closest_marker("real_reconnect_timeout"):
+        real.add(timers.RECONNECT)
+    if not request.node.get_closest_marker("no_elections"):
+        real.add(timers.ELECTION_LIMIT)
+
+    # The tests of a module may share a cluster, so the request of one selected test applies to all of them.
+    for item in request.session.items:
+        if item.path != request.path:
+            continue
+        if item.get_closest_marker("scenario"):
+            real.update(timers.UNREACHED_TIMERS)
+        for marker in item.iter_markers("real_timers"):
+            real.update(marker.args or timers.UNREACHED_TIMERS)
+
+    unknown = real - timers.TIMERS.keys()
+    assert not unknown, f"unknown timers {unknown}: choose from {list(timers.UNREACHED_TIMERS)}"
     with pytest.MonkeyPatch.context() as patch:
-        if request.node.get_closest_marker("real_reconnect_timeout"):
-            patch.delenv(quick_release.VARIABLE)
+        patch.setenv(timers.VARIABLE, " ".join(name for name in timers.TIMERS if name not in real))
         yield
 
 

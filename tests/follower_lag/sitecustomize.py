@@ -65,4 +65,4 @@ class LaggingReplica(Replica):
 if __name__ == "sitecustomize":
     raftcore.replica.Replica = LaggingReplica  # type: ignore[misc]  # before the host imports it
     # Python imports only the first module of this name.
-    runpy.run_path(str(Path(__file__).parents[1] / "quick_release" / "sitecustomize.py"), run_name=__name__)
+    runpy.run_path(str(Path(__file__).parents[1] / "timers" / "sitecustomize.py"), run_name=__name__)

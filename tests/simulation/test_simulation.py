@@ -12,7 +12,7 @@ import pytest
 
 from tests.simulation.cases import CASES
 
-pytestmark = [pytest.mark.system, pytest.mark.linux]
+pytestmark = [pytest.mark.system, pytest.mark.linux, pytest.mark.real_timers]
 
 ROOT = Path(__file__).parents[2]
 WITH_PLANTED_BUG = """

@@ -168,6 +168,7 @@ def test_backup_without_an_index_is_indexed_once_the_disk_has_space(tmp_path: Pa
 
 
 @pytest.mark.system
+@pytest.mark.real_timers("idle_snapshot")
 def test_restored_index_keeps_its_secret_and_is_maintained(tmp_path: Path) -> None:
     with FaultyCluster(tmp_path / "first", 1) as first:
         first.form()

@@ -24,7 +24,7 @@ from z4sql.client import Client, Z4Error
 from z4sql.proto import z4_pb2 as pb
 from z4sql.testing import ClusterFailed
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
 
 SCRIPT_WRITES = 12
 

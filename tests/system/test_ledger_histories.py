@@ -26,7 +26,12 @@ from tests.system.support.ledger_run import FAULTS, LIMITS, PARTITIONS, judge, o
 from tests.system.support.peers import FaultyCluster, needs_root
 from tests.system.support.seeds import chosen_seed
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.failover]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.real_follower_delay,
+    pytest.mark.failover,
+    pytest.mark.real_timers,
+]
 
 ROOT = Path(__file__).resolve().parents[2]
 HERE = "tests/system/test_ledger_histories.py"

@@ -19,7 +19,7 @@ from z4sql.client import NewTask
 from z4sql.client.consumer.leases import INTERRUPTED
 from z4sql.testing import TestCluster
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_timers("overdue", "outage")]
 
 DAY = timedelta(days=1)
 

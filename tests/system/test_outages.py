@@ -24,6 +24,7 @@ pytestmark = [
     pytest.mark.real_reconnect_timeout,
     pytest.mark.real_follower_delay,
     pytest.mark.failover,
+    pytest.mark.real_timers,
 ]
 
 OUTAGE_S = 20

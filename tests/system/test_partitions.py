@@ -11,7 +11,7 @@ import pytest
 from tests.system.support.partitions import SCENARIOS
 from tests.system.support.peers import needs_root
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.real_timers]
 
 ROOT = Path(__file__).resolve().parents[2]
 

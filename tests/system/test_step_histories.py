@@ -26,7 +26,12 @@ from z4sql.client import Task
 ARRIVAL_TIMEOUT_S = 40
 """The time after which a scenario continues although its tasks have not reached the expected event."""
 
-pytestmark = [pytest.mark.system, pytest.mark.real_follower_delay, pytest.mark.failover]
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.real_follower_delay,
+    pytest.mark.failover,
+    pytest.mark.real_timers,
+]
 
 RUNS_AGAIN = "ran again after it was stored"
 LATE = "was stored by a lost lease"

@@ -50,7 +50,7 @@ from z4sql.proto.rpcs import Rpc
 from z4sql.tasks.formats.keys import SEQUENCE_BITS
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
-pytestmark = pytest.mark.real_reconnect_timeout
+pytestmark = [pytest.mark.real_reconnect_timeout, pytest.mark.real_timers]
 
 SECOND, DAY = timedelta(seconds=1), timedelta(days=1)
 LARGE_RESULT = bytes(range(256)) * 256

@@ -32,7 +32,7 @@ from z4sql.cli.cluster.check import EQUAL, check
 from z4sql.client import Client, Worker
 from z4sql.versions import NEWEST, OLDEST, RELEASE
 
-pytestmark = [pytest.mark.system, pytest.mark.failover]
+pytestmark = [pytest.mark.system, pytest.mark.failover, pytest.mark.real_timers]
 
 HERE = "tests/system/test_upgrades.py"
 
